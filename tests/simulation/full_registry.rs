@@ -48,7 +48,7 @@ pub async fn check(cluster: &Cluster, table_bytes: usize) -> anyhow::Result<()> 
         sleep(REQUEST_TIMEOUT).await;
         cluster.nodes.values().for_each(|node| node.limit_tables(table_bytes / 3));
         for version in ["older", "newer"] {
-            // The minimum quota of so small a table holds only one lease of `ap`, which the run's
+            // The minimum quota of so small a table holds only two leases of `ap`, which the run's
             // other clients may take.
             deploy(caller, Mode::Cp, version, 0).await?;
         }

@@ -1,28 +1,49 @@
 //! The memory used on this node by each credential, and by garbage (protocol M2).
 //!
-//! Garbage consists of hidden and ended leases and their grants. It is kept because peers may still
-//! need it, and clients can neither see nor delete it.
+//! Garbage consists of hidden and ended leases and their grants, and of all timers of a lease but
+//! one. It is kept because peers may still need it, and clients can neither see nor delete it.
+//!
+//! `src/gossip/tests/charges.rs` compares these estimates with the measured memory.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_api::memory::{LeaseLedger, LeaseUsage};
 use quorate_api::{CredentialName, LeaseId};
 
-use super::lease_timers::LeaseState;
+use super::lease_timers::{LeaseState, LeaseTimer, terms_of};
 use super::operation::{CurrentGrant, Grant};
 
 /// The approximate memory of a grant, excluding its strings.
 const GRANT_BYTES: usize = 512;
 /// The approximate memory of a group.
 pub const GROUP_BYTES: usize = 1_024;
-/// The approximate memory of a lease with its timers and its list of grants. The list counts even
-/// while it is empty, because moving an entry to another lease is admitted as adding nothing.
-pub const LEASE_BYTES: usize = 2_048;
+/// The approximate memory of a lease, excluding its timers. Its list of grants counts even while it
+/// is empty, because moving an entry to another lease is admitted as adding nothing.
+const LEASE_BYTES: usize = 608;
+/// The approximate memory of a lease's place in the index of its credential.
+const CREDENTIAL_BYTES: usize = 64;
+/// The approximate memory of a timer, excluding its strings.
+const TIMER_BYTES: usize = 256;
+/// The length that is assumed for a lease id that the node has yet to choose.
+const GENERATED_ID_LEN: usize = 32;
 
 /// Returns the approximate memory of a grant whose strings have this total length.
 pub fn grant_bytes(text_len: usize) -> usize {
     // Add a quarter to the strings, because the allocator rounds sizes up.
     GRANT_BYTES + text_len * 5 / 4
+}
+
+/// Returns the approximate memory of a lease with one timer. The id is `None` if the node will
+/// choose it.
+pub fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
+    LEASE_BYTES + credential.map_or(0, |_| CREDENTIAL_BYTES) + timer_bytes(lease, credential)
+}
+
+fn timer_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
+    let id_len = lease.map_or(GENERATED_ID_LEN, |lease| lease.as_str().len());
+    let credential_len = credential.map_or(0, |name| name.as_str().len());
+    TIMER_BYTES + (id_len + credential_len) * 5 / 4
 }
 
 /// The memory of all grants, groups and leases. Each byte is in exactly one of the public fields.
@@ -39,15 +60,29 @@ pub struct MapCharges {
 struct LeaseCharge {
     state: LeaseState,
     credential: Option<CredentialName>,
+    timers: u32,
     grant_bytes: usize,
 }
 
 impl LeaseCharge {
-    const ABSENT: Self = Self { state: LeaseState::Absent, credential: None, grant_bytes: 0 };
+    const ABSENT: Self =
+        Self { state: LeaseState::Absent, credential: None, timers: 0, grant_bytes: 0 };
 
-    fn usage(&self) -> LeaseUsage {
-        let bytes = if *self == Self::ABSENT { 0 } else { LEASE_BYTES + self.grant_bytes };
-        LeaseUsage { leases: 1, bytes }
+    /// Returns what the lease's credential is charged, and the bytes that are garbage.
+    fn usage_and_garbage(&self, lease: &LeaseId) -> (LeaseUsage, usize) {
+        if *self == Self::ABSENT {
+            return (LeaseUsage::default(), 0);
+        }
+        let credential = self.credential.as_ref();
+        let bytes = lease_bytes(Some(lease), credential) + self.grant_bytes;
+        // A keep-alive can start a timer, and is never rejected. If its credential were charged for
+        // that timer, the credential could exceed its share and take the reserve from the others.
+        let spare_timers = self.timers.saturating_sub(1) as usize;
+        let spare_bytes = spare_timers * timer_bytes(Some(lease), credential);
+        match self.state {
+            LeaseState::Live => (LeaseUsage { leases: 1, bytes }, spare_bytes),
+            LeaseState::Hidden | LeaseState::Absent => (LeaseUsage::default(), bytes + spare_bytes),
+        }
     }
 }
 
@@ -90,15 +125,12 @@ impl MapCharges {
         }
     }
 
-    pub fn set_lease(
-        &mut self,
-        lease: &LeaseId,
-        state: LeaseState,
-        credential: Option<CredentialName>,
-    ) {
+    /// Updates the charge for a lease after its timers or its state have changed.
+    pub fn set_lease(&mut self, lease: &LeaseId, state: LeaseState, timers: &[Arc<LeaseTimer>]) {
         self.change_lease(lease, |charge| {
             charge.state = state;
-            charge.credential = credential;
+            charge.credential = terms_of(timers).and_then(|terms| terms.credential.clone());
+            charge.timers = timers.len() as u32;
         });
     }
 
@@ -106,17 +138,15 @@ impl MapCharges {
         let charge = self.leases.entry(lease.clone()).or_insert(LeaseCharge::ABSENT);
         let old = charge.clone();
         change(charge);
-        match charge.state {
-            LeaseState::Live => {
-                self.ledger.replace(&charge.credential, LeaseUsage::default(), charge.usage())
-            }
-            LeaseState::Hidden | LeaseState::Absent => self.garbage += charge.usage().bytes,
+
+        let (old_usage, old_garbage) = old.usage_and_garbage(lease);
+        let (usage, garbage) = charge.usage_and_garbage(lease);
+        self.garbage = self.garbage + garbage - old_garbage;
+        if charge.state == LeaseState::Live {
+            self.ledger.replace(&charge.credential, LeaseUsage::default(), usage);
         }
-        match old.state {
-            LeaseState::Live => {
-                self.ledger.replace(&old.credential, old.usage(), LeaseUsage::default())
-            }
-            LeaseState::Hidden | LeaseState::Absent => self.garbage -= old.usage().bytes,
+        if old.state == LeaseState::Live {
+            self.ledger.replace(&old.credential, old_usage, LeaseUsage::default());
         }
         if *charge == LeaseCharge::ABSENT {
             self.leases.remove(lease);

@@ -4,11 +4,14 @@
 //! lookups reflect that immediately. Totals and events catch up in batches, which is called
 //! recounting.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, LeaseId, Member, Meta, Name, Token, TokenDigest, lease};
+use quorate_api::{
+    Entry, Group, Holder, LeaseId, Member, Meta, Name, Token, TokenDigest, UnixMillis, lease,
+};
 
 use super::change_log::ChangeLog;
 use super::charges::MapCharges;
@@ -44,18 +47,60 @@ impl GroupMembers {
 /// The grants that are bound to one lease.
 #[derive(Clone, Debug, Default)]
 struct BoundGrants {
-    /// In the order in which they are listed.
-    all: BTreeSet<(Holder, OpId)>,
+    all: BTreeSet<BoundGrant>,
     /// The digest of the grants that are not outranked by another holder's grant. These are visible
     /// on this node while the lease is live.
     digest: TokenDigest,
 }
 
+/// A grant in the index of its lease, ordered as the lease's entries are listed.
+///
+/// It is a pointer instead of a copy of the key, because a B-tree node has room for eleven items,
+/// and most leases have only one grant.
+#[derive(Clone, Debug)]
+struct BoundGrant(Arc<Grant>);
+
+impl BoundGrant {
+    /// Returns a search key that sorts before all grants of this holder.
+    fn before(holder: Holder) -> Self {
+        Self(Arc::new(Grant {
+            id: OpId { incarnation: Incarnation { node: 0, bits: 0 }, number: 0 },
+            hlc: 0,
+            lineage: None,
+            holder,
+            lease: None,
+            meta: Meta::empty(),
+            since: UnixMillis(0),
+            takes: Vec::new(),
+        }))
+    }
+}
+
+impl Ord for BoundGrant {
+    fn cmp(&self, other: &Self) -> Ordering {
+        (&self.0.holder, self.0.id).cmp(&(&other.0.holder, other.0.id))
+    }
+}
+
+impl PartialOrd for BoundGrant {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for BoundGrant {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for BoundGrant {}
+
 /// The grants that have not been removed.
 ///
 /// Invariants between steps ([`GrantTable::assert_invariants`]):
-/// - The indexes by key, incarnation and lease contain the same grants, and no empty collections,
-///   which would leak.
+/// - The indexes by key, incarnation and lease share the same grants, and contain no empty
+///   collections. A second copy of a grant or an empty collection would be memory without a charge.
 /// - `orphaned` contains exactly the leases that have grants but no timers, so garbage collection
 ///   neither misses a lease nor collects a live one. `revoked` is a subset of it.
 /// - A key's counted entry is the one that lookups return, unless a lease is stale. Events are
@@ -83,7 +128,7 @@ pub struct GrantTable {
     /// Orphaned leases that were revoked, with the process that removes their grants.
     pub revoked: BTreeMap<LeaseId, Incarnation>,
     /// Leases whose state has changed, with the last grant that was recounted since.
-    stale_leases: BTreeMap<LeaseId, Bound<(Holder, OpId)>>,
+    stale_leases: BTreeMap<LeaseId, Bound<BoundGrant>>,
     /// How many more grants may be recounted before the next [`GrantTable::limit_recounts`]. `None`
     /// means no limit.
     budget: Option<usize>,
@@ -142,7 +187,7 @@ impl GrantTable {
 
     /// Returns the ids of the grants that are bound to a lease.
     pub fn bound_to(&self, lease: &LeaseId) -> impl Iterator<Item = OpId> {
-        self.by_lease.get(lease).into_iter().flat_map(|bound| &bound.all).map(|(_, id)| *id)
+        self.by_lease.get(lease).into_iter().flat_map(|bound| &bound.all).map(|bound| bound.0.id)
     }
 
     /// Returns the digest of the tokens that a live lease holds here (protocol H1).
@@ -157,16 +202,15 @@ impl GrantTable {
         lease: &LeaseId,
         cursor: Option<&str>,
     ) -> impl Iterator<Item = &CurrentGrant> {
-        let least = OpId { incarnation: Incarnation { node: 0, bits: 0 }, number: 0 };
-        let first = cursor.and_then(lease::first_after).map(|holder| (holder, least));
+        let first = cursor.and_then(lease::first_after).map(BoundGrant::before);
         let first = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
         let bound =
             self.by_lease.get(lease).map(|bound| bound.all.range((first, Bound::Unbounded)));
         let is_after = move |holder| {
             cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true))
         };
-        let bound = bound.into_iter().flatten().skip_while(move |(holder, _)| !is_after(holder));
-        bound.filter_map(|(_, id)| self.current(*id))
+        let bound = bound.into_iter().flatten().skip_while(move |bound| !is_after(&bound.0.holder));
+        bound.filter_map(|bound| self.current(bound.0.id))
     }
 
     /// Returns the leases with grants and without timers.
@@ -193,7 +237,7 @@ impl GrantTable {
                 .entry(lease.clone())
                 .or_default()
                 .all
-                .insert((grant.holder.clone(), grant.id));
+                .insert(BoundGrant(Arc::clone(&grant)));
             if self.visibility.lease(lease) == LeaseState::Absent {
                 self.orphaned.entry(lease.clone()).or_default();
             }
@@ -216,7 +260,7 @@ impl GrantTable {
         if let Some(lease) = &grant.lease
             && let Some(bound) = self.by_lease.get_mut(lease)
         {
-            bound.all.remove(&(grant.holder.clone(), id));
+            bound.all.remove(&BoundGrant(Arc::clone(&grant)));
             if bound.all.is_empty() {
                 self.by_lease.remove(lease);
                 self.orphaned.remove(lease);
@@ -249,10 +293,18 @@ impl GrantTable {
 
         let changed = CurrentGrant::new(Arc::clone(&current.grant), Some(change));
         let grant = Arc::clone(&changed.grant);
-        self.by_incarnation
-            .entry(id.incarnation)
-            .or_default()
-            .insert(id.number, Arc::clone(&grant));
+        // The first change copies the grant without its metadata, which no index may keep alive.
+        if !Arc::ptr_eq(&grant, &current.grant) {
+            self.by_incarnation
+                .entry(id.incarnation)
+                .or_default()
+                .insert(id.number, Arc::clone(&grant));
+            if let Some(lease) = &grant.lease
+                && let Some(bound) = self.by_lease.get_mut(lease)
+            {
+                bound.all.replace(BoundGrant(Arc::clone(&grant)));
+            }
+        }
         self.change_slot(&grant.holder, |slot, charges| {
             if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id) {
                 charges.remove_grant(held);
@@ -297,7 +349,7 @@ impl GrantTable {
                 .get(&lease)
                 .and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
             let Some(next) = next.cloned() else { continue };
-            self.change_slot(&next.0, |_, _| {});
+            self.change_slot(&next.0.holder, |_, _| {});
             self.stale_leases.insert(lease, Bound::Excluded(next));
             self.budget = self.budget.map(|left| left - 1);
         }
@@ -436,8 +488,10 @@ impl GrantTable {
         let bound = self
             .by_lease
             .iter()
-            .flat_map(|(lease, bound)| bound.all.iter().map(move |(_, id)| (lease, *id)));
+            .flat_map(|(lease, bound)| bound.all.iter().map(move |bound| (lease, bound.0.id)));
         assert_eq!(leased, bound.collect(), "keys and leases have the same grants");
+        let mut bound = self.by_lease.values().flat_map(|bound| &bound.all);
+        assert!(bound.all(|bound| is_indexed(&bound.0)), "no lease has its own copy of a grant");
         let has_empty_part = self.slots().any(|slot| slot.held.is_empty())
             || self.groups.values().any(|members| members.slots.is_empty())
             || self.by_incarnation.values().any(BTreeMap::is_empty)

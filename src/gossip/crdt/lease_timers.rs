@@ -41,6 +41,12 @@ impl LeaseTimer {
     }
 }
 
+/// Returns which of a lease's timers defines its TTL and credential. If two sides of a partition
+/// created leases with the same id, the earlier lease wins.
+pub(super) fn terms_of(timers: &[Arc<LeaseTimer>]) -> Option<&Arc<LeaseTimer>> {
+    timers.iter().min_by_key(|timer| timer.origin)
+}
+
 /// The state of a lease, as one node sees it (protocol A1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseState {
@@ -92,6 +98,8 @@ impl TimerTable {
                 .or_default() += 1;
         }
         let of_lease = self.by_lease.entry(timer.lease.clone()).or_default();
+        // Most leases only ever have one timer, so avoid `Vec`'s initial capacity of four.
+        of_lease.reserve_exact(1);
         of_lease.push(timer);
         // Sort, so that the order does not depend on when the timers arrived.
         of_lease.sort_by_key(|timer| timer.stamp());
@@ -125,10 +133,9 @@ impl TimerTable {
         self.by_lease.get(lease).map_or(&[], |timers| timers)
     }
 
-    /// Returns the timer that defines the lease's TTL and credential. If two sides of a partition
-    /// created leases with the same id, the earlier lease wins.
+    /// Returns the timer that defines the lease's TTL and credential.
     pub fn terms(&self, lease: &LeaseId) -> Option<&Arc<LeaseTimer>> {
-        self.of(lease).iter().min_by_key(|timer| timer.origin)
+        terms_of(self.of(lease))
     }
 
     pub fn credential(&self, lease: &LeaseId) -> Option<CredentialName> {

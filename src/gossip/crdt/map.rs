@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_api::memory::{SizedTable, TableUsage, text_len};
 use quorate_api::{CredentialName, Entry, Holder, LeaseId, Meta, Name, Revision};
 
-use super::charges::{GROUP_BYTES, LEASE_BYTES, MapCharges, grant_bytes};
+use super::charges::{GROUP_BYTES, MapCharges, grant_bytes, lease_bytes};
 use super::grants::GrantTable;
 use super::lease_timers::{LeaseState, LeaseTimer, TimerTable};
 use super::losses::{LossRecord, LossRecords};
@@ -105,7 +105,7 @@ impl ReplicatedMap {
             charges.move_group(None, members.payer().map(Arc::as_ref));
         }
         for lease in leases.keys() {
-            charges.set_lease(lease, self.timers.state(lease), self.timers.credential(lease));
+            charges.set_lease(lease, self.timers.state(lease), self.timers.of(lease));
         }
         assert_eq!(self.grants.charges, charges, "the charges match a full recount");
     }
@@ -309,7 +309,7 @@ impl ReplicatedMap {
 
     fn update_lease(&mut self, lease: &LeaseId) {
         let state = self.timers.state(lease);
-        self.grants.charges.set_lease(lease, state, self.timers.credential(lease));
+        self.grants.charges.set_lease(lease, state, self.timers.of(lease));
         self.grants.set_lease(lease, state);
     }
 
@@ -348,8 +348,8 @@ impl SizedTable for ReplicatedMap {
         grant_bytes(text_len(holder, meta, lease))
     }
 
-    fn lease_bytes(_: Option<&LeaseId>, _: Option<&CredentialName>) -> usize {
-        LEASE_BYTES
+    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
+        lease_bytes(lease, credential)
     }
 
     fn new_group_bytes(&self, holder: &Holder) -> usize {

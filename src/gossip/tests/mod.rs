@@ -4,6 +4,7 @@
 mod bounded_steps;
 mod bridge;
 mod certainty;
+mod charges;
 mod cluster;
 mod final_check;
 mod formats;
