@@ -3,7 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use test_support::nodes::{Nodes, http, quorate, stderr};
+use test_support::until;
 
 /// Returns a line of a process's status, in MiB.
 pub fn mebibytes(pid: u32, field: &str) -> u64 {
@@ -29,6 +31,30 @@ fn a_too_small_or_malformed_budget_is_rejected_with_an_example() {
             "{size}: {said}"
         );
     }
+}
+
+#[test]
+#[ignore = "long: it registers and deletes 200,000 names"]
+fn an_idle_node_returns_the_memory_of_deleted_entries() {
+    let nodes = Nodes::start(1, &[]);
+    let used = || mebibytes(nodes.pid(0), "RssAnon:");
+    let send_all = |names: &[String], command: fn(&str) -> Value| {
+        for batch in names.chunks(500) {
+            let commands = Vec::from_iter(batch.iter().map(|name| command(name)));
+            let body = json!({ "commands": commands }).to_string();
+            let response = http(nodes.http_port(0), "POST", "/v1/ap/batch", &body).unwrap();
+            assert_eq!(response.status, 200);
+        }
+    };
+    let scattered = |number: u32| format!("name-{}", number.wrapping_mul(0x9e37_79b9));
+    let mut names = Vec::from_iter((0..200_000).map(scattered));
+    send_all(&names, |name| json!({ "register": { "name": name, "owner": "o" } }));
+    let full = used();
+
+    // In this order, every thread frees blocks in every page of the allocator.
+    names.sort();
+    send_all(&names, |name| json!({ "unregister": { "name": name } }));
+    until(&format!("the node uses less than 2/3 of {full} MiB"), || used() < full * 2 / 3);
 }
 
 #[test]

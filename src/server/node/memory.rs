@@ -14,6 +14,8 @@ use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t, mi_thread_
 
 /// `mi_option_purge_delay` of mimalloc.h, in milliseconds. The bindings have no name for it.
 const PURGE_DELAY: mi_option_t = 15;
+/// `mi_option_page_max_reclaim` of mimalloc.h, in pages for each thread and size class.
+const PAGE_MAX_RECLAIM: mi_option_t = 41;
 
 /// Starts a thread that returns freed memory to the system once a second. By default, mimalloc does
 /// that in whichever thread allocates next. It can take 100 ms, and that thread may hold `ap`'s
@@ -21,6 +23,11 @@ const PURGE_DELAY: mi_option_t = 15;
 pub fn purge_in_background() {
     // SAFETY: the call changes one number, which is not atomic. No other thread runs yet.
     unsafe { mi_option_set_default(PURGE_DELAY, 3_600_000) };
+    // By default, a thread takes back any number of its full pages as it frees blocks in them, and
+    // then only that thread can release them. If another thread frees a page's last block and the
+    // server falls idle, the page stays forever. This is mimalloc's own limit for thread pools.
+    // SAFETY: as above.
+    unsafe { mi_option_set_default(PAGE_MAX_RECLAIM, 32) };
     std::thread::spawn(|| {
         // SAFETY: any thread may call these functions. Only an initialised thread collects.
         unsafe { mi_thread_init() };
