@@ -117,6 +117,19 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
     };
     let last = token(nodes.http_port(0), "last");
     until("the survivor has it", || owner(&nodes, 1, "last", "stale") == 200);
+    nodes.kill(0);
+    nodes.kill(2);
+
+    // The lost servers cannot be removed, so the error has to lead to the restore.
+    let endpoint = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(1));
+    until("the survivor has no quorum", || {
+        http(nodes.http_port(1), "GET", "/readyz?mode=cp", "").unwrap().json()["code"]
+            == "no_quorum"
+    });
+    until("the error names the restore", || {
+        let removed = quorate(&["cluster", "remove", "3", "--timeout-ms=200", &endpoint]);
+        stderr(&removed).contains("see `quorate restore --help`")
+    });
     nodes.kill_all();
     let mut revived = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
     let from = nodes.data(1);

@@ -224,8 +224,9 @@ pub(crate) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     );
     if from.is_some() {
         eprintln!(
-            "warning: writes that this survivor had not received are lost. If there are other \
-             survivors, restore from each, and keep the one whose data was at the highest revision."
+            "warning: ap starts empty, and cp writes that this survivor had not received are lost. \
+             If there are other survivors, restore from each, and keep the one whose data was at \
+             the highest revision."
         );
     }
     let longest = longest_leases

@@ -438,10 +438,12 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
         }
         Err(error) => error,
     };
+    let without_majority = "start its other servers, or choose a server that reaches them with \
+        --endpoints. If no majority of the servers is left, see `quorate restore --help`";
     let (code, detail) = match error {
         Error::NotApplied(causes) => match causes.first() {
             Cause::Rejected { code, detail } if is_rejection(*code) => (*code, detail),
-            _ => return connect::report(error),
+            _ => return connect::report_with(error, without_majority),
         },
         _ => return connect::report(error),
     };
