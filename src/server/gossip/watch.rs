@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::runtime::GossipRuntime;
-use crate::feed::{FollowError, Reader};
+use crate::feed::{FollowError, Gone, Reader};
 use crate::registry::{WatchFailure, WatchItem, WatchLag, WatchStream};
 
 /// Maximum number of events per read.
@@ -140,7 +140,17 @@ impl GossipWatch {
         }
     }
 
+    fn overflow(&mut self) {
+        self.stage = Stage::Over;
+        self.push(WatchEvent::Overflow, None);
+    }
+
     fn push_page(&mut self) {
+        // If the changes after this state have been dropped, its remaining pages would only delay
+        // the other watchers, until their changes are dropped too (protocol M4).
+        if let Err(Gone { replaced: false, .. }) = self.events.read(0) {
+            return self.overflow();
+        }
         let page = {
             let core = self.runtime.view();
             self.scan.as_mut().and_then(|scan| scan.page(core.map(), core.position().next))
@@ -167,8 +177,7 @@ impl GossipWatch {
                 return false;
             }
             Err(FollowError::Overflow) => {
-                self.stage = Stage::Over;
-                self.push(WatchEvent::Overflow, None);
+                self.overflow();
                 return false;
             }
         };

@@ -398,6 +398,22 @@ fn a_slow_reader_is_disconnected_and_blocks_nothing() {
 }
 
 #[test]
+fn m4_a_watcher_gets_no_more_of_a_state_whose_changes_were_dropped() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(env_of(&test), 1).await;
+        let request =
+            WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
+        let mut queued = cluster.nodes[&1].gossip.registry.watch(request, soon()).await.unwrap();
+        assert!(matches!(next(&mut queued).await.event, WatchEvent::Sure | WatchEvent::Unsure));
+        for at in 0..2 * WATCH_HISTORY {
+            granted(cluster.register(1, &format!("n{at}"), "o").await);
+        }
+        assert!(next(&mut queued).await.event == WatchEvent::Overflow, "a page was wasted");
+        assert!(queued.next().await.is_none());
+    });
+}
+
+#[test]
 fn m4_a_watcher_that_the_writer_outruns_gets_a_resync_and_then_the_new_changes() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 2).await;
