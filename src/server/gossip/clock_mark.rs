@@ -11,6 +11,8 @@ use crate::net::links::REPLACE_NODE;
 
 /// How far the mark on disk is set ahead of the last timestamp.
 const AHEAD_MS: u64 = 60_000;
+/// A mark that is this far ahead of the wall clock shows that the hybrid clock was ahead too.
+const FAR_AHEAD_MS: u64 = 2 * AHEAD_MS;
 
 /// Returns whether the mark must be advanced, because half of its headroom is used up.
 pub fn is_due(last: u64, durable: u64) -> bool {
@@ -48,6 +50,10 @@ pub enum ClockMarkError {
 /// starts from the mark only if the wall clock was set back to before the mark was written. The
 /// mark is a minute ahead, so during that minute timestamps do not show which of two grants is
 /// older.
+///
+/// If the mark is far ahead of the wall clock, so are the clocks of the peers. The node then
+/// continues as if its clock had kept running. To start from the mark itself would move the whole
+/// cluster another minute ahead with each restart.
 #[derive(Debug)]
 pub struct ClockMark {
     path: PathBuf,
@@ -91,6 +97,9 @@ impl ClockMark {
             floor = floor.max(former.ahead);
             if wall_ms < former.wall_ms {
                 start = floor;
+            } else if former.ahead > HybridClock::time_of(wall_ms.saturating_add(FAR_AHEAD_MS)) {
+                let downtime = HybridClock::time_of(wall_ms - former.wall_ms);
+                start = (former.ahead - HybridClock::time_of(AHEAD_MS)).saturating_add(downtime);
             }
         }
         let hlc = HybridClock::above(start);
@@ -176,6 +185,25 @@ mod tests {
                 ClockMark::open(&SystemDisk, directory.path(), 1, incarnation, wall_ms).unwrap();
             assert_eq!(hlc.stamp(at(1, wall_ms + 1)), HybridClock::time_of(wall_ms + 1));
         }
+    }
+
+    #[test]
+    fn a_clock_that_was_far_ahead_keeps_its_lead_across_restarts() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = |incarnation, wall_ms| {
+            ClockMark::open(&SystemDisk, directory.path(), 1, incarnation, wall_ms).unwrap()
+        };
+        let day_ms = 86_400_000;
+        let (mut mark, _) = open(10, 1_000_000);
+        mark.raise(&SystemDisk, HybridClock::time_of(1_000_000 + day_ms), 1_000_000).unwrap();
+        // The clocks of the peers advance in real time, however often or long this node is down.
+        for (incarnation, wall_ms) in [(11, 1_000_500), (12, 1_001_000), (13, 5_000_000)] {
+            let (_, hlc) = open(incarnation, wall_ms);
+            assert_eq!(hlc.last(), HybridClock::time_of(wall_ms + day_ms));
+        }
+        // The wall clock was a day behind, and has been corrected.
+        let (_, hlc) = open(14, 5_001_000 + day_ms);
+        assert_eq!(hlc.last(), HybridClock::time_of(5_001_000 + day_ms));
     }
 
     #[test]
