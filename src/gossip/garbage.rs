@@ -27,6 +27,8 @@ const SCAN_LEN_MAX: usize = 20_000;
 const CLOSE_AFTER_MS: u64 = 10_000;
 /// The list of closed incarnations is republished when it has grown by at least this many.
 const CLOSE_LEN_MIN: usize = 8;
+/// A revision is shortened when it has this many more incarnations than the cluster has members.
+const REVISION_EXCESS_MAX: usize = 24;
 
 #[derive(Debug, Default)]
 pub struct GarbageCollector {
@@ -107,6 +109,7 @@ impl GarbageCollector {
             self.find_leases(replica, contacts, now);
         }
         self.close_incarnations(replica, contacts, now);
+        shorten_revision(replica, contacts, now);
         let is_closing = self
             .incarnations
             .as_ref()
@@ -209,6 +212,21 @@ impl GarbageCollector {
             let round = Round::new(replica, now.ms + CLOSE_AFTER_MS);
             self.incarnations = has_work.then_some(ClosingIncarnations { round, ended, awaited });
         }
+    }
+}
+
+/// Publishes the whole version vector as a list if revisions have become long. No incarnation can
+/// be closed while a member is down, for example in a crash loop.
+fn shorten_revision(replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+    // One list is enough, so the other nodes act only if the lowest one has not.
+    let excess_max = REVISION_EXCESS_MAX * if contacts.is_lowest_in_reach() { 1 } else { 2 };
+    let version = &replica.map.version;
+    let is_long = version.revision_len(&replica.map.closed) > contacts.cluster_size() + excess_max;
+    // A list from an incomplete vector would lengthen the revisions of the other nodes.
+    if is_long && !contacts.is_catching_up() && version.len() <= CLOSED_INCARNATIONS_MAX {
+        let incarnations = version.clone().into();
+        let stamp = replica.next_stamp(now);
+        replica.commit(Operation::CloseRuns { stamp, incarnations });
     }
 }
 

@@ -11,12 +11,9 @@ use std::fmt::Write;
 
 use quorate_api::{Mode, Revision, Token};
 
-use crate::crdt::entries;
 use crate::crdt::map::ReplicatedMap;
-use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
-/// Maximum length of the version vector in a revision. Some proxies reject longer headers.
-const TEXT_LEN_MAX: usize = 8 * 1024;
 /// The typical maximum length of a response's revision in a small cluster.
 const TEXT_LEN_USUAL: usize = 128;
 
@@ -64,19 +61,9 @@ impl RevisionParts {
     }
 }
 
-/// Returns the revision for a response. If the version vector is too long, the revision contains
-/// this process's last operation instead.
+/// Returns the revision for a response.
 pub fn of_result(map: &ReplicatedMap, position: EventPosition) -> Revision {
-    let applied = match map.revision() {
-        Revision::Ap(text) if text.len() > TEXT_LEN_MAX => entries::revision(Stamp {
-            hlc: 0,
-            id: OpId {
-                incarnation: position.incarnation,
-                number: map.version.get(position.incarnation),
-            },
-        }),
-        short => short,
-    };
+    let applied = map.revision();
     // Until a large lease has been recounted, responses are ahead of the events, so no position
     // matches them. If the lease reappears in the meantime, its remaining entries get no events at
     // all.
@@ -105,10 +92,10 @@ mod tests {
 
     #[test]
     fn a_response_revision_contains_the_version_vector_and_a_watch_position() {
-        let parts = RevisionParts::of(&of_result(&map(100), POSITION));
+        let parts = RevisionParts::of(&of_result(&map(80), POSITION));
         assert_eq!(
             parts,
-            RevisionParts { applied: Some(map(100).version), position: Some(POSITION) }
+            RevisionParts { applied: Some(map(80).version), position: Some(POSITION) }
         );
         assert_eq!(
             RevisionParts::of(&POSITION.revision()),
@@ -117,10 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn a_long_version_vector_is_replaced_by_the_last_own_operation() {
-        let revision = of_result(&map(1_000), POSITION);
-        assert_eq!(revision, Revision::Ap("0.3.abc.7~3.abc.9".into()));
-        assert_eq!(RevisionParts::of(&revision).applied, Some(map(0).version));
+    fn a_long_version_vector_is_replaced_by_a_revision_that_no_other_process_reaches() {
+        let revision = of_result(&map(200), POSITION);
+        assert_eq!(revision, Revision::Ap("0.0.0~3.abc.9".into()));
+        let parts = RevisionParts::of(&revision);
+        assert_eq!(parts, RevisionParts { applied: None, position: Some(POSITION) });
+        // Events carry the revision without a position.
+        let parts = RevisionParts::of(&map(200).revision());
+        assert!(parts.applied.is_none() && parts.position.is_some_and(|it| it != POSITION));
     }
 
     #[test]

@@ -45,8 +45,8 @@ pub enum Operation {
         stamp: Stamp,
         grant: UnseenGrant,
     },
-    /// Lists the final operation numbers of closed incarnations, so that revisions can omit them
-    /// (protocol A14).
+    /// Lists operation numbers, usually the final ones of closed incarnations, so that revisions
+    /// can omit them (protocol A14).
     CloseRuns {
         stamp: Stamp,
         incarnations: Arc<VersionVector>,

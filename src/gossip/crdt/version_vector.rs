@@ -17,6 +17,11 @@ pub const ID_LEN: usize = 20;
 /// Together they fit in one frame.
 pub const CLOSED_INCARNATIONS_MAX: usize = 20_000;
 const CLOSED_LISTS_MAX: usize = 16;
+/// Maximum length of a version vector in a revision. nginx allows 4 KiB for all response headers.
+const TEXT_LEN_MAX: usize = 2 * 1024;
+/// Replaces a longer vector. It is a position of an incarnation that does not exist, so a read
+/// that waits for it fails. A part of the vector would let the read succeed too early.
+const UNREACHABLE_REVISION: &str = "0.0.0";
 
 /// An incarnation: one lifetime of a node's process. The ordering of incarnations is arbitrary, not
 /// chronological.
@@ -170,9 +175,16 @@ impl VersionVector {
             let short = closed.last_in(self).map(|closed| self.differences_from(closed));
             let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self))
                 .expect("a version vector always encodes");
-            Revision::Ap(BASE64URL_NOPAD.encode(&bytes).into())
+            let text = BASE64URL_NOPAD.encode(&bytes);
+            let fits = text.len() <= TEXT_LEN_MAX;
+            Revision::Ap(if fits { text.into() } else { UNREACHABLE_REVISION.into() })
         };
         self.text.get_or_init(write).clone()
+    }
+
+    /// Returns the number of incarnations in the vector's revision.
+    pub(crate) fn revision_len(&self, closed: &ClosedIncarnations) -> usize {
+        closed.last_in(self).map_or(self.len(), |closed| self.differences_from(closed).len())
     }
 
     /// Returns the incarnations whose number differs from the other vector's, including those at 0.
@@ -212,7 +224,7 @@ impl FromIterator<(Incarnation, u64)> for VersionVector {
 
 /// The latest lists of closed incarnations, keyed by the operations that published them (protocol
 /// A14). A revision that covers such an operation contains only the incarnations in which it
-/// differs from the list.
+/// differs from the list. That works for any list, so a list may also have open incarnations.
 #[derive(Clone, Debug, Default)]
 pub struct ClosedIncarnations(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
 

@@ -4,8 +4,10 @@ use proptest::prelude::*;
 use quorate_api::{LeaseId, NodeId, Outcome, Rejection, Token};
 
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
+use crate::crdt::operation::{Operation, RemoveReason};
 use crate::crdt::version_vector::{ClosedIncarnations, Incarnation, OpId, Stamp, VersionVector};
-use crate::message::{Message, PullPart};
+use crate::message::{Message, OperationsPage, PullPart};
+use crate::revision::RevisionParts;
 
 pub fn stored_names(cluster: &TestCluster, node: NodeId) -> usize {
     cluster.nodes[&node].map().grants.names().len()
@@ -103,6 +105,40 @@ fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
         assert!(read.covers_all(&applied) && applied.covers_all(&read));
     }
     cluster.holds();
+}
+
+#[test]
+fn a14_revisions_stay_short_and_complete_while_no_incarnation_can_be_closed() {
+    let mut cluster = TestCluster::new(1, 3, SimConfig::default());
+    cluster.kill(3);
+    cluster.run(2_000);
+    // Node 3 is in a crash loop, and each of its incarnations makes one operation.
+    for restart in 0..300 {
+        let incarnation = Incarnation { node: 3, bits: u64::MAX - restart };
+        let stamp = Stamp { hlc: 1, id: OpId { incarnation, number: 1 } };
+        let operation =
+            Operation::Remove { stamp, grants: Vec::new(), reason: RemoveReason::Given };
+        let operations = vec![operation];
+        let version = VersionVector::default();
+        let page =
+            OperationsPage { id: 0, version, operations, more: false, is_sure: false, hlc: 1 };
+        cluster.with(2, |core, now, effects| {
+            core.handle(3, None, Message::Operations(page), now, effects)
+        });
+        cluster.run(20);
+        // Node 2 has to help itself when it cannot reach the node with the lowest id.
+        if restart == 150 {
+            cluster.partition(&[&[1], &[2]]);
+        }
+
+        let revision = cluster.nodes[&2].revision();
+        assert!(revision.to_string().len() < 2_100, "{revision}");
+        let wanted = RevisionParts::of(&revision).applied.unwrap();
+        for core in cluster.nodes.values() {
+            let has_all = core.version().covers_all(cluster.nodes[&2].version());
+            assert_eq!(core.map().first_missing(&wanted).is_none(), has_all);
+        }
+    }
 }
 
 #[test]
