@@ -35,7 +35,7 @@ pub struct CoreConfig {
     /// Maximum size of the retained operations in bytes. The same limit applies separately to
     /// conflict records.
     pub kept_bytes: usize,
-    /// The approximate size limit of a response to a pull, in bytes.
+    /// The approximate size of one batch of a pull, in bytes. A response has up to 16 batches.
     pub page_bytes: usize,
     /// The seed for choosing the peers for anti-entropy and for relaying.
     pub seed: u64,

@@ -14,8 +14,10 @@ use crate::crdt::version_vector::{Fingerprint, Incarnation, VersionVector};
 use crate::effects::{Effect, Effects};
 use crate::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
 use crate::message::{Heartbeat, Message, Ping, Relay, SideId};
+use crate::window::SendWindow;
 
-/// The initial response timeout. It doubles after each timeout, to allow for slow networks.
+/// The initial response timeout, unless two round trips take longer. It doubles after each timeout,
+/// to allow for slow networks.
 const RESPONSE_TIMEOUT_MS: u64 = 500;
 const RESPONSE_TIMEOUT_MS_MAX: u64 = 4_000;
 /// Maximum number of incarnations accumulated in one peer's version vector.
@@ -57,8 +59,10 @@ pub struct Peer {
     pub report: Option<PeerReport>,
     /// The number of this process's last operation that was pushed to the peer or skipped.
     pub pushed: u64,
-    /// The deadline for the confirmation of the push in flight.
+    /// The deadline for the confirmation of the pushes in flight, and their number.
     pub push_due_ms: Option<u64>,
+    pub unconfirmed: usize,
+    pub window: SendWindow,
     /// True if this process has fetched the peer's state, or knows that it cannot.
     pub was_asked: bool,
     /// True if the peer has sent a message that no correct node would send.
@@ -423,8 +427,9 @@ impl PeerContacts {
 
     /// Returns the timeout for the peer's next response.
     pub(crate) fn response_timeout_ms(&self, node: NodeId) -> u64 {
-        let timeouts = self.peers.get(&node).map_or(0, |peer| peer.timeouts);
-        (RESPONSE_TIMEOUT_MS << timeouts.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
+        let Some(peer) = self.peers.get(&node) else { return RESPONSE_TIMEOUT_MS };
+        let initial_ms = RESPONSE_TIMEOUT_MS.max(2 * peer.window.round_trip_ms());
+        (initial_ms << peer.timeouts.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
     }
 
     pub(crate) fn has_responded(&mut self, node: NodeId) {
@@ -437,6 +442,7 @@ impl PeerContacts {
     pub(crate) fn has_not_responded(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.timeouts += 1;
+            peer.window.on_timeout();
             peer.via = None;
         }
     }
@@ -518,6 +524,7 @@ impl PeerContacts {
                     }
                     peer.via = None;
                     peer.says_sure = is_sure;
+                    peer.window.on_pong(now.ms - ping.sent_ms);
                 }
                 Some(peer) if !peer.responds_directly(now) => peer.via = Some(from),
                 Some(_) | None => {}

@@ -29,6 +29,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod window;
 
 // A node, its settings, and the inputs and outputs of a step.
 pub use crate::clock::{HybridClock, Now};

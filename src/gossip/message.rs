@@ -8,7 +8,7 @@ use crate::crdt::operation::Operation;
 use crate::crdt::state::{MapDelta, StateKey};
 use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
-/// Maximum size in bytes of the operations in one message, or of one page of a state transfer.
+/// The size of a batch in bytes: the most operations or state that a node applies in one step.
 pub const BATCH_BYTES_MAX: usize = 128 << 10;
 /// Maximum number of claims in one message.
 pub const CLAIMS_MAX: usize = 256;

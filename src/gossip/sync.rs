@@ -1,9 +1,12 @@
 //! Replication: how peers get the operations that they are missing.
 //!
-//! New operations are pushed to every reachable peer, one push at a time. Every second one random
-//! peer gets a hash of the version vector; the vectors follow only if the hashes differ. A node
-//! that is behind pulls from one peer at a time: operations if the peer still has them, otherwise
-//! its state. The receiver requests each page, so a slow receiver blocks nobody.
+//! New operations are pushed to every reachable peer. Every second one random peer gets a hash of
+//! the version vector; the vectors follow only if the hashes differ. A node that is behind pulls
+//! from one peer at a time: operations if the peer still has them, otherwise its state. The
+//! receiver requests each page, so a slow receiver blocks nobody.
+//!
+//! The peer's [window](crate::window) limits how much is sent before a response. However much
+//! arrives, one step applies only one batch.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,8 +30,8 @@ const PUSH_TIME_MS: u64 = 200;
 /// Maximum number of attempts for a pull, and for a later page of a state transfer.
 const TRIES_MAX: u32 = 2;
 const STATE_TRIES_MAX: u32 = 5;
-/// The maximum number of pages in a peer's state: about 4 GiB.
-const PAGES_MAX: usize = (4 << 30) / BATCH_BYTES_MAX;
+/// The maximum size of a peer's state. A page counts as at least one batch.
+const STATE_BYTES_MAX: u64 = 4 << 30;
 
 /// The pulls from peers that are running or due.
 #[derive(Debug, Default)]
@@ -79,9 +82,10 @@ struct Pull {
 
 /// A peer's state, buffered until it is complete. If the peer is lost, half a state must not remain
 /// in the map.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PulledState {
     pages: VecDeque<MapDelta>,
+    bytes: u64,
     /// The peer's version vector before it made the first page.
     version: VersionVector,
     /// The operations that the peer has applied since.
@@ -131,8 +135,8 @@ impl SyncHandler<'_> {
         }
     }
 
-    /// Sends a peer this process's next operations. Only one push is in flight at a time;
-    /// operations that arrive meanwhile are sent together after the peer's response.
+    /// Sends a peer as many of this process's next operations as fit into its window, with one
+    /// push for each batch. Operations that arrive meanwhile wait for the peer's responses.
     pub fn push_to(&mut self, node: NodeId, effects: &mut Effects) {
         let incarnation = self.replica.incarnation;
         let last = self.replica.own_number();
@@ -141,17 +145,21 @@ impl SyncHandler<'_> {
         if peer.pushed >= last || peer.push_due_ms.is_some() || peer.liveness == Liveness::Down {
             return;
         }
-        let lacking = VersionVector::from_iter([(incarnation, peer.pushed)]);
-        let missing = self.replica.log.missing(
-            &VersionVector::from_iter([(incarnation, last)]),
-            &lacking,
-            BATCH_BYTES_MAX,
-        );
-        // Skip operations that are no longer kept. The peer notices the gap and pulls.
-        peer.pushed =
-            missing.as_ref().and_then(|(all, _)| all.last()).map_or(last, |last| last.id().number);
-        if let Some((operations, _)) = missing {
-            peer.push_due_ms = Some(due_ms);
+
+        let own = VersionVector::from_iter([(incarnation, last)]);
+        let mut pushes = Vec::new();
+        while peer.pushed < last && pushes.len() < peer.window.batches(self.now) {
+            let lacking = VersionVector::from_iter([(incarnation, peer.pushed)]);
+            let missing = self.replica.log.missing(&own, &lacking, BATCH_BYTES_MAX);
+            // Skip operations that are no longer kept. The peer notices the gap and pulls.
+            let newest = missing.as_ref().and_then(|(operations, _)| operations.last());
+            peer.pushed = newest.map_or(last, |newest| newest.id().number);
+            pushes.extend(missing.map(|(operations, _)| operations));
+        }
+        peer.unconfirmed = pushes.len();
+        peer.push_due_ms = (!pushes.is_empty()).then_some(due_ms);
+        peer.window.on_pushed(peer.pushed < last, self.now);
+        for operations in pushes {
             self.contacts.post_by_any_route(node, Message::Push { operations }, effects);
         }
     }
@@ -210,7 +218,14 @@ impl SyncHandler<'_> {
         }
         if let Some(peer) = self.contacts.peers.get_mut(&from) {
             peer.applied.raise(last.incarnation, last.number);
-            peer.push_due_ms = None;
+            if last.number >= peer.pushed {
+                peer.window.on_confirmed(self.now);
+            }
+            // Count the responses, because a peer that lacks an earlier operation confirms nothing.
+            peer.unconfirmed = peer.unconfirmed.saturating_sub(1);
+            if peer.unconfirmed == 0 {
+                peer.push_due_ms = None;
+            }
             effects.push(Effect::Confirmed);
         }
         self.contacts.has_responded(from);
@@ -378,39 +393,74 @@ impl SyncHandler<'_> {
         effects: &mut Effects,
     ) {
         self.contacts.set_applied(from, &receiver, effects);
-        let log = &self.replica.log;
-        let version = &self.replica.map.version;
-        let hlc = self.replica.clock.last();
-        let (lacking, after) = match part {
-            PullPart::Beginning => (Some(&receiver), None),
-            PullPart::Since(ref since) => (Some(since), None),
-            PullPart::After(key) => (None, Some(key)),
-        };
-        let operations =
-            lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
-        let message = match operations {
-            Some((operations, all)) => {
-                let version = version.clone();
-                let is_sure = self.contacts.certainty.is_sure(self.now);
-                Message::Operations(OperationsPage {
-                    id,
-                    version,
-                    operations,
-                    more: !all,
-                    is_sure,
-                    hlc,
-                })
+        let Some(peer) = self.contacts.peers.get_mut(&from) else { return };
+        peer.window.on_pull(id, self.now);
+        let batches = peer.window.batches(self.now);
+        let batch_bytes = self.exchange.page_bytes;
+        let window_bytes = batch_bytes.saturating_mul(batches);
+
+        let (mut pages, after) = match part {
+            // The receiver applies these operations on arrival, so each batch is a message.
+            PullPart::Beginning => {
+                (self.operation_pages(id, &receiver, batch_bytes, batches), None)
             }
+            PullPart::Since(since) => (self.operation_pages(id, &since, window_bytes, 1), None),
+            PullPart::After(key) => (Vec::new(), Some(key)),
+        };
+        let (is_full, response) = match pages.pop() {
+            Some(last) => (last.more, Message::Operations(last)),
             // A partial merge has removed grants on behalf of operations that the vector does not
             // cover yet.
             None if self.exchange.is_merging() => return,
             None => {
-                let delta =
-                    Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
-                Message::State(StatePage { id, delta, hlc })
+                let delta = Box::new(self.replica.map.page_for(&receiver, after, window_bytes));
+                let hlc = self.replica.clock.last();
+                (delta.upto.is_some(), Message::State(StatePage { id, delta, hlc }))
             }
         };
-        effects.push(self.contacts.post(from, message));
+        // Only the last page responds to the request. The others have the id of the previous
+        // request, so the receiver applies them without asking for more.
+        for page in pages {
+            let page = OperationsPage { id: id.wrapping_sub(1), ..page };
+            effects.push(self.contacts.post(from, Message::Operations(page)));
+        }
+        effects.push(self.contacts.post(from, response));
+        if is_full && let Some(peer) = self.contacts.peers.get_mut(&from) {
+            peer.window.on_full_page(self.now);
+        }
+    }
+
+    /// Returns the next pages of the operations that a vector lacks, or no page if some of those
+    /// operations have been dropped.
+    fn operation_pages(
+        &self,
+        id: u64,
+        lacking: &VersionVector,
+        page_bytes: usize,
+        pages_max: usize,
+    ) -> Vec<OperationsPage> {
+        let version = &self.replica.map.version;
+        let mut lacking = lacking.clone();
+        let mut pages = Vec::new();
+        let mut more = true;
+        while more
+            && pages.len() < pages_max
+            && let Some((operations, all)) = self.replica.log.missing(version, &lacking, page_bytes)
+        {
+            for id in operations.iter().map(Operation::id) {
+                lacking.raise(id.incarnation, id.number);
+            }
+            more = !all;
+            pages.push(OperationsPage {
+                id,
+                version: version.clone(),
+                operations,
+                more,
+                is_sure: self.contacts.certainty.is_sure(self.now),
+                hlc: self.replica.clock.last(),
+            });
+        }
+        pages
     }
 
     pub fn on_operations(
@@ -419,11 +469,12 @@ impl SyncHandler<'_> {
         page: OperationsPage,
         effects: &mut Effects,
     ) -> PullProgress {
-        let OperationsPage { id, version, operations, more, is_sure, hlc } = page;
+        let OperationsPage { id, version, mut operations, more, is_sure, hlc } = page;
         self.replica.clock.observe(hlc, self.now);
         self.contacts.set_applied(from, &version, effects);
         let Some(mut pull) = self.take_pull(from, id, &version) else {
             // Operations are always valid, even if they arrive late for an abandoned pull.
+            operations.truncate(batch_len(&operations));
             self.replica.apply_all(operations, self.now);
             return PullProgress::Stale;
         };
@@ -468,7 +519,7 @@ impl SyncHandler<'_> {
         };
         // The page omits known entries, which would look removed to a node that lacks them.
         let is_for_me = self.replica.map.version.covers_all(&delta.receiver);
-        if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {
+        if !is_for_me || pull.state.as_ref().is_some_and(|state| state.bytes >= STATE_BYTES_MAX) {
             tracing::warn!(
                 peer = from,
                 "dropped a state transfer that was built for another version vector or is too large"
@@ -480,15 +531,13 @@ impl SyncHandler<'_> {
             pull.announced.get_or_insert_with(|| version.clone());
             let mut covered = self.replica.map.version.clone();
             covered.merge(&version);
-            let pages = VecDeque::new();
-            let operations = VecDeque::new();
-            pull.state =
-                Some(PulledState { pages, version, operations, covered, is_complete: false });
+            pull.state = Some(PulledState { version, covered, ..PulledState::default() });
         }
         let Some(state) = &mut pull.state else { return PullProgress::Some };
         // New operations are fetched between the pages: the peer may not keep them until the end.
         let is_current = state.covered.covers_all(&delta.version);
         let upto = delta.upto.clone().filter(|_| is_current);
+        state.bytes += delta.weight().max(BATCH_BYTES_MAX) as u64;
         state.pages.push_back(*delta);
         let part = upto.map_or_else(|| PullPart::Since(state.covered.clone()), PullPart::After);
         self.ask_for(pull, part, effects);
@@ -515,12 +564,7 @@ impl SyncHandler<'_> {
             self.contacts.set_applied(from, &version, effects);
         }
         let state = self.exchange.pull.as_mut()?.state.as_mut()?;
-        let fitting = state.operations.iter().scan(BATCH_BYTES_MAX, |left, next| {
-            *left = left.checked_sub(next.cost())?;
-            Some(())
-        });
-        let len = fitting.count().max(1).min(state.operations.len());
-        let operations = state.operations.drain(..len).collect();
+        let operations = state.operations.drain(..batch_len(&state.operations)).collect();
         let is_over = state.operations.is_empty();
         self.replica.apply_all(operations, self.now);
         Some((from, if is_over { self.end_pull() } else { PullProgress::Some }))
@@ -542,4 +586,14 @@ impl SyncHandler<'_> {
             PullProgress::Ended
         }
     }
+}
+
+/// Returns how many of the first operations fit into a batch. The first one always fits.
+fn batch_len<'a>(operations: impl IntoIterator<Item = &'a Operation>) -> usize {
+    let mut bytes = 0;
+    let fitting = operations.into_iter().enumerate().take_while(|(at, operation)| {
+        bytes += operation.cost();
+        *at == 0 || bytes <= BATCH_BYTES_MAX
+    });
+    fitting.count()
 }

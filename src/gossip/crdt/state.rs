@@ -68,6 +68,40 @@ pub struct MapDelta {
     pub closed: Vec<(Stamp, Arc<VersionVector>)>,
 }
 
+impl StateKey {
+    fn of_grant(grant: &Grant) -> Self {
+        match grant.holder.clone() {
+            Holder::Owner(name, _) => StateKey::Name(name),
+            Holder::Member(group, member) => StateKey::Member(group, member),
+        }
+    }
+
+    fn of_timer(timer: &LeaseTimer) -> Self {
+        StateKey::Lease(timer.lease.clone())
+    }
+}
+
+impl MapDelta {
+    /// Returns about how many bytes the timers, records and grants of the page have.
+    pub(crate) fn weight(&self) -> usize {
+        self.new_items().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the key and the size of each timer, record and grant in the page.
+    fn new_items(&self) -> impl Iterator<Item = (StateKey, usize)> {
+        let timers = self.timers.iter().chain(&self.early_timers);
+        let timers = timers.map(|timer| (StateKey::of_timer(timer), timer.weight()));
+        let records = self.records.iter();
+        let records =
+            records.map(|record| (StateKey::Loser(record.loser()), record.defeat.weight()));
+        let grants = self.fresh.iter().map(|(grant, change)| {
+            let change_bytes = change.as_ref().map_or(0, |change| change.meta.size());
+            (StateKey::of_grant(grant), grant.weight() + change_bytes)
+        });
+        timers.chain(records).chain(grants).map(|(key, bytes)| (key, KEY_BYTES + bytes))
+    }
+}
+
 impl StateItem<'_> {
     /// Returns the ids of the grants or timers.
     fn ids(&self) -> Vec<OpId> {
@@ -227,33 +261,43 @@ impl ReplicatedMap {
         self.finish_merge(&version);
     }
 
-    /// Splits off the end of a page if this node has too many keys in its range for one step. A
-    /// short page can imply the removal of a million keys that its sender lacks.
+    /// Splits off the end of a page that is too much for one step, because it has more than
+    /// `bytes_max` bytes, or because this node has too many keys in its range. A short page can
+    /// imply the removal of a million keys that its sender lacks.
     pub(crate) fn split_page(&self, page: &mut MapDelta, bytes_max: usize) -> Option<MapDelta> {
-        let (last, _) = self.items_after(page.after.as_ref()).nth(bytes_max / KEY_BYTES / 2)?;
+        let keys_max = bytes_max / KEY_BYTES / 2;
+        let ours = self.items_after(page.after.as_ref()).nth(keys_max).map(|(key, _)| key);
+        let mut bytes = 0;
+        let theirs = page.new_items().find_map(|(key, item_bytes)| {
+            bytes += item_bytes;
+            (bytes >= bytes_max).then_some(key)
+        });
+        let last = ours.into_iter().chain(theirs).min()?;
         if page.upto.as_ref().is_some_and(|upto| *upto <= last) {
             return None;
         }
-        let key = |grant: &Grant| match grant.holder.clone() {
-            Holder::Owner(name, _) => StateKey::Name(name),
-            Holder::Member(group, member) => StateKey::Member(group, member),
-        };
+
+        let is_later = |timer: &mut Arc<LeaseTimer>| StateKey::of_timer(timer) > last;
+        let timers = page.timers.extract_if(.., is_later).collect();
+        let early_timers = page.early_timers.extract_if(.., is_later).collect();
+        let is_later = |record: &mut LossRecord| StateKey::Loser(record.loser()) > last;
+        let records = page.records.extract_if(.., is_later).collect();
         // New grants stay with the removals of their keys, or the two would look like a conflict.
-        let fresh = page.fresh.extract_if(.., |(grant, _)| key(grant) > last).collect();
-        let timers = page
-            .timers
-            .extract_if(.., |timer| StateKey::Lease(timer.lease.clone()) > last)
-            .collect();
-        let version = page.version.clone();
-        let known = page.known.clone();
+        let fresh =
+            page.fresh.extract_if(.., |(grant, _)| StateKey::of_grant(grant) > last).collect();
+        // These changes are for grants that both nodes know, so any part can apply them.
+        let metas = page.metas.split_off(page.metas.len().min(keys_max + 1));
         let upto = page.upto.replace(last.clone());
         Some(MapDelta {
-            version,
+            version: page.version.clone(),
             after: Some(last),
             upto,
             fresh,
             timers,
-            known,
+            known: page.known.clone(),
+            early_timers,
+            metas,
+            records,
             ..MapDelta::default()
         })
     }

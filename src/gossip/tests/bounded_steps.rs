@@ -43,6 +43,41 @@ fn a_state_that_lacks_many_names_removes_them_in_slices() {
 }
 
 #[test]
+fn a_large_page_is_merged_in_parts_of_one_batch() {
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
+    let join = |number, meta: &str| Action::Join {
+        group: "g".parse().unwrap(),
+        member: format!("m{number}").parse().unwrap(),
+        meta: meta.parse().unwrap(),
+        lease: None,
+    };
+    (0..50).for_each(|number| _ = cluster.execute(1, join(number, "{}")));
+    let mut map = cluster.nodes[&1].map().clone();
+    cluster.partition(&[&[1], &[2]]);
+    for number in 0..50 {
+        let lease = cluster.lease(1, 60_000);
+        granted(cluster.register(2, &format!("n{number}"), "o2"));
+        cluster.register_with(1, &format!("n{number}"), "o1", &lease);
+        cluster.execute(1, join(number, "{\"k\":1}"));
+    }
+    cluster.heal();
+    cluster.run(2_000);
+
+    let sender = cluster.nodes[&1].map();
+    let page = sender.page_for(&map.version, None, usize::MAX);
+    let lens = [page.timers.len(), page.records.len(), page.fresh.len(), page.metas.len()];
+    assert_eq!(lens, [50; 4]);
+    let mut next = Some(page);
+    while let Some(mut part) = next {
+        next = map.split_page(&mut part, 1_000);
+        assert!(part.weight() < 1_200 && part.metas.len() < 20, "{part:?}");
+        map.merge_page(part);
+    }
+    map.finish_merge(&sender.version);
+    assert_eq!(map.snapshot(), sender.snapshot());
+}
+
+#[test]
 fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_credential() {
     let mut cluster = TestCluster::new(1, 2, SimConfig::default());
     for number in 0..=PAGE_KEYS_MAX {

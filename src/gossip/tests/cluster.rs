@@ -53,6 +53,13 @@ impl Default for SimConfig {
     }
 }
 
+/// The latency and the bandwidth of every link. A message waits behind all earlier ones.
+#[derive(Clone, Copy, Debug)]
+pub struct LinkSpeed {
+    pub round_trip_ms: u64,
+    pub bytes_per_ms: u64,
+}
+
 enum SimEvent {
     Message {
         from: NodeId,
@@ -71,6 +78,9 @@ pub struct TestCluster {
     sequence: u64,
     /// How long the network takes for a page of a state.
     pub page_ms: u64,
+    pub speed: Option<LinkSpeed>,
+    /// When each link will have sent its queued messages, by sender and receiver.
+    idle_ms: BTreeMap<(NodeId, NodeId), u64>,
     /// If set, a new process waits for [`Core::open_to_clients`].
     pub starts_slowly: bool,
     pub nodes: BTreeMap<NodeId, Core>,
@@ -118,6 +128,8 @@ impl TestCluster {
             now_ms: 0,
             sequence: 0,
             page_ms: 0,
+            speed: None,
+            idle_ms: BTreeMap::new(),
             starts_slowly: false,
             nodes: BTreeMap::new(),
             size,
@@ -296,10 +308,15 @@ impl TestCluster {
         // Every message is encoded and decoded, as between processes.
         let bytes = envelope.encode();
         self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len());
+        let link_ms = self.speed.map_or(0, |speed| {
+            let idle_ms = self.idle_ms.entry((from, to)).or_default();
+            *idle_ms = self.now_ms.max(*idle_ms) + bytes.len() as u64 / speed.bytes_per_ms;
+            *idle_ms - self.now_ms + speed.round_trip_ms / 2
+        });
         for _ in 0..1 + u64::from(self.rng.random_bool(self.config.twice)) {
             let page_ms =
                 if matches!(envelope.message, Message::State(_)) { self.page_ms } else { 0 };
-            let after = page_ms + self.rng.random_range(1..=self.config.delay_ms_max);
+            let after = link_ms + page_ms + self.rng.random_range(1..=self.config.delay_ms_max);
             let envelope = Box::new(Envelope::decode(&bytes).expect("what was encoded"));
             self.later(after, SimEvent::Message { from, to, envelope });
         }

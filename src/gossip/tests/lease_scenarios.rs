@@ -534,7 +534,7 @@ fn a5_a_lease_that_expired_across_a_partition_is_not_revived_by_its_old_operatio
 
 #[test]
 fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lease() {
-    // Node 4 gets no pushes from node 1, and one operation with each pull.
+    // Node 4 gets no pushes from node 1, and at most 16 operations with each pull.
     let mut cluster = TestCluster::new(
         1,
         4,
@@ -548,12 +548,12 @@ fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lea
     cluster.partition_to_chain();
     cluster.partition(&[&[1, 2, 3], &[4]]);
     cluster.run(5_000);
-    write(&mut cluster, 0..120);
+    write(&mut cluster, 0..1_600);
     cluster.run(2_000);
     cluster.partition(&[&[1, 2, 3, 4]]);
     cluster.run(1_500);
     let lease = bound_lease(&mut cluster, 3_000, 1);
-    write(&mut cluster, 120..140);
+    write(&mut cluster, 1_600..1_700);
     assert!((0..2_000).any(|_| {
         cluster.run(10);
         cluster.nodes[&4].map().grants.bound_to(&lease).count() > 0

@@ -454,5 +454,5 @@ fn a_previous_incarnation_whose_lease_wins_across_a_bridge_is_detected() {
 
 #[test]
 fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_detected() {
-    assert_detected(35, InjectedBug::KeepFormerIncarnation.into(), "lives, and is shown only");
+    assert_detected(74, InjectedBug::KeepFormerIncarnation.into(), "lives, and is shown only");
 }

@@ -21,6 +21,7 @@ mod reservations;
 mod scenarios;
 mod script;
 mod simulation;
+mod transfers;
 mod views;
 mod watchers;
 

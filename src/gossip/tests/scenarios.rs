@@ -595,7 +595,7 @@ fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations
     for number in 0..200 {
         granted(cluster.register(1, &format!("old-{number}"), "o"));
     }
-    cluster.page_ms = 100;
+    cluster.page_ms = 120;
     cluster.restart(2);
     for number in 0..200 {
         granted(cluster.register(1, &format!("new-{number}"), "o"));
@@ -616,7 +616,7 @@ fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
             granted(cluster.register(1, &format!("n{number}"), "o"));
             cluster.run(15);
         }
-        cluster.page_ms = 100;
+        cluster.page_ms = 120;
         cluster.restart(3);
         cluster.run(800);
         // Node 3 pulls from one of the two.

@@ -247,7 +247,7 @@ fn mixing_pages_from_different_state_transfers_is_detected() {
     let bugs = InjectedBug::MixPages.into();
     let config =
         SimConfig { kept_operations: 12, twice: 0.3, ..lossy_config(RankPolicy::Oldest, bugs) };
-    find_seed(34, |seed| {
+    find_seed(51, |seed| {
         storm(seed, config.clone(), true).verdict().is_err_and(|reason| reason.contains("has lost"))
     });
 }

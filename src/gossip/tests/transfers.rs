@@ -1,0 +1,118 @@
+//! Large transfers over links with a given latency and bandwidth.
+
+use quorate_api::{Action, Condition, Meta};
+
+use super::cluster::{LinkSpeed, SimConfig, TestCluster, granted};
+use crate::contacts::Liveness;
+use crate::message::BATCH_BYTES_MAX;
+
+/// The number of batches or pages in each transfer.
+const BATCHES: usize = 32;
+/// Small pages keep the tests quick. The size of a push cannot be configured.
+const PAGE_BYTES: usize = 8_000;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Transfer {
+    /// A restarted node pulls operations.
+    Operations,
+    /// A restarted node pulls the state.
+    State,
+    /// A node pulls a state of which it knows nearly everything, after a partition.
+    Heal,
+    /// A node makes more operations than one push can carry.
+    Backlog,
+}
+
+/// Returns a cluster in which node 1 has just begun to send [`BATCHES`] batches to node 2.
+fn begin(transfer: Transfer, speed: LinkSpeed) -> TestCluster {
+    let (names, meta_len, page_bytes) = match transfer {
+        Transfer::Operations | Transfer::State => (4 * BATCHES, 1_900, PAGE_BYTES),
+        Transfer::Heal => (4 * BATCHES, 0, 200),
+        Transfer::Backlog => (8 * BATCHES, 16_000, BATCH_BYTES_MAX),
+    };
+    let has_log = matches!(transfer, Transfer::Operations | Transfer::Backlog);
+    let kept_operations = if has_log { 10_000 } else { 20 };
+    let config = SimConfig { kept_operations, page_bytes, delay_ms_max: 1, ..SimConfig::default() };
+    let mut cluster = TestCluster::new(1, 2, config);
+    let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(meta_len)).parse::<Meta>().unwrap();
+    let fill = |cluster: &mut TestCluster, node, prefix: &str, names: usize| {
+        for number in 0..names {
+            let name = format!("{prefix}{number}").parse().unwrap();
+            let owner = "o".parse().unwrap();
+            let meta = meta.clone();
+            let condition = Condition::Free;
+            granted(
+                cluster
+                    .execute(node, Action::Register { name, owner, meta, lease: None, condition }),
+            );
+        }
+    };
+
+    if transfer != Transfer::Backlog {
+        // Node 1 would push its own operations to a restarted node.
+        fill(&mut cluster, 2, "old", names);
+        cluster.run_until_all_have_caught_up();
+    }
+    cluster.speed = Some(speed);
+    // The nodes need many pongs to believe that the round trip has become longer.
+    cluster.run(speed.round_trip_ms * 40);
+    match transfer {
+        Transfer::Operations | Transfer::State => cluster.restart(2),
+        Transfer::Heal => {
+            cluster.partition(&[&[1], &[2]]);
+            cluster.run(2_000);
+            fill(&mut cluster, 1, "new", kept_operations + 1);
+            cluster.heal();
+        }
+        Transfer::Backlog => fill(&mut cluster, 1, "new", names),
+    }
+    cluster.sent = (0, 0);
+    cluster
+}
+
+/// Makes five writes a second until node 2 has all earlier operations. Returns the time that this
+/// took, and checks that no node loses contact meanwhile.
+fn finish(cluster: &mut TestCluster) -> u64 {
+    let began_ms = cluster.now_ms;
+    let wanted = cluster.nodes[&1].version().clone();
+    let mut had_contact = false;
+    while !cluster.nodes[&2].version().covers_all(&wanted) {
+        assert!(cluster.now_ms < began_ms + 60_000, "the transfer does not finish");
+        granted(cluster.register(1, &format!("at-{}", cluster.now_ms), "o"));
+        cluster.run(200);
+        let has_contact =
+            ![cluster.liveness(1, 2), cluster.liveness(2, 1)].contains(&Liveness::Down);
+        assert!(has_contact || !had_contact, "the transfer has delayed the heartbeats");
+        had_contact = has_contact;
+    }
+    cluster.now_ms - began_ms
+}
+
+#[test]
+fn a_transfer_between_regions_takes_far_fewer_round_trips_than_it_has_batches() {
+    for transfer in [Transfer::Operations, Transfer::State, Transfer::Heal, Transfer::Backlog] {
+        for round_trip_ms in [140, 600] {
+            let mut cluster = begin(transfer, LinkSpeed { round_trip_ms, bytes_per_ms: 100_000 });
+            let round_trips = finish(&mut cluster) / round_trip_ms;
+            assert!(round_trips <= 14, "{transfer:?} at {round_trip_ms} ms took {round_trips}");
+        }
+    }
+}
+
+#[test]
+fn a_pull_over_a_thin_link_sends_nothing_twice() {
+    for transfer in [Transfer::Operations, Transfer::State] {
+        for bytes_per_ms in [30, 100, 300] {
+            let mut cluster = begin(transfer, LinkSpeed { round_trip_ms: 140, bytes_per_ms });
+            finish(&mut cluster);
+            let (_, bytes) = cluster.sent;
+            let bytes_max = BATCHES * PAGE_BYTES * 11 / 10;
+            assert!(bytes < bytes_max, "{transfer:?} at {bytes_per_ms} kB/s sent {bytes} bytes");
+        }
+    }
+}
+
+#[test]
+fn a_backlog_on_a_thin_link_does_not_hold_up_the_heartbeats() {
+    finish(&mut begin(Transfer::Backlog, LinkSpeed { round_trip_ms: 140, bytes_per_ms: 900 }));
+}

@@ -1,0 +1,143 @@
+//! Flow control: how much a node sends to a peer before it waits for the peer's response.
+
+use crate::clock::Now;
+
+/// The window grows to 16 batches. A larger page would take too long to build in one step.
+const DOUBLINGS_MAX: u32 = 4;
+/// The window doubles if its contents have added less than this to a round trip, and halves if they
+/// have added more than twice this. Heartbeats wait behind them for about as long.
+const PROMPT_MS: u64 = 100;
+/// A window that has not been filled for this long is reset, because the link may have changed.
+const IDLE_MS: u64 = 5_000;
+/// The most by which one pong raises the estimate of the round trip.
+const ROUND_TRIP_RISE_MS: u64 = 5;
+
+/// The number of batches that a node sends to one peer at a time, in pushes or in the response to a
+/// pull. It begins at one batch, and changes as in TCP's slow start.
+///
+/// Only a full window is timed, because less data says nothing about the link's capacity. Pushes
+/// are acknowledged by confirmations, and a page by the request for the next part.
+#[derive(Clone, Debug, Default)]
+pub struct SendWindow {
+    doublings: u32,
+    measured_ms: u64,
+    /// The round trip of an idle link. `None` before the first pong.
+    round_trip_ms: Option<u64>,
+    /// When the pushes in flight were sent, if they filled the window.
+    full_push_ms: Option<u64>,
+    /// When the last page was sent, if it filled the window.
+    full_page_ms: Option<u64>,
+    /// The id of the peer's last pull request.
+    pull_id: Option<u64>,
+    /// True until the first response after a timeout. That response is not timed, because it may be
+    /// for the original instead of the repetition (Karn's algorithm).
+    has_timed_out: bool,
+}
+
+impl SendWindow {
+    /// Returns how many batches may be sent now.
+    pub fn batches(&mut self, now: Now) -> usize {
+        if now.ms >= self.measured_ms + IDLE_MS {
+            self.doublings = 0;
+        }
+        1 << self.doublings
+    }
+
+    pub fn round_trip_ms(&self) -> u64 {
+        self.round_trip_ms.unwrap_or(0)
+    }
+
+    /// Records the round trip of a ping. The estimate rises slowly, or a pong that has waited
+    /// behind a full window would make that window look prompt.
+    pub fn on_pong(&mut self, round_trip_ms: u64) {
+        let highest_ms = self.round_trip_ms.map_or(u64::MAX, |ms| ms + ROUND_TRIP_RISE_MS);
+        self.round_trip_ms = Some(round_trip_ms.min(highest_ms));
+    }
+
+    /// Records that pushes were sent.
+    pub fn on_pushed(&mut self, is_full: bool, now: Now) {
+        self.full_push_ms = is_full.then_some(now.ms);
+    }
+
+    /// Records that the peer has applied all pushes.
+    pub fn on_confirmed(&mut self, now: Now) {
+        if let Some(sent_ms) = self.full_push_ms.take() {
+            self.adjust(sent_ms, now);
+        }
+    }
+
+    /// Records that the response to a pull request has filled the window.
+    pub fn on_full_page(&mut self, now: Now) {
+        self.full_page_ms = Some(now.ms);
+    }
+
+    /// Records a pull request. A peer repeats an id only after a timeout.
+    pub fn on_pull(&mut self, id: u64, now: Now) {
+        if self.pull_id.replace(id) == Some(id) {
+            self.on_timeout();
+        }
+        if let Some(sent_ms) = self.full_page_ms.take() {
+            self.adjust(sent_ms, now);
+        }
+    }
+
+    /// Returns to one batch.
+    pub fn on_timeout(&mut self) {
+        self.doublings = 0;
+        self.full_push_ms = None;
+        self.full_page_ms = None;
+        self.has_timed_out = true;
+    }
+
+    fn adjust(&mut self, sent_ms: u64, now: Now) {
+        if std::mem::take(&mut self.has_timed_out) {
+            return;
+        }
+        let added_ms = now.ms.saturating_sub(sent_ms + self.round_trip_ms());
+        if added_ms < PROMPT_MS {
+            self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+        } else if added_ms > 2 * PROMPT_MS {
+            self.doublings = self.doublings.saturating_sub(1);
+        }
+        self.measured_ms = now.ms;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Now {
+        Now { ms, wall_ms: 0 }
+    }
+
+    #[test]
+    fn the_window_grows_only_while_responses_are_prompt() {
+        let mut window = SendWindow::default();
+        window.on_pong(140);
+        // This pong has waited behind a page.
+        window.on_pong(400);
+        let mut now_ms = 0;
+        // Each row has the delay and the id of the next request, and the size of its response.
+        for (delay_ms, id, batches) in [
+            (150, 1, 2),
+            (150, 2, 4),
+            (300, 3, 4),
+            (400, 4, 2),
+            (150, 5, 4),
+            (500, 5, 1),
+            (1, 6, 1),
+            (150, 7, 2),
+            (150, 8, 4),
+            (150, 9, 8),
+            (150, 10, 16),
+            (150, 11, 16),
+        ] {
+            window.on_full_page(at(now_ms));
+            now_ms += delay_ms;
+            window.on_pull(id, at(now_ms));
+            assert_eq!(window.batches(at(now_ms)), batches, "request {id}");
+        }
+        assert_eq!(window.batches(at(now_ms + IDLE_MS)), 1);
+    }
+}
