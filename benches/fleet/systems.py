@@ -17,10 +17,26 @@ def batches(items, length):
     return (items[first : first + length] for first in range(0, len(items), length))
 
 
+def publish(cluster, mode, instances, options=""):
+    """Adds instances to Quorate as an agent would publish them."""
+    commands = []
+    for name, address in instances:
+        check = {"id": f"service:{name}", "name": f"Service '{name}' check", "kind": "http"}
+        details = {"id": name, "node": f"machine-{address}", "node_address": address}
+        details |= {"has_address": True, "weights": {"passing": 1, "warning": 1}}
+        details["checks"] = [{**check, "status": "passing"}]
+        meta = {"tags": [], "consul-registration": details}
+        commands.append({"join": {"group": name, "member": f"{address}:80", "meta": meta}})
+
+    url = f"{cluster.url(1)}/v1/{mode}/batch?timeout_ms=30000{options}"
+    for batch in batches(commands, 1000):
+        body = until("a batch is applied", lambda: http(url, "POST", {"commands": batch}).json())
+        assert all(result["status"] < 300 for result in body["results"]), body
+
+
 class Quorate:
     """Services are in `ap`, and all agents run in the one process of `program`."""
 
-    BATCH_LEN = 1000
     QUERY = "/v1/catalog/service/{}"
 
     def __init__(self, box, program, catalog):
@@ -37,20 +53,7 @@ class Quorate:
         self.socket_filter = " or ".join(f"dport = {port}" for port in ports)
 
     def add(self, instances):
-        """Adds instances as an agent would publish them."""
-        commands = []
-        for name, address in instances:
-            check = {"id": f"service:{name}", "name": f"Service '{name}' check", "kind": "http"}
-            details = {"id": name, "node": f"machine-{address}", "node_address": address}
-            details |= {"has_address": True, "weights": {"passing": 1, "warning": 1}}
-            details["checks"] = [{**check, "status": "passing"}]
-            meta = {"tags": [], "consul-registration": details}
-            commands.append({"join": {"group": name, "member": f"{address}:80", "meta": meta}})
-
-        url = f"{self._cluster.url(1)}/v1/ap/batch?w=3&timeout_ms=30000"
-        for batch in batches(commands, self.BATCH_LEN):
-            body = until("a batch is applied", lambda: http(url, "POST", {"commands": batch}).json())
-            assert all(result["status"] < 300 for result in body["results"]), body
+        publish(self._cluster, "ap", instances, "&w=3")
 
     def start_lock(self, name):
         return start_lock(self._box, self._cluster, name)

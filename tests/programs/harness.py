@@ -276,16 +276,20 @@ class Cluster:
     def start(self, *nodes):
         """Starts the given nodes, or all stopped nodes, and waits until they serve both modes."""
         nodes = nodes or [node for node in self.ids if node not in self.processes]
-        seeds = ",".join(self._peers)
         for node in nodes:
-            flags = ["--name", f"node-{node}", "--seeds", seeds, "--data", self.data_dir(node)]
-            flags += ["--http", self.url(node).removeprefix("http://")]
-            flags += ["--peer", self._peers[node - 1], "--found-after-ms", 0]
-            flags += ["--bootstrap-expect", len(self._peers)]
-            flags += ["--enable-faults", "--exit-with-stdin", *self._flags]
-            self.processes[node] = self._box.start("quorate", "serve", *flags)
+            self.launch(node)
         for node in nodes:
             until(f"node {node} serves", lambda: http(f"{self.url(node)}/readyz").status == 200)
+
+    def launch(self, node):
+        """Starts a node without waiting for it."""
+        seeds = ",".join(self._peers)
+        flags = ["--name", f"node-{node}", "--seeds", seeds, "--data", self.data_dir(node)]
+        flags += ["--http", self.url(node).removeprefix("http://")]
+        flags += ["--peer", self._peers[node - 1], "--found-after-ms", 0]
+        flags += ["--bootstrap-expect", len(self._peers)]
+        flags += ["--enable-faults", "--exit-with-stdin", *self._flags]
+        self.processes[node] = self._box.start("quorate", "serve", *flags)
 
     def kill(self, *nodes):
         """Kills the given nodes, or all nodes by default."""

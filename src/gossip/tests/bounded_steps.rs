@@ -65,8 +65,8 @@ fn a_large_page_is_merged_in_parts_of_one_batch() {
 
     let sender = cluster.nodes[&1].map();
     let page = sender.page_for(&map.version, None, usize::MAX);
-    let lens = [page.timers.len(), page.records.len(), page.fresh.len(), page.metas.len()];
-    assert_eq!(lens, [50; 4]);
+    let counts = [page.timers.len(), page.records.len(), page.fresh.len(), page.metas.len()];
+    assert_eq!(counts, [50; 4]);
     let mut next = Some(page);
     while let Some(mut part) = next {
         next = map.split_page(&mut part, 1_000);
