@@ -60,6 +60,10 @@ impl OperationLog {
         Self { len_max, bytes_max, ..Self::default() }
     }
 
+    pub fn len_max(&self) -> usize {
+        self.len_max
+    }
+
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -30,6 +30,10 @@ const PUSH_TIME_MS: u64 = 200;
 /// Maximum number of attempts for a pull, and for a later page of a state transfer.
 const TRIES_MAX: u32 = 2;
 const STATE_TRIES_MAX: u32 = 5;
+/// The most operations that may wait at the peer while its state is transferred, and the longest
+/// time. Both are far below what a peer keeps (protocol M1).
+const LAG_LEN_MAX: usize = 64;
+const LAG_MS_MAX: u64 = 10_000;
 /// The maximum size of a peer's state. A page counts as at least one batch.
 const STATE_BYTES_MAX: u64 = 4 << 30;
 
@@ -92,6 +96,8 @@ struct PulledState {
     operations: VecDeque<Operation>,
     /// This node's version vector after those operations.
     covered: VersionVector,
+    /// When to fetch more operations at the latest.
+    fetch_due_ms: u64,
     is_complete: bool,
 }
 
@@ -491,6 +497,7 @@ impl SyncHandler<'_> {
                     state.covered.raise(id.incarnation, id.number);
                 }
                 state.operations.extend(operations);
+                state.fetch_due_ms = self.now.ms + LAG_MS_MAX;
                 let next_page =
                     state.pages.back().and_then(|page| page.upto.clone()).map(PullPart::After);
                 state.is_complete = !more && next_page.is_none();
@@ -531,12 +538,19 @@ impl SyncHandler<'_> {
             pull.announced.get_or_insert_with(|| version.clone());
             let mut covered = self.replica.map.version.clone();
             covered.merge(&version);
-            pull.state = Some(PulledState { version, covered, ..PulledState::default() });
+            let fetch_due_ms = self.now.ms + LAG_MS_MAX;
+            pull.state =
+                Some(PulledState { version, covered, fetch_due_ms, ..PulledState::default() });
         }
         let Some(state) = &mut pull.state else { return PullProgress::Some };
-        // New operations are fetched between the pages: the peer may not keep them until the end.
-        let is_current = state.covered.covers_all(&delta.version);
-        let upto = delta.upto.clone().filter(|_| is_current);
+        // New operations are fetched between the pages, because the peer may not keep them until
+        // the end. That costs a round trip, so a few of them wait.
+        let lags =
+            delta.version.iter().map(|(of, last)| last.saturating_sub(state.covered.get(of)));
+        let lag = lags.fold(0, u64::saturating_add);
+        let lag_max = LAG_LEN_MAX.min(self.replica.log.len_max() / 16) as u64;
+        let can_wait = lag == 0 || (lag <= lag_max && self.now.ms < state.fetch_due_ms);
+        let upto = if can_wait { delta.upto.clone() } else { None };
         state.bytes += delta.weight().max(BATCH_BYTES_MAX) as u64;
         state.pages.push_back(*delta);
         let part = upto.map_or_else(|| PullPart::Since(state.covered.clone()), PullPart::After);

@@ -100,6 +100,20 @@ fn a_transfer_between_regions_takes_far_fewer_round_trips_than_it_has_batches() 
 }
 
 #[test]
+fn a_few_writes_do_not_cost_a_round_trip_for_each_page_of_a_state() {
+    let config = SimConfig { kept_operations: 500, page_bytes: 100, ..SimConfig::default() };
+    let mut cluster = TestCluster::new(1, 2, config);
+    (0..600).for_each(|number| _ = granted(cluster.register(2, &format!("n{number}"), "o")));
+    cluster.run_until_all_have_caught_up();
+    cluster.speed = Some(LinkSpeed { round_trip_ms: 200, bytes_per_ms: 100_000 });
+    cluster.run(8_000);
+    cluster.restart(2);
+    // The state has about 24 pages.
+    let round_trips = finish(&mut cluster) / 200;
+    assert!(round_trips < 32, "{round_trips}");
+}
+
+#[test]
 fn a_pull_over_a_thin_link_sends_nothing_twice() {
     for transfer in [Transfer::Operations, Transfer::State] {
         for bytes_per_ms in [30, 100, 300] {
