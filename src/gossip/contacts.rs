@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::{Name, NodeId};
+use quorate_api::{Name, NodeId, PeerState, Provenance};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -195,6 +195,30 @@ impl PeerContacts {
         let (alive, all) = self.alive_share();
         let own = usize::from(!self.joining.contains(&self.me.node));
         2 * (alive + own) > all + own
+    }
+
+    /// Returns how current and complete this node's responses are.
+    pub(crate) fn provenance(&self, now: Now) -> Provenance {
+        let absent = self.joined_peers().filter(|peer| peer.liveness != Liveness::Alive);
+        let absent_since = absent.map(|peer| peer.down_since_ms).min();
+        Provenance {
+            peers: Some(self.alive_share()),
+            is_sure: Some(self.certainty.is_sure(now)),
+            staleness_ms: Some(absent_since.map_or(0, |since_ms| now.ms.saturating_sub(since_ms))),
+            acks: None,
+            is_reserved: None,
+        }
+    }
+
+    /// Returns the state of each other member.
+    pub(crate) fn states(&self) -> BTreeMap<NodeId, PeerState> {
+        let state = |peer: &Peer| match peer.liveness {
+            Liveness::Alive => PeerState::Alive,
+            Liveness::CatchingUp => PeerState::CatchingUp,
+            Liveness::Down if peer.incarnation.is_some() => PeerState::Down,
+            Liveness::Down => PeerState::Unknown,
+        };
+        self.members().map(|(node, peer)| (node, state(peer))).collect()
     }
 
     pub(crate) fn are_all_alive(&self) -> bool {

@@ -304,15 +304,7 @@ impl Core {
 
     /// Returns how current and complete this node's responses are.
     pub fn provenance(&self, now: Now) -> Provenance {
-        let absent = self.contacts.joined_peers().filter(|peer| peer.liveness != Liveness::Alive);
-        let absent_since = absent.map(|peer| peer.down_since_ms).min();
-        Provenance {
-            peers: Some(self.contacts.alive_share()),
-            is_sure: Some(self.contacts.certainty.is_sure(now)),
-            staleness_ms: Some(absent_since.map_or(0, |since_ms| now.ms.saturating_sub(since_ms))),
-            acks: None,
-            is_reserved: None,
-        }
+        self.contacts.provenance(now)
     }
 
     /// Returns the revision to include in a response now.
@@ -322,13 +314,7 @@ impl Core {
 
     /// Returns the state of each other member.
     pub fn peer_states(&self) -> BTreeMap<NodeId, PeerState> {
-        let state = |peer: &Peer| match peer.liveness {
-            Liveness::Alive => PeerState::Alive,
-            Liveness::CatchingUp => PeerState::CatchingUp,
-            Liveness::Down if peer.incarnation.is_some() => PeerState::Down,
-            Liveness::Down => PeerState::Unknown,
-        };
-        self.contacts.members().map(|(node, peer)| (node, state(peer))).collect()
+        self.contacts.states()
     }
 
     /// Returns the size of the registry, and a digest that is equal on nodes that have converged.
