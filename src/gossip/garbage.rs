@@ -3,10 +3,10 @@
 //!
 //! Both wait for a [`Round`], after which no relevant operation can still be in flight.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use quorate_api::{LeaseId, NodeId};
+use quorate_api::LeaseId;
 
 use crate::clock::Now;
 use crate::contacts::{Liveness, PeerContacts};
@@ -15,6 +15,7 @@ use crate::crdt::version_vector::{CLOSED_INCARNATIONS_MAX, OpId, VersionVector};
 use crate::effects::{Effect, Effects};
 use crate::message::SideId;
 use crate::replica::{REMOVE_LEN_MAX, Replica};
+use crate::round::Round;
 
 /// The interval at which this node looks for garbage and asks its peers what they have applied.
 const PERIOD_MS: u64 = 500;
@@ -52,36 +53,6 @@ struct ClosingIncarnations {
     awaited: BTreeSet<OpId>,
 }
 
-/// A barrier. It completes when every reachable peer has applied what this node had at the start,
-/// and this node has applied what each peer had by then.
-#[derive(Debug)]
-struct Round {
-    /// Reports from before this time are ignored.
-    from_ms: u64,
-    mark: VersionVector,
-    had: BTreeMap<NodeId, VersionVector>,
-}
-
-impl Round {
-    fn new(replica: &Replica, from_ms: u64) -> Self {
-        Self { from_ms, mark: replica.map.version.clone(), had: BTreeMap::new() }
-    }
-
-    fn is_complete(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) -> bool {
-        let mut is_complete = now.ms >= self.from_ms;
-        for node in contacts.peers_in_reach() {
-            let report =
-                contacts.peers[&node].report.as_ref().filter(|report| report.at_ms >= self.from_ms);
-            if let Some(report) = report.filter(|report| report.version.covers_all(&self.mark)) {
-                self.had.entry(node).or_insert_with(|| report.version.clone());
-            }
-            is_complete &=
-                self.had.get(&node).is_some_and(|had| replica.map.version.covers_all(had));
-        }
-        is_complete
-    }
-}
-
 impl GarbageCollector {
     pub fn tick(
         &mut self,
@@ -97,7 +68,10 @@ impl GarbageCollector {
             self.side = side.map(|side| (side, replica.own_number()));
             self.leases = None;
         }
-        if self.leases.as_mut().is_some_and(|(round, _)| round.is_complete(replica, contacts, now))
+        if self
+            .leases
+            .as_mut()
+            .is_some_and(|(round, _)| round.is_complete(&replica.map.version, contacts, now))
         {
             self.remove_entries(replica, contacts, now, effects);
         }
@@ -144,7 +118,8 @@ impl GarbageCollector {
         let mine = bound.take(SCAN_LEN_MAX).filter(|(_, id)| removes(*id, replica, contacts));
         let mut leases = mine.map(|(lease, _)| lease.clone()).collect::<Vec<_>>();
         leases.dedup();
-        self.leases = (!leases.is_empty()).then(|| (Round::new(replica, now.ms), leases));
+        self.leases =
+            (!leases.is_empty()).then(|| (Round::new(&replica.map.version, now.ms), leases));
     }
 
     /// Removes some entries of the leases whose round is complete.
@@ -191,7 +166,7 @@ impl GarbageCollector {
         if let Some(ClosingIncarnations { awaited, .. }) =
             self.incarnations.take_if(|incarnations| {
                 incarnations.ended == ended
-                    && incarnations.round.is_complete(replica, contacts, now)
+                    && incarnations.round.is_complete(&replica.map.version, contacts, now)
             })
         {
             awaited
@@ -209,7 +184,7 @@ impl GarbageCollector {
                 .filter(|id| contacts.has_ended(id.incarnation))
                 .collect::<BTreeSet<_>>();
             let has_work = needs_list || !awaited.is_empty();
-            let round = Round::new(replica, now.ms + CLOSE_AFTER_MS);
+            let round = Round::new(&replica.map.version, now.ms + CLOSE_AFTER_MS);
             self.incarnations = has_work.then_some(ClosingIncarnations { round, ended, awaited });
         }
     }

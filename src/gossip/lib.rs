@@ -24,6 +24,7 @@ mod operation_log;
 mod replica;
 mod reservations;
 mod revision;
+mod round;
 mod startup;
 mod sync;
 #[cfg(test)]
