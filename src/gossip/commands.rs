@@ -81,15 +81,17 @@ impl CommandHandler<'_> {
         by: Option<&CredentialName>,
         action: &Action,
     ) -> Attempt {
-        let LeaseHandler { replica, contacts, now, .. } = &self.leases;
-        let advice = match self.free_name(action) {
-            Some(name) if claims.is_enabled => {
-                claims.advise(inquiry, name, &replica.reservations, &replica.map, contacts, *now)
-            }
-            Some(_) | None => Advice::Grant { is_reserved: false },
+        let advice = match action {
+            Action::Register {
+                name,
+                lease,
+                condition: Condition::Free | Condition::Absent,
+                ..
+            } if claims.is_enabled => self.advise(claims, inquiry, name, lease.as_ref()),
+            _ => Advice::Execute { is_reserved: false },
         };
         let is_reserved = match advice {
-            Advice::Grant { is_reserved } => is_reserved,
+            Advice::Execute { is_reserved } => is_reserved,
             Advice::Wait { until_ms } => return Attempt::Pending { until_ms },
         };
 
@@ -101,16 +103,30 @@ impl CommandHandler<'_> {
         Attempt::Executed { executed, is_reserved }
     }
 
-    /// Returns the name that a command would grant only because the name looks free.
-    fn free_name<'a>(&self, action: &'a Action) -> Option<&'a Name> {
-        let Action::Register {
-            name, lease, condition: Condition::Free | Condition::Absent, ..
-        } = action
-        else {
-            return None;
-        };
-        let is_free = self.current(&GrantKey::Name(name.clone())).is_none();
-        (is_free && self.check_lease(lease.as_ref()).is_ok()).then_some(name)
+    /// Returns the next step of a registration that can succeed only if its name is free.
+    fn advise(
+        &self,
+        claims: &mut Claims,
+        inquiry: &mut Inquiry,
+        name: &Name,
+        lease: Option<&LeaseId>,
+    ) -> Advice {
+        let LeaseHandler { replica, contacts, now, .. } = &self.leases;
+        let grants = &replica.map.grants;
+        let slot = grants.names().get(name);
+        let is_taken = slot.is_some_and(|slot| slot.shown(&grants.visibility).is_some());
+        if is_taken || self.check_lease(lease).is_err() {
+            return Advice::Execute { is_reserved: false };
+        }
+
+        if slot.is_some() {
+            inquiry.await_peers(&replica.map, *now);
+        }
+        // The client may be unable to keep its lease alive until it has the response.
+        if let Some(terms) = lease.and_then(|lease| self.leases.view().terms(lease)) {
+            inquiry.limit(terms.ttl_ms * 3 / 4);
+        }
+        claims.advise(inquiry, name, &replica.reservations, &replica.map, contacts, *now)
     }
 
     fn register(

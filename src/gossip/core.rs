@@ -170,7 +170,7 @@ impl Core {
             self.after_pull(from, progress, now, effects);
         }
         self.replica.log.expire(now.ms);
-        self.replica.reservations.expire(now);
+        self.replica.reservations.expire(&self.replica.map, now);
         self.startup.ask_all(&self.contacts, now, effects);
         self.update_startup(now.ms);
     }

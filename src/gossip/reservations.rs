@@ -4,6 +4,7 @@
 //! rules depend on them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_api::{Holder, Name, NodeId};
 
@@ -11,9 +12,10 @@ use crate::clock::Now;
 use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::operation::{Grant, GrantKey};
-use crate::crdt::version_vector::VersionVector;
+use crate::crdt::version_vector::{OpId, VersionVector};
 use crate::effects::{ArbiterResponse, Effect, Effects, Executed};
 use crate::message::{CLAIMS_MAX, Claim, Message};
+use crate::round::Round;
 
 /// How long a reservation lasts if its grant never arrives. This is much longer than a request
 /// waits, so that a late grant makes a competitor admit that it has no reservation.
@@ -37,13 +39,28 @@ struct Reservation {
     node: NodeId,
     inquiry: u64,
     due_ms: u64,
+    /// The grant of the name that has arrived since.
+    grant: Option<OpId>,
+}
+
+impl Reservation {
+    /// Returns whether the reservation has not been replaced by a grant yet. A grant that arrives
+    /// before its lease does not count, because the name still looks free.
+    fn is_needed(&self, map: &ReplicatedMap) -> bool {
+        let is_inactive = |grant: &Arc<Grant>| !map.grants.visibility.is_active(grant);
+        self.grant.is_none_or(|id| map.grants.get(id).is_some_and(is_inactive))
+    }
 }
 
 impl Reservations {
     /// Returns whether a name is neither visible in the map nor reserved.
     fn is_available(&self, name: &Name, map: &ReplicatedMap) -> bool {
         map.grants.shown_entry(&GrantKey::Name(name.clone())).is_none()
-            && !self.by_name.contains_key(name)
+            && !self.is_reserved(name, map)
+    }
+
+    fn is_reserved(&self, name: &Name, map: &ReplicatedMap) -> bool {
+        self.by_name.get(name).is_some_and(|reservation| reservation.is_needed(map))
     }
 
     /// Handles a peer's [`Message::Reserve`], and returns the response.
@@ -61,7 +78,7 @@ impl Reservations {
         for Claim { inquiry, name } in wanted {
             if self.by_name.len() < RESERVATIONS_MAX && self.is_available(&name, map) {
                 let due_ms = now.ms + RESERVATION_MS;
-                self.by_name.insert(name, Reservation { node, inquiry, due_ms });
+                self.by_name.insert(name, Reservation { node, inquiry, due_ms, grant: None });
                 granted.push(inquiry);
             } else {
                 deferred.push(inquiry);
@@ -81,19 +98,20 @@ impl Reservations {
         Message::Reserved { granted, deferred, removed: removed.collect() }
     }
 
-    /// Ends the reservation of a name whose grant has just been applied. If the grant has arrived
-    /// before its lease, the name still looks free, and so the reservation has to stay.
+    /// Records a grant that has just been applied, which usually ends the reservation of its name.
     pub fn note_grant(&mut self, grant: &Grant, map: &ReplicatedMap) {
         if let Holder::Owner(name, _) = &grant.holder
-            && self.by_name.contains_key(name)
-            && (map.grants.visibility.is_active(grant) || map.has_removed(grant.id))
+            && let Some(reservation) = self.by_name.get_mut(name)
         {
-            self.by_name.remove(name);
+            reservation.grant = Some(grant.id);
+            if !reservation.is_needed(map) {
+                self.by_name.remove(name);
+            }
         }
     }
 
-    pub fn expire(&mut self, now: Now) {
-        self.by_name.retain(|_, reservation| now.ms < reservation.due_ms);
+    pub fn expire(&mut self, map: &ReplicatedMap, now: Now) {
+        self.by_name.retain(|_, held| now.ms < held.due_ms && held.is_needed(map));
     }
 }
 
@@ -108,6 +126,9 @@ pub struct Inquiry {
     claim: Option<(NodeId, Name)>,
     /// The arbiter's response to the claim.
     response: Option<ArbiterResponse>,
+    /// Present if the name has a grant whose lease has ended here. A peer that has not heard of
+    /// that yet may accept a keep-alive, which would bring the grant back.
+    round: Option<Round>,
 }
 
 /// The result of one attempt to execute a registration.
@@ -120,9 +141,9 @@ pub enum Attempt {
     Pending { until_ms: u64 },
 }
 
-/// The next step of a request for a name that looks free.
+/// The next step of a registration.
 pub enum Advice {
-    Grant { is_reserved: bool },
+    Execute { is_reserved: bool },
     Wait { until_ms: u64 },
 }
 
@@ -136,7 +157,14 @@ impl Inquiry {
     /// Begins an inquiry that takes at most [`Inquiry::wait_ms`]. `id` must
     /// differ from the ids of this node's other inquiries, including those of earlier incarnations.
     pub fn new(id: u64, wait_ms: u64, now: Now) -> Self {
-        Self { id, began_ms: now.ms, deadline_ms: now.ms + wait_ms, claim: None, response: None }
+        Self {
+            id,
+            began_ms: now.ms,
+            deadline_ms: now.ms + wait_ms,
+            claim: None,
+            response: None,
+            round: None,
+        }
     }
 
     /// Records the response from an [`Effect::Reserved`].
@@ -147,6 +175,16 @@ impl Inquiry {
     /// Returns whether an arbiter may be keeping a reservation that nobody will use.
     pub fn has_claim(&self) -> bool {
         self.claim.is_some()
+    }
+
+    /// Makes the inquiry take at most this long.
+    pub(crate) fn limit(&mut self, wait_ms: u64) {
+        self.deadline_ms = self.deadline_ms.min(self.began_ms + wait_ms);
+    }
+
+    /// Makes the inquiry wait until all peers know that the name's former grants are inactive.
+    pub(crate) fn await_peers(&mut self, map: &ReplicatedMap, now: Now) {
+        self.round.get_or_insert_with(|| Round::new(&map.version, now.ms));
     }
 
     /// Records that the name was granted. The grant itself ends the reservation.
@@ -168,6 +206,9 @@ pub struct Claims {
     /// False while some node may not understand claims.
     pub is_enabled: bool,
     by_arbiter: BTreeMap<NodeId, ArbiterQueue>,
+    /// True if the round of some inquiry is incomplete. All rounds share the peers' reports.
+    wants_reports: bool,
+    next_reports_ms: u64,
 }
 
 /// The claims that wait for the next message to one arbiter.
@@ -184,7 +225,7 @@ struct ArbiterQueue {
 
 impl Claims {
     pub fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, by_arbiter: BTreeMap::new() }
+        Self { is_enabled, by_arbiter: BTreeMap::new(), wants_reports: false, next_reports_ms: 0 }
     }
 
     /// Advances the inquiry of a name that looks free in the map.
@@ -199,12 +240,17 @@ impl Claims {
     ) -> Advice {
         let is_trusted = contacts.is_stable(now) && now.ms < inquiry.began_ms + INQUIRY_MS_MAX;
         let is_late = now.ms >= inquiry.deadline_ms;
+        let round = inquiry.round.as_mut();
+        let has_reports = round.is_none_or(|round| round.is_complete(&map.version, contacts, now));
+        self.wants_reports |= !has_reports;
         if inquiry.has_claim() {
             return match &inquiry.response {
-                Some(ArbiterResponse::Yes { after }) if map.version.covers_all(after) => {
-                    Advice::Grant { is_reserved: is_trusted }
+                Some(ArbiterResponse::Yes { after })
+                    if has_reports && map.version.covers_all(after) =>
+                {
+                    Advice::Execute { is_reserved: is_trusted }
                 }
-                _ if is_late => Advice::Grant { is_reserved: false },
+                _ if is_late => Advice::Execute { is_reserved: false },
                 None => Advice::Wait { until_ms: inquiry.deadline_ms },
                 // A grant that the arbiter has already removed may still be on its way here, and
                 // would win the conflict with a new grant.
@@ -218,16 +264,16 @@ impl Claims {
 
         match contacts.arbiter(name) {
             // This node is the arbiter. It grants the name in this step, so it reserves nothing.
-            None if !reservations.by_name.contains_key(name) => {
-                Advice::Grant { is_reserved: is_trusted }
+            None if has_reports && !reservations.is_reserved(name, map) => {
+                Advice::Execute { is_reserved: is_trusted }
             }
-            _ if is_late => Advice::Grant { is_reserved: false },
+            _ if is_late => Advice::Execute { is_reserved: false },
             None => inquiry.pause(now),
             Some(arbiter) => {
                 let queue = self.by_arbiter.entry(arbiter).or_default();
                 let is_silent = |from_ms| !contacts.has_heard_since(arbiter, from_ms, now);
                 if queue.silent_from_ms.is_some_and(|ms| ms <= now.ms && is_silent(ms)) {
-                    return Advice::Grant { is_reserved: false };
+                    return Advice::Execute { is_reserved: false };
                 }
                 queue.wanted.push(Claim { inquiry: inquiry.id, name: name.clone() });
                 inquiry.claim = Some((arbiter, name.clone()));
@@ -249,6 +295,12 @@ impl Claims {
     /// the claims of one millisecond share a message. Waiting for the response would save more
     /// messages, but would cost up to a second round trip.
     pub fn send(&mut self, contacts: &PeerContacts, now: Now, effects: &mut Effects) -> bool {
+        if self.wants_reports && now.ms >= self.next_reports_ms {
+            self.wants_reports = false;
+            self.next_reports_ms = now.ms + 1 + contacts.round_trip_ms() / 4;
+            contacts.ask_applied(None, effects);
+        }
+
         let mut has_more = false;
         for (arbiter, queue) in &mut self.by_arbiter {
             let len = queue.wanted.len() + queue.withdrawn.len();

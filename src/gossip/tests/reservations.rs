@@ -261,12 +261,12 @@ fn a16_a_reservation_ends_with_its_request_or_some_time_after_its_node() {
 
 /// Checks that the pending registration waits until node 3's operations can reach another node, and
 /// returns its response.
-fn after_link_from_3(mut cluster: TestCluster, mut clients: Clients, to: NodeId) -> Response {
-    clients.run(&mut cluster, 20);
+fn after_link_from_3(cluster: &mut TestCluster, clients: &mut Clients, to: NodeId) -> Response {
+    clients.run(cluster, 20);
     assert_eq!(clients.pending.len(), 1, "{:?}", clients.responses);
     cluster.heal();
     cluster.with(3, |core, now, effects| core.connected(to, now, effects));
-    clients.run(&mut cluster, 20);
+    clients.run(cluster, 20);
     clients.responses.pop().unwrap()
 }
 
@@ -279,7 +279,7 @@ fn a16_a_node_waits_for_a_grant_that_the_arbiter_has_already_removed() {
     cluster.execute(3, unregister(&names[0], None));
     cluster.run(5);
     clients.begin(&mut cluster, 1, register(&names[0], "later", Condition::Free), TIMEOUT_MS);
-    assert!(after_link_from_3(cluster, clients, 1).is_reserved);
+    assert!(after_link_from_3(&mut cluster, &mut clients, 1).is_reserved);
 }
 
 #[test]
@@ -294,7 +294,51 @@ fn a16_a_reservation_outlasts_a_grant_that_arrives_before_its_lease() {
     clients.run(&mut cluster, 5);
     assert!(clients.responses.pop().unwrap().is_reserved);
     clients.begin(&mut cluster, 2, register(&names[0], "second", Condition::Free), TIMEOUT_MS);
-    assert_eq!(after_link_from_3(cluster, clients, 2).granted, None);
+    assert_eq!(after_link_from_3(&mut cluster, &mut clients, 2).granted, None);
+
+    cluster.execute(2, unregister(&names[0], None));
+    cluster.run(5);
+    assert!(clients.register(&mut cluster, &names[0], TIMEOUT_MS).is_reserved);
+}
+
+#[test]
+fn a16_a_name_is_not_granted_while_a_late_keep_alive_can_bring_its_lease_back() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+    let lease = cluster.lease(1, 1_000);
+    cluster.register_with(1, &names[0], "late", &lease);
+    cluster.run(1_450);
+    cluster.block_one_way(1, 3);
+    cluster.block_one_way(3, 1);
+    cluster.block_one_way(3, 2);
+    while cluster.owner(2, &names[0]).is_some() {
+        cluster.run(1);
+    }
+    cluster.keep(3, &lease).expect("node 3 has not heard of the expiry");
+    clients.begin(&mut cluster, 1, register(&names[0], "next", Condition::Free), TIMEOUT_MS);
+    assert_eq!(after_link_from_3(&mut cluster, &mut clients, 1).granted, None);
+
+    // Without a late keep-alive, the name is granted as soon as it is free.
+    while cluster.owner(1, &names[0]).is_some() {
+        cluster.run(1);
+    }
+    assert!(clients.register(&mut cluster, &names[0], TIMEOUT_MS).is_reserved);
+}
+
+#[test]
+fn a16_a_request_does_not_wait_until_its_lease_has_expired() {
+    let config = SimConfig { delay_ms_max: 500, ..SimConfig::default() };
+    let mut cluster = TestCluster::new(1, 3, config);
+    let mut clients = Clients::default();
+    cluster.run(5_000);
+    cluster.pause(2);
+    let lease = cluster.lease(1, 1_000);
+    for name in (0..10).map(|at| text(&format!("n{at}"))) {
+        let action = Action::register(name, text("o"), Meta::empty(), Some(lease.clone()));
+        clients.begin(&mut cluster, 1, action, 30_000);
+    }
+    clients.run(&mut cluster, 750);
+    assert_eq!(clients.responses.iter().filter(|it| it.granted.is_some()).count(), 10);
 }
 
 #[test]
