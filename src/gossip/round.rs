@@ -29,10 +29,39 @@ impl Round {
             let report =
                 contacts.peers[&node].report.as_ref().filter(|report| report.at_ms >= self.from_ms);
             if let Some(report) = report.filter(|report| report.version.covers_all(&self.mark)) {
-                self.had.entry(node).or_insert_with(|| report.version.clone());
+                // Keep the first vector, which a busy peer cannot outrun, unless the peer has lost
+                // those operations in a restart. They would never arrive.
+                if self.had.get(&node).is_none_or(|had| !report.version.covers_all(had)) {
+                    self.had.insert(node, report.version.clone());
+                }
             }
             is_complete &= self.had.get(&node).is_some_and(|had| own.covers_all(had));
         }
         is_complete
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::contacts::{Liveness, PeerReport};
+    use crate::crdt::version_vector::Incarnation;
+
+    #[test]
+    fn a_round_does_not_wait_for_operations_that_a_peer_has_lost() {
+        let now = Now { ms: 0, wall_ms: 0 };
+        let me = Incarnation { node: 1, bits: 1 };
+        let own = VersionVector::default();
+        let ahead = VersionVector::from_iter([(Incarnation { node: 2, bits: 1 }, 1)]);
+        let mut contacts = PeerContacts::new(me, &[2], [].into(), 0, now);
+        let mut round = Round::new(&own, now.ms);
+
+        let side = contacts.side();
+        for (version, is_complete) in [(ahead, false), (own.clone(), true)] {
+            let peer = contacts.peers.get_mut(&2).unwrap();
+            peer.liveness = Liveness::Alive;
+            peer.report = Some(PeerReport { version, side, at_ms: now.ms });
+            assert_eq!(round.is_complete(&own, &contacts, now), is_complete);
+        }
     }
 }
