@@ -15,6 +15,9 @@ pub struct ChangeLog {
     has_changes: bool,
     /// Each changed key, with its visible entry before the first change.
     pub keys: BTreeMap<GrantKey, Option<Entry>>,
+    /// Changed keys that wait for the end of the step or their next change. They are kept apart, so
+    /// that a step with many of them does not examine them all after each operation.
+    waiting: BTreeMap<GrantKey, Option<Entry>>,
     /// The losers of new conflict records.
     pub losers: BTreeSet<OpId>,
 }
@@ -36,7 +39,9 @@ impl ChangeLog {
     pub(super) fn note_key(&mut self, holder: &Holder, before: impl FnOnce() -> Option<Entry>) {
         self.has_changes = true;
         if self.is_watched {
-            self.keys.entry(GrantKey::of(holder)).or_insert_with(before);
+            let key = GrantKey::of(holder);
+            let earlier = self.waiting.remove(&key);
+            self.keys.entry(key).or_insert_with(|| earlier.unwrap_or_else(before));
         }
     }
 
@@ -45,18 +50,54 @@ impl ChangeLog {
         self.losers.extend(self.is_watched.then_some(loser));
     }
 
-    /// Drains the changes, if there are any. Keys for which `waits` returns true stay in the log.
-    pub(super) fn take(&mut self, waits: impl Fn(&GrantKey) -> bool) -> Option<Self> {
+    /// Drains the changes, if there are any. Until the end of the step, keys for which `waits`
+    /// returns true stay in the log. Its result may change only when the key does.
+    pub(super) fn take(
+        &mut self,
+        is_end_of_step: bool,
+        waits: impl Fn(&GrantKey) -> bool,
+    ) -> Option<Self> {
         if !self.has_changes {
             return None;
         }
-        let keys = self.keys.extract_if(.., |key, _| waits(key)).collect::<BTreeMap<_, _>>();
+        let mut waiting = std::mem::take(&mut self.waiting);
+        if is_end_of_step {
+            self.keys.append(&mut waiting);
+        } else {
+            waiting.extend(self.keys.extract_if(.., |key, _| waits(key)));
+        }
         let rest = Self {
             is_watched: self.is_watched,
-            has_changes: !keys.is_empty(),
-            keys,
+            has_changes: !waiting.is_empty(),
+            waiting,
             ..Self::default()
         };
         Some(std::mem::replace(self, rest))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use test_kit::text;
+
+    use super::*;
+
+    #[test]
+    fn a_waiting_key_is_examined_only_when_it_changes() {
+        let mut log = ChangeLog::default();
+        log.watch();
+        let examined = Cell::new(0);
+        let waits = |_: &GrantKey| {
+            examined.set(examined.get() + 1);
+            true
+        };
+        for at in 0..100 {
+            log.note_key(&Holder::Owner(text(&format!("n{at}")), text("o")), || None);
+            assert!(log.take(false, waits).unwrap().keys.is_empty());
+        }
+        assert_eq!(log.take(true, waits).unwrap().keys.len(), 100);
+        assert_eq!((examined.get(), log.has_changes()), (100, false));
     }
 }

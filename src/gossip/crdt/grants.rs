@@ -359,10 +359,8 @@ impl GrantTable {
     /// because a competing grant that comes and goes within one step was never visible, and must
     /// not appear to displace the owner.
     pub fn take_changes(&mut self, is_end_of_step: bool) -> Option<ChangeLog> {
-        self.change_log.take(|key| match key {
-            GrantKey::Name(name) => {
-                !is_end_of_step && self.names.get(name).is_some_and(GrantSlot::is_contested)
-            }
+        self.change_log.take(is_end_of_step, |key| match key {
+            GrantKey::Name(name) => self.names.get(name).is_some_and(GrantSlot::is_contested),
             GrantKey::Member(..) => false,
         })
     }
