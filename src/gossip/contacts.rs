@@ -46,7 +46,8 @@ pub struct Peer {
     pub liveness: Liveness,
     /// The send time of the last ping that the peer responded to directly.
     pub responded_ms: Option<u64>,
-    /// The round-trip time of that ping.
+    /// The round-trip time of that ping. Reservations do not use the window's slowly rising
+    /// estimate, because they must allow for a link that has just become slow.
     round_trip_ms: u64,
     /// True if the peer was sure in its last pong.
     says_sure: bool,

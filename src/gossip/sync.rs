@@ -77,7 +77,7 @@ struct Pull {
     /// The part that was last asked for, and the number of failed tries.
     part: PullPart,
     tries: u32,
-    /// The peer's version vector in its first response.
+    /// The peer's version vector in its first response, and finally also in its last one.
     announced: Option<VersionVector>,
     /// True if the peer was sure in its last response.
     is_sure: bool,
@@ -484,7 +484,7 @@ impl SyncHandler<'_> {
             self.replica.apply_all(operations, self.now);
             return PullProgress::Stale;
         };
-        pull.announced.get_or_insert(version);
+        let announced = pull.announced.get_or_insert_with(|| version.clone());
         pull.is_sure = is_sure;
         let part = match &mut pull.state {
             None => {
@@ -508,6 +508,8 @@ impl SyncHandler<'_> {
             self.ask_for(pull, part, effects);
             return PullProgress::Some;
         }
+        // The other batches of this window may be lost, or be late on another route.
+        announced.merge(&version);
         let is_merging = pull.is_merging();
         self.exchange.pull = Some(pull);
         if is_merging { PullProgress::Some } else { self.end_pull() }

@@ -5,6 +5,7 @@ use quorate_api::Rejection;
 use super::cluster::{SimConfig, TestCluster, granted};
 use super::lease_scenarios::{bound_lease, differs_within};
 use crate::contacts::Liveness;
+use crate::message::{Message, OperationsPage};
 
 fn healthy_cluster(size: u64) -> TestCluster {
     TestCluster::new(1, size, SimConfig::default())
@@ -128,4 +129,28 @@ fn a1_the_ends_of_a_chain_of_four_get_each_others_entries_and_their_expiry() {
     assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 4]);
     cluster.run(8_000);
     assert_eq!(cluster.owners("x"), vec![None; 4]);
+}
+
+#[test]
+fn a5_a_catch_up_is_incomplete_if_only_the_last_batch_of_a_window_has_arrived() {
+    let mut cluster = healthy_cluster(2);
+    cluster.partition(&[&[1], &[2]]);
+    cluster.run(2_000);
+    cluster.heal();
+    while cluster.liveness(2, 1) != Liveness::CatchingUp {
+        cluster.run(1);
+    }
+
+    let first = cluster.nodes[&1].version().clone();
+    granted(cluster.register(1, "x", "o"));
+    let last = cluster.nodes[&1].version().clone();
+    for (version, more) in [(first, true), (last, false)] {
+        let id = cluster.pulls[&(2, 1)];
+        let page = OperationsPage { id, version, operations: vec![], more, is_sure: true, hlc: 0 };
+        let response = Message::Operations(page).straight();
+        cluster.with(2, |core, now, effects| core.receive(1, response, now, effects));
+    }
+    assert_eq!(cluster.liveness(2, 1), Liveness::CatchingUp);
+    cluster.run(200);
+    assert_eq!(cluster.liveness(2, 1), Liveness::Alive);
 }
