@@ -253,18 +253,16 @@ impl CommandHandler<'_> {
     /// change.
     fn keep(&mut self, holder: &Holder, own_grant: OpId, meta: &Meta) -> Executed {
         let shown = self.shown(holder).expect("the caller holds it");
-        let operation = if shown.entry().meta == *meta {
-            shown.changed().id
+        let newest = shown.newest();
+        // Metadata that only a sibling grant has would disappear with that grant.
+        let operation = if newest.grant.id == own_grant && newest.meta() == meta {
+            newest.changed().id
         } else {
             self.set_meta(own_grant, meta)
         };
-        let mut entry = self.shown(holder).expect("the caller holds it").entry();
         // If a holder has several grants, each keeps its own fencing token.
-        let grant = self.leases.replica.map.grants.get(own_grant).expect("the caller holds it");
-        entry.token = Token::Ap(grant.token());
-        entry.lease = grant.lease.clone();
-        entry.node = own_grant.incarnation.node;
-        entry.since = grant.since;
+        let held = self.leases.replica.map.grants.current(own_grant).expect("the caller holds it");
+        let entry = entries::of_grant(held);
         Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
     }
 

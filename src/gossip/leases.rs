@@ -266,9 +266,11 @@ impl LeaseHandler<'_> {
             let lost =
                 map.records.lost(lease).take(room).map(|record| record.shown()).collect::<Vec<_>>();
             room -= lost.len();
+            let digests = map.grants.digests(lease);
             Ok(KeepAliveReply {
                 expires_in_ms,
-                digest: map.grants.digest(lease),
+                digest: digests.tokens,
+                meta_digest: Some(digests.revisions),
                 ended,
                 unconfirmed,
                 lost,

@@ -68,6 +68,10 @@ pub struct KeepAliveReply {
     pub expires_in_ms: u64,
     /// The digest of the fencing tokens that the lease holds.
     pub digest: TokenDigest,
+    /// `ap`: the digest of the revisions of the same grants, which changes with their metadata
+    /// (protocol H11). It is not encoded, because only `cp` sends this type between servers.
+    #[serde(skip)]
+    pub meta_digest: Option<TokenDigest>,
     /// The tokens of the request that the lease no longer holds.
     pub ended: Vec<Token>,
     /// `ap`: the tokens of the request whose grants are neither visible on this server nor known to
@@ -86,7 +90,8 @@ impl KeepAliveReply {
 }
 
 /// A digest of a set of tokens: the XOR of the first 8 bytes of the SHA-256 of each token's text.
-/// In JSON it is 16 hexadecimal digits. The default is the digest of no tokens.
+/// In JSON it is 16 hexadecimal digits. The default is the digest of no tokens. The digest of a set
+/// of revisions is computed in the same way.
 ///
 /// ```
 /// use quorate_api::{Token, TokenDigest};
@@ -103,6 +108,11 @@ impl TokenDigest {
     pub fn toggle(&mut self, token: impl fmt::Display) {
         let hash = digest(&SHA256, token.to_string().as_bytes());
         self.0 ^= u64::from_be_bytes(*hash.as_ref().first_chunk().expect("a SHA-256 has 32 bytes"));
+    }
+
+    /// Toggles all tokens of another digest.
+    pub fn toggle_all(&mut self, other: Self) {
+        self.0 ^= other.0;
     }
 }
 

@@ -126,6 +126,10 @@ pub struct KeptAliveBody {
     /// SHA-256 of each token, as 16 hexadecimal digits. If it differs from your own digest, send
     /// your `tokens` to find out which are missing.
     pub digest: String,
+    /// `ap`: the same kind of digest, of the `revision` of each of those entries. If it differs
+    /// from the digest of the revisions that your last writes returned, write the metadata again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub meta_digest: Option<String>,
     /// The `tokens` of the request that the lease no longer holds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended: Vec<String>,
@@ -159,6 +163,9 @@ pub struct KeepAliveResultBody {
     /// The digest of the lease's fencing tokens. Present with status 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
+    /// `ap`: the digest of the revisions of the lease's entries. Present with status 200.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub meta_digest: Option<String>,
     /// The conflicts that the lease has lost. Present with status 200, if there are any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<ConflictBody>,
@@ -235,11 +242,12 @@ pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
     let body = KeptAliveBody {
         expires_in_ms: kept.expires_in_ms,
         digest: kept.digest.to_string(),
+        meta_digest: kept.meta_digest.map(|digest| digest.to_string()),
         ended: texts(&kept.ended),
         unconfirmed: texts(&kept.unconfirmed),
         lost: kept.lost.iter().map(ConflictBody::of).collect(),
     };
-    bytes(64, &body)
+    bytes(96, &body)
 }
 
 /// Writes the response to a keep-alive of many leases. The results are in the order of the leases.
@@ -264,6 +272,7 @@ impl KeepAliveResultBody {
                 status: 200,
                 expires_in_ms: Some(kept.expires_in_ms),
                 digest: Some(kept.digest.to_string()),
+                meta_digest: kept.meta_digest.map(|digest| digest.to_string()),
                 lost: kept.lost.iter().map(ConflictBody::of).collect(),
                 ..Self::default()
             },
@@ -285,9 +294,16 @@ impl KeepAliveResultBody {
     fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Rejection>, DecodeError> {
         match (self.status, self.expires_in_ms.zip(self.digest), self.code) {
             (200, Some((expires_in_ms, digest)), _) => {
-                KeptAliveBody { expires_in_ms, digest, lost: self.lost, ..KeptAliveBody::default() }
-                    .read(mode)
-                    .map(Ok)
+                let Self { meta_digest, lost, .. } = self;
+                KeptAliveBody {
+                    expires_in_ms,
+                    digest,
+                    meta_digest,
+                    lost,
+                    ..KeptAliveBody::default()
+                }
+                .read(mode)
+                .map(Ok)
             }
             (status, _, Some(code)) => {
                 let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
@@ -306,6 +322,7 @@ impl KeptAliveBody {
         Ok(KeepAliveReply {
             expires_in_ms: self.expires_in_ms,
             digest: self.digest.parse()?,
+            meta_digest: self.meta_digest.map(|digest| digest.parse()).transpose()?,
             ended: tokens(&self.ended)?,
             unconfirmed: tokens(&self.unconfirmed)?,
             lost: self

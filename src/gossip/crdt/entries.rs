@@ -69,13 +69,13 @@ impl GrantSlot {
     }
 
     /// Returns the grants that have a lease, except those outranked by another holder's counted
-    /// grant.
-    pub(super) fn unbeaten(&self) -> Vec<Arc<Grant>> {
+    /// grant. Each comes with the stamp of its last change.
+    pub(super) fn unbeaten(&self) -> Vec<(Arc<Grant>, Stamp)> {
         let winner = self.counted().map(|held| &held.grant.holder);
-        let leased = self.held.iter().map(|held| &held.grant).filter(|grant| grant.lease.is_some());
+        let leased = self.held.iter().filter(|held| held.grant.lease.is_some());
         leased
-            .filter(|grant| winner.is_none_or(|winner| *winner == grant.holder))
-            .cloned()
+            .filter(|held| winner.is_none_or(|winner| *winner == held.grant.holder))
+            .map(|held| (Arc::clone(&held.grant), held.changed()))
             .collect()
     }
 
@@ -116,12 +116,8 @@ impl<'a> ShownEntry<'a> {
         Some(Self { best, siblings, hidden: true })
     }
 
-    /// Returns when the entry last changed.
-    pub fn changed(&self) -> Stamp {
-        self.newest().changed()
-    }
-
-    fn newest(&self) -> &'a CurrentGrant {
+    /// Returns the grant that has changed last, whose metadata is shown.
+    pub fn newest(&self) -> &'a CurrentGrant {
         self.siblings.iter().copied().max_by_key(|held| held.changed()).unwrap_or(self.best)
     }
 

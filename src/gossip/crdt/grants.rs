@@ -15,10 +15,10 @@ use quorate_api::{
 
 use super::change_log::ChangeLog;
 use super::charges::MapCharges;
-use super::entries::{GrantSlot, ShownEntry};
+use super::entries::{GrantSlot, ShownEntry, revision};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
-use super::version_vector::{Fingerprint, Incarnation, OpId, VersionVector};
+use super::version_vector::{Fingerprint, Incarnation, OpId, Stamp, VersionVector};
 use super::visibility::Visibility;
 
 /// Totals of the visible entries.
@@ -48,9 +48,28 @@ impl GroupMembers {
 #[derive(Clone, Debug, Default)]
 struct BoundGrants {
     all: BTreeSet<BoundGrant>,
-    /// The digest of the grants that are not outranked by another holder's grant. These are visible
-    /// on this node while the lease is live.
-    digest: TokenDigest,
+    digests: LeaseDigests,
+}
+
+/// The digests of a lease's grants that are not outranked by another holder's grant. These grants
+/// are visible on this node while the lease is live.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeaseDigests {
+    pub tokens: TokenDigest,
+    pub revisions: TokenDigest,
+}
+
+impl LeaseDigests {
+    fn toggle(&mut self, grant: &Grant, changed: Stamp) {
+        let of_token = TokenDigest::from_iter([Token::Ap(grant.token())]);
+        self.tokens.toggle_all(of_token);
+        if changed.id == grant.id && changed.hlc == grant.hlc {
+            // The first revision of a grant has the text of its fencing token.
+            self.revisions.toggle_all(of_token);
+        } else {
+            self.revisions.toggle(revision(changed));
+        }
+    }
 }
 
 /// A grant in the index of its lease, ordered as the lease's entries are listed.
@@ -105,7 +124,7 @@ impl Eq for BoundGrant {}
 ///   neither misses a lease nor collects a live one. `revoked` is a subset of it.
 /// - A key's counted entry is the one that lookups return, unless a lease is stale. Events are
 ///   derived from counted entries, so watchers see the same state as lookups.
-/// - The totals and each lease's digest equal the result of a full recount. They are updated
+/// - The totals and each lease's digests equal the result of a full recount. They are updated
 ///   incrementally, and a wrong digest would hide a lost entry from its holder.
 #[derive(Clone, Debug, Default)]
 pub struct GrantTable {
@@ -190,9 +209,9 @@ impl GrantTable {
         self.by_lease.get(lease).into_iter().flat_map(|bound| &bound.all).map(|bound| bound.0.id)
     }
 
-    /// Returns the digest of the tokens that a live lease holds here (protocol H1).
-    pub fn digest(&self, lease: &LeaseId) -> TokenDigest {
-        self.by_lease.get(lease).map(|bound| bound.digest).unwrap_or_default()
+    /// Returns the digests of the grants that a live lease holds here (protocol H1, H11).
+    pub fn digests(&self, lease: &LeaseId) -> LeaseDigests {
+        self.by_lease.get(lease).map(|bound| bound.digests).unwrap_or_default()
     }
 
     /// Returns the grants that are bound to a lease, after the one that a [cursor](lease::cursor)
@@ -404,9 +423,9 @@ impl GrantTable {
         let unbeaten = slot.unbeaten();
         if unbeaten != were_unbeaten {
             // A grant that is in both lists is toggled twice.
-            for grant in were_unbeaten.iter().chain(&unbeaten) {
+            for (grant, changed) in were_unbeaten.iter().chain(&unbeaten) {
                 let bound = grant.lease.as_ref().and_then(|lease| self.by_lease.get_mut(lease));
-                bound.into_iter().for_each(|bound| bound.digest.toggle(Token::Ap(grant.token())));
+                bound.into_iter().for_each(|bound| bound.digests.toggle(grant, *changed));
             }
         }
         self.count(holder, before, after, is_contested);
@@ -534,15 +553,19 @@ impl GrantTable {
         let unbeaten = self
             .slots()
             .flat_map(GrantSlot::unbeaten)
-            .map(|grant| grant.id)
+            .map(|(grant, _)| grant.id)
             .collect::<BTreeSet<_>>();
         for (lease, bound) in &self.by_lease {
             let held = self
                 .bound_to(lease)
                 .filter(|id| unbeaten.contains(id))
-                .filter_map(|id| self.get(id));
-            let digest = held.map(|grant| Token::Ap(grant.token())).collect::<TokenDigest>();
-            assert_eq!(bound.digest, digest, "the digest of a lease matches a full recount");
+                .filter_map(|id| self.current(id))
+                .collect::<Vec<_>>();
+            let digests = LeaseDigests {
+                tokens: held.iter().map(|held| Token::Ap(held.grant.token())).collect(),
+                revisions: held.iter().map(|held| revision(held.changed())).collect(),
+            };
+            assert_eq!(bound.digests, digests, "the digests of a lease match a full recount");
         }
     }
 }

@@ -118,6 +118,7 @@ async fn an_invalid_lease_is_rejected_with_the_reason() {
 async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
     let (server, cp) = scripted().await;
     let lost = KeepAliveReply {
+        meta_digest: None,
         expires_in_ms: 7,
         digest: [7].into_iter().collect(),
         ended: vec![Token::Cp(8)],

@@ -335,6 +335,7 @@ fn add_forwarded_requests(golden: &mut Golden) {
     let renewed = KeepAliveReply {
         expires_in_ms: 5_000,
         digest: [2].into_iter().collect(),
+        meta_digest: None,
         ended: vec![Token::Cp(4)],
         unconfirmed: vec![Token::Cp(3)],
         lost: vec![lost],
