@@ -2,8 +2,8 @@
 
 use comfy_table::{Table, presets};
 use quorate_api::{
-    Action, DeleteOutcome, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
-    QueryResult, Rejection, Reply, lease, write,
+    Action, Code, DeleteOutcome, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance,
+    Query, QueryResult, Rejection, Reply, lease, write,
 };
 
 use super::Exit;
@@ -263,6 +263,17 @@ pub(super) fn print_rejection(rejection: &Rejection, subject: &str, format: Form
     let row = problem.code.row();
     match (format, problem.current) {
         (Format::Json, _) => print_json(&write::problem(&problem)),
+        (Format::Text, Some(entry @ Entry { lease: Some(lease), .. }))
+            if problem.code == Code::MemberLeased =>
+        {
+            eprintln!(
+                "rejected, {}: {} with the lease {lease}\nlet the process that holds the member \
+                 change it, or add --lease {lease}; to remove the member, stop that process, or \
+                 use `quorate leave`",
+                row.text,
+                describe(entry)
+            );
+        }
         (Format::Text, Some(entry)) => {
             // The lease matters, because the same owner may hold the name under another lease.
             let lease = entry

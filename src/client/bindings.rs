@@ -148,13 +148,14 @@ impl Bindings {
     ///
     /// Rejoining would take the membership from the twin, which would then take it back. An older
     /// fencing token belongs to a predecessor, which is dead or will yield to this client. In `cp`,
-    /// a twin inherits this client's fencing token.
+    /// a twin inherits this client's fencing token. A membership without a lease has no process
+    /// that could yield, and would never expire.
     pub fn is_later_twin(&self, listed: &Entry, present: &LeaseId) -> bool {
-        let is_own =
-            listed.lease.as_ref().is_some_and(|lease| lease == present || self.is_former(lease));
+        let is_foreign =
+            listed.lease.as_ref().is_some_and(|lease| lease != present && !self.is_former(lease));
         let last_token =
             self.entries.get(&listed.holder).map(|binding| binding.state.borrow().token);
-        !is_own && last_token.is_none_or(|last| listed.token >= last)
+        is_foreign && last_token.is_none_or(|last| listed.token >= last)
     }
 
     /// Adds an entry that a command has bound to a lease. Returns a receiver for the entry's state.

@@ -193,6 +193,11 @@ impl CommandHandler<'_> {
     ) -> Result<Executed, Rejected> {
         self.check_lease(lease)?;
         let siblings = self.shown(&holder).map(|shown| shown.siblings).unwrap_or_default();
+        if lease.is_none()
+            && let Some(leased) = siblings.iter().find(|held| held.grant.lease.is_some())
+        {
+            return Err(Box::new(Rejection::MemberLeased { current: entries::of_grant(leased) }));
+        }
         let own_grant = siblings
             .iter()
             .find(|held| held.grant.lease.as_ref() == lease)

@@ -240,6 +240,7 @@ pub fn limit_rejected_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outco
         let Outcome::Rejected(
             Rejection::NameTaken { current }
             | Rejection::NameExists { current }
+            | Rejection::MemberLeased { current }
             | Rejection::TokenStale { current: Some(current) }
             | Rejection::RevisionStale { current: Some(current) },
         ) = outcome

@@ -42,7 +42,8 @@ fn the_same_owner_or_member_keeps_its_metadata_unless_new_metadata_is_given() {
         assert_eq!(run("register config --owner a --if-absent", 1)["code"], "name_exists");
         assert_eq!(run("register config --owner b", 1)["code"], "name_taken");
         assert_eq!(run("register config --owner b --takeover", 0)["meta"], json!({}));
-        assert_eq!(run("join web a --meta {}", 0)["meta"], json!({}));
+        assert_eq!(run("join web a --meta {}", 1)["code"], "member_leased");
+        assert_eq!(run("join web a --meta {} --lease shift", 0)["meta"], json!({}));
     }
 }
 

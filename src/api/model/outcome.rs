@@ -71,4 +71,6 @@ pub enum Rejection {
     LeaseTaken,
     /// The lease belongs to another credential.
     LeaseForeign,
+    /// The member has a live lease, and the join has none.
+    MemberLeased { current: Entry },
 }

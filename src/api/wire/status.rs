@@ -17,6 +17,7 @@ pub enum Code {
     TokenStale,
     RevisionStale,
     NameExists,
+    MemberLeased,
     LeaseUnknown,
     LeaseExpired,
     LeaseTaken,
@@ -145,6 +146,14 @@ pub static CODE_TABLE: &[CodeRow] = {
             "The entry has changed since that revision.",
         ),
         row(NameExists, "name_exists", Rejection, 412, None, "The name is already registered."),
+        row(
+            MemberLeased,
+            "member_leased",
+            Rejection,
+            409,
+            None,
+            "The member has a lease, and this join has none.",
+        ),
         row(LeaseUnknown, "lease_unknown", Rejection, 404, None, "There is no lease with that id."),
         row(
             LeaseExpired,
@@ -433,6 +442,7 @@ pub fn rejection_code(rejection: &Rejection) -> Code {
         Rejection::TokenStale { .. } => Code::TokenStale,
         Rejection::RevisionStale { .. } => Code::RevisionStale,
         Rejection::NameExists { .. } => Code::NameExists,
+        Rejection::MemberLeased { .. } => Code::MemberLeased,
         Rejection::LeaseUnknown => Code::LeaseUnknown,
         Rejection::LeaseExpired => Code::LeaseExpired,
         Rejection::LeaseTaken => Code::LeaseTaken,
@@ -451,6 +461,9 @@ pub(super) fn code_rejection(
         Code::TokenStale => Rejection::TokenStale { current },
         Code::RevisionStale => Rejection::RevisionStale { current },
         Code::NameExists => Rejection::NameExists { current: current.ok_or(DecodeError::NoEntry)? },
+        Code::MemberLeased => {
+            Rejection::MemberLeased { current: current.ok_or(DecodeError::NoEntry)? }
+        }
         Code::LeaseUnknown => Rejection::LeaseUnknown,
         Code::LeaseExpired => Rejection::LeaseExpired,
         Code::LeaseTaken => Rejection::LeaseTaken,

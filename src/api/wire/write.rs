@@ -105,7 +105,9 @@ impl<'a> Problem<'a> {
     pub fn rejected(rejection: &'a Rejection, outcome: Option<FailureOutcome>) -> Self {
         let code = rejection_code(rejection);
         let current = match rejection {
-            Rejection::NameTaken { current } | Rejection::NameExists { current } => Some(current),
+            Rejection::NameTaken { current }
+            | Rejection::NameExists { current }
+            | Rejection::MemberLeased { current } => Some(current),
             Rejection::TokenStale { current } | Rejection::RevisionStale { current } => {
                 current.as_ref()
             }
@@ -115,8 +117,13 @@ impl<'a> Problem<'a> {
             | Rejection::LeaseTaken
             | Rejection::LeaseForeign => None,
         };
+        let detail = (code == Code::MemberLeased).then_some(
+            "let the process that holds the member change it, or pass the member's lease; to \
+             remove the member, stop that process, or send DELETE",
+        );
         Self {
             current,
+            detail,
             retryable: code.retryable(FailureOutcome::NotApplied, false),
             ..Self::of(code, outcome)
         }

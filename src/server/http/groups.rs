@@ -77,15 +77,15 @@ pub fn routes() -> Vec<Route> {
         Route::put("/groups/{group}/members/{member}", join)
             .named("groups", "join", "Joins a group.")
             .description(
-                "Joining again updates the metadata and the lease, and keeps the fencing \
-            token.",
+                "Joining again updates the metadata and the lease, and keeps the fencing token. A \
+                 join without a lease is rejected if the member has one.",
             )
             .params(&[GROUP, MEMBER])
             .params(WRITE_OPTIONS)
             .optional_body::<JoinBody>()
             .entry(201, MEMBERSHIP, "A new membership.")
             .entry(200, MEMBERSHIP, "The member had already joined.")
-            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::Full]]),
+            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::MemberLeased, Code::Full]]),
         Route::delete("/groups/{group}/members/{member}", leave)
             .named("groups", "leave", "Leaves a group.")
             .description(

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// that nodes store and send (protocol V1).
 ///
 /// Version 2 adds a follower's disk capacity to its heartbeat responses, and the two-phase commit
-/// of a bootstrap. Version 3 adds the reservations of `ap`.
+/// of a bootstrap. Version 3 adds the reservations of `ap`, and the strict batch of `cp`.
 pub const PROTOCOL_VERSION: u16 = 3;
 /// The oldest supported version. A cluster keeps its version until an admin raises it.
 const PROTOCOL_VERSION_MIN: u16 = 1;

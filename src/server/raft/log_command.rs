@@ -1,6 +1,6 @@
 //! A log command is the content of one log entry: an input to the replicated table.
 
-use quorate_api::{Command, CredentialName, LeaseId, Outcome};
+use quorate_api::{Action, Command, CredentialName, LeaseId, Outcome};
 use serde::{Deserialize, Serialize};
 
 use crate::net::identity::NextVersion;
@@ -10,6 +10,8 @@ pub const EXPIRE_LEN_MAX: usize = 1_000;
 /// Maximum number of entries that one log command releases. A larger lease takes several log
 /// commands.
 pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
+/// The cluster version that introduces [`LogCommand::StrictBatch`].
+pub const STRICT_SINCE_VERSION: u16 = 3;
 
 /// The content of one log entry. Commands and revocations come from clients. The other log commands
 /// come from the leader, which runs the lease timers.
@@ -50,14 +52,53 @@ pub enum LogCommand {
     },
     /// Like `Command`. Only test builds have it.
     CommandOfNextVersion(NextVersion, Command),
+    /// Applies a batch, but rejects a join without a lease if the member has one. In the older log
+    /// commands, such a join removes the member from its lease.
+    StrictBatch {
+        by: Option<CredentialName>,
+        commands: Vec<Command>,
+    },
 }
 
 impl LogCommand {
+    /// Returns the log command for one client command. `by` is the client's credential, and
+    /// `version` returns the cluster version.
+    pub fn of_one(
+        command: Command,
+        by: Option<&CredentialName>,
+        version: impl Fn() -> u16,
+    ) -> Self {
+        if is_join_without_lease(&command) && version() >= STRICT_SINCE_VERSION {
+            Self::StrictBatch { by: None, commands: vec![command] }
+        } else if let Some(by) = by
+            && is_bound(&command)
+        {
+            Self::CommandBy { by: by.clone(), command }
+        } else if crate::IS_TEST_BUILD && version() >= NextVersion::NUMBER {
+            Self::CommandOfNextVersion(NextVersion, command)
+        } else {
+            Self::Command(command)
+        }
+    }
+
+    /// Returns the log command for a client's batch.
+    pub fn of_batch(commands: Vec<Command>, by: Option<&CredentialName>, version: u16) -> Self {
+        let by = if commands.iter().any(is_bound) { by.cloned() } else { None };
+        if commands.iter().any(is_join_without_lease) && version >= STRICT_SINCE_VERSION {
+            Self::StrictBatch { by, commands }
+        } else if let Some(by) = by {
+            Self::BatchBy { by, commands }
+        } else {
+            Self::Batch(commands)
+        }
+    }
+
     /// Returns the credential whose leases the commands may use, or `None` if they may use any
     /// lease.
     pub fn credential(&self) -> Option<&CredentialName> {
         match self {
             LogCommand::CommandBy { by, .. } | LogCommand::BatchBy { by, .. } => Some(by),
+            LogCommand::StrictBatch { by, .. } => by.as_ref(),
             _ => None,
         }
     }
@@ -68,12 +109,22 @@ impl LogCommand {
             LogCommand::Command(command)
             | LogCommand::CommandBy { command, .. }
             | LogCommand::CommandOfNextVersion(_, command) => std::slice::from_ref(command),
-            LogCommand::Batch(commands) | LogCommand::BatchBy { commands, .. } => commands,
+            LogCommand::Batch(commands)
+            | LogCommand::BatchBy { commands, .. }
+            | LogCommand::StrictBatch { commands, .. } => commands,
             LogCommand::Revoke { .. } | LogCommand::Expire { .. } | LogCommand::Release { .. } => {
                 &[]
             }
         }
     }
+}
+
+fn is_bound(command: &Command) -> bool {
+    command.action.lease_bound_to().is_some()
+}
+
+fn is_join_without_lease(command: &Command) -> bool {
+    matches!(command.action, Action::Join { lease: None, .. })
 }
 
 /// The outcome of one client command.

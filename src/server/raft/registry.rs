@@ -34,7 +34,6 @@ use super::types::Proposal;
 use crate::budget::Budget;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
-use crate::net::identity::NextVersion;
 use crate::net::links::Links;
 use crate::net::rpc::RpcError;
 use crate::quota::TableAdmission;
@@ -100,6 +99,10 @@ impl RaftRegistry {
     /// Turns an action into a command by adding this node's id and wall-clock time.
     pub(crate) fn command(&self, action: Action) -> Command {
         Command { action, node: self.node, at: UnixMillis(self.env.clock.wall_ms()) }
+    }
+
+    fn cluster_version(&self) -> u16 {
+        self.view.membership().borrow().version()
     }
 
     /// Returns a copy of the table, if this node believes that it leads.
@@ -324,21 +327,13 @@ impl Registry for RaftRegistry {
             Action::RevokeLease { lease, .. } => Some(lease.clone()),
             _ => None,
         };
-        let is_bound = action.lease_bound_to().is_some();
-        let log_command = match (action, &call.by) {
-            (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => {
+        let log_command = match action {
+            Action::RevokeLease { lease, by } if self.is_long(&lease) => {
                 LogCommand::Revoke { lease, by }
             }
-            (action, Some(by)) if is_bound => {
-                LogCommand::CommandBy { by: by.clone(), command: self.command(action) }
-            }
-            (action, _)
-                if crate::IS_TEST_BUILD
-                    && self.view.membership().borrow().version() >= NextVersion::NUMBER =>
-            {
-                LogCommand::CommandOfNextVersion(NextVersion, self.command(action))
-            }
-            (action, _) => LogCommand::Command(self.command(action)),
+            action => LogCommand::of_one(self.command(action), call.by.as_ref(), || {
+                self.cluster_version()
+            }),
         };
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(CommandFailure::NotApplied(FailureReason::Internal(
@@ -428,13 +423,9 @@ impl Registry for RaftRegistry {
             return Err(rejected("a batch cannot create or revoke a lease"));
         }
         let at = UnixMillis(self.env.clock.wall_ms());
-        let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
-        let log_command = match &call.by {
-            Some(by) if is_bound => LogCommand::BatchBy { by: by.clone(), commands },
-            _ => LogCommand::Batch(commands),
-        };
+        let log_command = LogCommand::of_batch(commands, call.by.as_ref(), self.cluster_version());
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };

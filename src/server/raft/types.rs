@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::cluster::ClusterMember;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
-use crate::raft::log_command::{CommandResult, LogCommand};
+use crate::raft::log_command::{CommandResult, LogCommand, STRICT_SINCE_VERSION};
 
 /// Maximum length of an encoded log command. A batch from the largest request body (1 MiB) always
 /// fits.
@@ -30,6 +30,7 @@ const COMMAND_BY: u8 = 2;
 const BATCH_BY: u8 = 3;
 /// The lowest variant tag that protocol version 1 does not have.
 const AFTER_VERSION_1: u8 = 7;
+const STRICT_BATCH: u8 = 8;
 
 /// The version of a log command's encoding, which is stored as the first byte. Other versions are
 /// rejected.
@@ -56,6 +57,15 @@ pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(Bytes);
 
+/// The encoded parts of a log command that has one client command.
+struct SingleCommand<'a> {
+    /// The variant tag of a batch of such commands.
+    batch_kind: u8,
+    /// The credential, as that batch encodes it.
+    by: &'a [u8],
+    command: &'a [u8],
+}
+
 impl Proposal {
     /// Encodes a log command, or returns none if it is longer than [`LOG_COMMAND_LEN_MAX`].
     pub fn encode(log_command: &LogCommand) -> Option<Self> {
@@ -73,10 +83,10 @@ impl Proposal {
 
     /// Returns the minimum cluster version that this log command requires.
     pub fn version(&self) -> u16 {
-        if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) {
-            NextVersion::NUMBER
-        } else {
-            1
+        match self.0.get(1).copied() {
+            Some(STRICT_BATCH) => STRICT_SINCE_VERSION,
+            Some(AFTER_VERSION_1..) => NextVersion::NUMBER,
+            Some(_) | None => 1,
         }
     }
 
@@ -88,15 +98,19 @@ impl Proposal {
             BATCH_BY => {
                 postcard::take_from_bytes::<(&str, usize)>(content).ok().map(|((_, len), _)| len)
             }
+            STRICT_BATCH if self.single().is_none() => {
+                let head = postcard::take_from_bytes::<(Option<&str>, usize)>(content);
+                head.ok().map(|((_, len), _)| len)
+            }
             _ => None,
         }
     }
 
-    /// Merges adjacent single commands with the same credential into batches. Returns each log
-    /// command with the number of proposals that it contains.
+    /// Merges adjacent single commands of the same kind and credential into batches. Returns each
+    /// log command with the number of proposals that it contains.
     pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
         let alike = |a: &Self, b: &Self| match (a.single(), b.single()) {
-            (Some((a, _)), Some((b, _))) => a == b,
+            (Some(a), Some(b)) => (a.batch_kind, a.by) == (b.batch_kind, b.by),
             _ => false,
         };
         let log_command = |run: &[Self]| match run {
@@ -106,28 +120,33 @@ impl Proposal {
         proposals.chunk_by(alike).map(|run| (log_command(run), run.len())).collect()
     }
 
-    /// Returns the encoded credential and command, if this is a single command.
-    fn single(&self) -> Option<(&[u8], &[u8])> {
-        let (kind, content) = self.0.get(1..)?.split_first()?;
-        let by_len = match *kind {
-            COMMAND => 0,
-            COMMAND_BY => content.len() - postcard::take_from_bytes::<&str>(content).ok()?.1.len(),
-            _ => return None,
-        };
-        Some(content.split_at(by_len))
+    fn single(&self) -> Option<SingleCommand<'_>> {
+        match self.0.get(1..)? {
+            [COMMAND, command @ ..] => Some(SingleCommand { batch_kind: BATCH, by: &[], command }),
+            [COMMAND_BY, content @ ..] => {
+                let (_, command) = postcard::take_from_bytes::<&str>(content).ok()?;
+                let by = &content[..content.len() - command.len()];
+                Some(SingleCommand { batch_kind: BATCH_BY, by, command })
+            }
+            // This batch has no credential, and one command.
+            [STRICT_BATCH, 0, 1, command @ ..] => {
+                Some(SingleCommand { batch_kind: STRICT_BATCH, by: &[0], command })
+            }
+            _ => None,
+        }
     }
 
     /// Combines single commands into a batch without decoding them. This works because postcard
     /// encodes a list as its length followed by its items.
     fn batch(commands: &[Self]) -> Option<Self> {
-        let (by, _) = commands.first()?.single()?;
+        let SingleCommand { batch_kind, by, .. } = commands.first()?.single()?;
         let len = commands.iter().map(|command| command.0.len()).sum::<usize>();
         let mut bytes = Vec::with_capacity(len);
-        bytes.extend([LOG_COMMAND_VERSION, if by.is_empty() { BATCH } else { BATCH_BY }]);
+        bytes.extend([LOG_COMMAND_VERSION, batch_kind]);
         bytes.extend(by);
         bytes = postcard::to_extend(&commands.len(), bytes).ok()?;
         for command in commands {
-            bytes.extend(command.single()?.1);
+            bytes.extend(command.single()?.command);
         }
         Some(Self(bytes.into()))
     }
@@ -157,6 +176,7 @@ impl Proposal {
             | LogCommand::CommandBy { .. }
             | LogCommand::Batch(_)
             | LogCommand::BatchBy { .. }
+            | LogCommand::StrictBatch { .. }
             | LogCommand::Revoke { .. }
             | LogCommand::CommandOfNextVersion(..) => {}
             LogCommand::Expire { .. } | LogCommand::Release { .. } => {
@@ -335,6 +355,10 @@ mod tests {
         let single = |at| LogCommand::Command(command(at));
         let by =
             |by: &str, at| LogCommand::CommandBy { by: by.parse().unwrap(), command: command(at) };
+        let strict = |times: &[u64]| LogCommand::StrictBatch {
+            by: None,
+            commands: times.iter().copied().map(command).collect(),
+        };
         let steps = [
             (0..300).map(single).collect::<Vec<_>>(),
             vec![
@@ -344,6 +368,11 @@ mod tests {
                 by("a", 4),
                 by("b", 5),
                 by("b", 6),
+                strict(&[7]),
+                strict(&[8]),
+                single(9),
+                strict(&[10]),
+                strict(&[11, 12]),
             ],
         ];
         let proposals = steps
@@ -360,10 +389,17 @@ mod tests {
             (single(2), 1),
             (batch_by("a", vec![command(3), command(4)]), 2),
             (batch_by("b", vec![command(5), command(6)]), 2),
+            (strict(&[7, 8]), 2),
+            (single(9), 1),
+            (strict(&[10]), 1),
+            (strict(&[11, 12]), 1),
         ];
         let counts =
             joined.iter().map(|(log_command, _)| log_command.batch_len()).collect::<Vec<_>>();
-        assert_eq!(counts, [Some(300), Some(1), None, Some(2), Some(2)]);
+        assert_eq!(
+            counts,
+            [Some(300), Some(1), None, Some(2), Some(2), Some(2), None, None, Some(2)]
+        );
         assert_eq!(
             joined,
             expected.map(|(log_command, count)| (Proposal::encode(&log_command).unwrap(), count))

@@ -13,6 +13,7 @@ use quorate_api::{
 use tokio::time::Instant;
 
 use crate::feed::{Feed, Reader};
+use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::log_command::LogCommand;
 use crate::raft::table::{Events, Table};
 use crate::registry::{
@@ -65,11 +66,7 @@ fn carry_out(
     action: Action,
     events: &mut Events,
 ) -> Outcome {
-    let command = command(action);
-    let log_command = match call.by.clone() {
-        Some(by) => LogCommand::CommandBy { by, command },
-        None => LogCommand::Command(command),
-    };
+    let log_command = LogCommand::of_one(command(action), call.by.as_ref(), || PROTOCOL_VERSION);
     table.apply_log_command(&log_command, events).remove(0).outcome
 }
 

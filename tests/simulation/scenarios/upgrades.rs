@@ -40,6 +40,13 @@ async fn is_reserved(nodes: &Nodes, number: usize) -> bool {
     response.head.contains("quorate-reserved: true")
 }
 
+/// Returns whether `cp` rejects a join that would remove a member from its lease.
+async fn is_strict(nodes: &Nodes) -> bool {
+    let path = "/v1/cp/groups/web/members/a";
+    nodes.retry_until_known(1, "PUT", path, r#"{"ttl_ms":60000}"#).await;
+    nodes.retry_until_known(1, "PUT", path, "").await.status == 409
+}
+
 async fn upgrade(nodes: &Nodes) -> HttpResponse {
     nodes.change(1, "POST", "/v1/cluster/upgrade?timeout_ms=5000", "").await.unwrap()
 }
@@ -67,6 +74,7 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
             roll(&nodes, version, &mut names).await;
             assert_eq!(nodes.status(1).await["cluster_version"], old);
             assert_eq!(is_reserved(&nodes, names.len()).await, old >= 3);
+            assert_eq!(is_strict(&nodes).await, old >= 3);
         }
         let follower = if nodes.leader() == Some(2) { 3 } else { 2 };
         restart(&nodes, follower, old).await;
@@ -77,7 +85,7 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
         restart(&nodes, follower, new).await;
         nodes.wait_ready(follower).await;
         assert_eq!(upgrade(&nodes).await.json()["cluster_version"], new);
-        assert!(is_reserved(&nodes, 0).await);
+        assert!(is_reserved(&nodes, 0).await && is_strict(&nodes).await);
 
         roll(&nodes, new, &mut names).await;
         for (id, path) in (1..=3).cycle().zip(&names) {

@@ -268,7 +268,10 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     assert_ne!(chosen, own);
     granted(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await);
     granted(subject.execute(register("kept", "a", Some(&chosen), Condition::Free)).await);
-    granted(subject.execute(join("bound", "a", Some(&own))).await);
+    let current = granted(subject.execute(join("bound", "a", Some(&own))).await);
+    let leased = Outcome::Rejected(Rejection::MemberLeased { current });
+    assert_eq!(subject.execute(join("bound", "a", None)).await, leased);
+    assert_eq!(subject.batch(vec![join("bound", "a", None); 2]).await, vec![leased; 2]);
     let kept = subject.keep_alive(&own, vec![]).await.unwrap();
     assert!(kept.expires_in_ms <= 60_000 && kept.expires_in_ms > 0 && kept.lost.is_empty());
     match subject.query(Query::Lease { lease: own.clone(), page: Page::default() }).await {

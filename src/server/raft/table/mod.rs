@@ -23,15 +23,13 @@ mod rows;
 #[cfg(test)]
 mod tests;
 
-use std::slice;
-
 use charges::{Charges, with_overhead};
 use groups::Groups;
 use leases::{Key, Leases, Release};
 use packed::PackedMap;
 use quorate_api::{
-    Action, Change, ChangeSet, Command, CredentialName, DeleteOutcome, Entry, Holder, LeaseId,
-    Meta, Name, NodeId, Outcome, Owner, Page, Revision, TTL_MS_MAX, Token, UnixMillis,
+    Action, Change, ChangeSet, Command, DeleteOutcome, Entry, Holder, LeaseId, Meta, Name, NodeId,
+    Outcome, Owner, Page, Rejection, Revision, TTL_MS_MAX, Token, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -210,19 +208,14 @@ impl Table {
         events: &mut Events,
     ) -> Vec<CommandResult> {
         match log_command {
-            LogCommand::Command(command) => {
-                return self.apply_all(None, slice::from_ref(command), events);
-            }
-            LogCommand::CommandOfNextVersion(_, command) => {
+            LogCommand::Command(_)
+            | LogCommand::Batch(_)
+            | LogCommand::CommandBy { .. }
+            | LogCommand::BatchBy { .. }
+            | LogCommand::StrictBatch { .. } => return self.apply_all(log_command, events),
+            LogCommand::CommandOfNextVersion(..) => {
                 tracing::debug!("a step of the next version is applied");
-                return self.apply_all(None, slice::from_ref(command), events);
-            }
-            LogCommand::Batch(commands) => return self.apply_all(None, commands, events),
-            LogCommand::CommandBy { by, command } => {
-                return self.apply_all(Some(by), slice::from_ref(command), events);
-            }
-            LogCommand::BatchBy { by, commands } => {
-                return self.apply_all(Some(by), commands, events);
+                return self.apply_all(log_command, events);
             }
             LogCommand::Revoke { lease, by } => {
                 let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, events);
@@ -238,17 +231,12 @@ impl Table {
         Vec::new()
     }
 
-    fn apply_all(
-        &mut self,
-        by: Option<&CredentialName>,
-        commands: &[Command],
-        events: &mut Events,
-    ) -> Vec<CommandResult> {
+    fn apply_all(&mut self, log_command: &LogCommand, events: &mut Events) -> Vec<CommandResult> {
         let apply = |command| CommandResult {
-            outcome: self.apply_by(by, command, events),
+            outcome: self.apply_within(log_command, command, events),
             revision: self.revision,
         };
-        commands.iter().map(apply).collect()
+        log_command.commands().iter().map(apply).collect()
     }
 
     /// Applies one command. A rejected command changes nothing, not even the revision.
@@ -271,13 +259,21 @@ impl Table {
         }
     }
 
-    /// Applies a command from a client that may bind entries only to leases of this credential.
-    fn apply_by(
+    /// Applies a command, with the additional checks of the log command that contains it.
+    fn apply_within(
         &mut self,
-        by: Option<&CredentialName>,
+        log_command: &LogCommand,
         command: &Command,
         events: &mut Events,
     ) -> Outcome {
+        if let LogCommand::StrictBatch { .. } = log_command
+            && let Action::Join { group, member, lease: None, .. } = &command.action
+            && let Some(current) = self.member(group, member)
+            && current.lease.is_some()
+        {
+            return Outcome::Rejected(Rejection::MemberLeased { current });
+        }
+        let by = log_command.credential();
         if by.is_some()
             && let Some(lease) = command.action.lease_bound_to()
             && let Err(rejection) = self.renewable(lease, by)

@@ -169,12 +169,14 @@ fn steps_have_their_golden_bytes() {
         Expire => LogCommand::Expire { leases: vec![5, 300] },
         Release => LogCommand::Release { lease: 5, entries_max: 10_000 },
         CommandOfNextVersion => LogCommand::CommandOfNextVersion(NextVersion, one()),
+        StrictBatch =>
+            LogCommand::StrictBatch { by: Some(text("team")), commands: vec![one(), other()] },
     });
     let versions = steps
         .iter()
         .map(|(_, log_command)| Proposal::encode(log_command).unwrap().version())
         .collect::<Vec<_>>();
-    assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, PROTOCOL_VERSION + 1]);
+    assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, PROTOCOL_VERSION + 1, 3]);
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
     golden.values(
         steps,
@@ -403,6 +405,7 @@ fn add_outcomes(golden: &mut Golden) {
         LeaseExpired => Rejection::LeaseExpired,
         LeaseTaken => Rejection::LeaseTaken,
         LeaseForeign => Rejection::LeaseForeign,
+        MemberLeased => Rejection::MemberLeased { current: entry() },
     });
     golden.parts(rejections);
     let member = Holder::Member(text("workers"), text("m"));

@@ -392,7 +392,9 @@ fn rejection_text(rejection: &Rejection) -> String {
         Rejection::RevisionStale { current } => {
             format!("refused: stale revision, {}", now(current))
         }
-        Rejection::NameExists { current } => format!("refused: there is {}", entry_text(current)),
+        Rejection::NameExists { current } | Rejection::MemberLeased { current } => {
+            format!("refused: there is {}", entry_text(current))
+        }
         Rejection::LeaseUnknown => "refused: no such lease".to_owned(),
         Rejection::LeaseExpired => "refused: the lease has ended".to_owned(),
         Rejection::LeaseTaken => "refused: another lease has that id".to_owned(),
