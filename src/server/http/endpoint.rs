@@ -28,6 +28,7 @@ pub(super) struct Endpoint {
     /// The path of the route, such as `/v1/cp/names/{name}`. Empty for an unknown path.
     pub template: String,
     pub params: Vec<Param>,
+    pub takes_body: bool,
     /// `None` for routes that do not belong to a mode.
     pub mode: Option<Mode>,
 }

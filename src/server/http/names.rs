@@ -120,7 +120,7 @@ async fn whereis(request: HttpRequest) -> HandlerResult {
 }
 
 async fn register(request: HttpRequest) -> HandlerResult {
-    let (options, mut params, sent) = request.read_conditional_command().await?;
+    let (options, mut params, sent) = request.read_command().await?;
     let name = request.segment(&NAME)?;
     let condition = condition(&request, &mut params)?;
     let registration = parse_json::<RegisterBody>(&sent)?;

@@ -3,9 +3,9 @@
 use std::borrow::Cow;
 use std::convert::Infallible;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
+use axum::http::Response;
 use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
-use axum::http::{Method, Response};
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
     Code, FailureOutcome, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody,
@@ -171,10 +171,7 @@ async fn change(
 ) -> HandlerResult {
     let deadline = request.deadline()?;
     request.caller().check_admin()?;
-    let sent = match request.head.method {
-        Method::DELETE => Bytes::new(),
-        _ => request.read_body(deadline).await?,
-    };
+    let sent = request.read_body(deadline).await?;
     let (reason, outcome) = match request
         .service()
         .change_membership(request.caller(), read(&sent)?, deadline)

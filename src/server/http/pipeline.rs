@@ -2,8 +2,6 @@
 //! write the response.
 
 use axum::body::Bytes;
-use axum::http::Method;
-use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::unquote;
 use quorate_api::{Action, Consistency, Query, Revision};
 
@@ -18,33 +16,12 @@ use crate::service::WriteOptions;
 
 impl HttpRequest {
     /// Reads a request that may change something: its options, the other parameters, and the body.
-    pub async fn read_conditional_command(
-        &self,
-    ) -> Result<(WriteOptions, Params<'_>, Bytes), RequestError> {
+    pub async fn read_command(&self) -> Result<(WriteOptions, Params<'_>, Bytes), RequestError> {
         let mut params = self.params()?;
         let options = params.write_options()?;
         self.check_key()?;
-        let sent = match self.head.method {
-            // The body of a DELETE has no meaning.
-            Method::DELETE => Bytes::new(),
-            _ => self.read_body(options.deadline).await?,
-        };
+        let sent = self.read_body(options.deadline).await?;
         Ok((options, params, sent))
-    }
-
-    /// Reads a command that supports neither `If-Match` nor `If-None-Match`. These headers are
-    /// rejected, because ignoring them would apply a write that the client meant to be conditional.
-    pub async fn read_command(&self) -> Result<(WriteOptions, Params<'_>, Bytes), RequestError> {
-        let read = self.read_conditional_command().await?;
-        for name in [IF_MATCH, IF_NONE_MATCH] {
-            if self.head.headers.contains_key(&name) {
-                return Err(RequestError::malformed(format!(
-                    "{name} is not supported here; use token= to select an entry by its fencing \
-                     token"
-                )));
-            }
-        }
-        Ok(read)
     }
 
     /// Checks the write permission for the name or group in the path, before the body uses any

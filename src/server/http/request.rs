@@ -1,11 +1,12 @@
 //! A request as its handler sees it: path, parameters, headers and the body.
 
-use std::convert::Infallible;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{FromRequest, Request};
+use axum::http::Method;
+use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::request::Parts;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
@@ -19,7 +20,7 @@ use super::ApiContext;
 use super::admission::{Permit, Resource};
 use super::cpu::ConnectionTurns;
 use super::endpoint::{Admitted, RequestSource};
-use super::params::{Param, Params};
+use super::params::{Param, Params, Place};
 use super::request_error::RequestError;
 use crate::service::{Principal, Service};
 
@@ -40,15 +41,74 @@ pub(super) struct HttpRequest {
 }
 
 impl<S: Sync> FromRequest<S> for HttpRequest {
-    type Rejection = Infallible;
+    type Rejection = RequestError;
 
-    async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, RequestError> {
         let (mut head, body) = request.into_parts();
         let admitted =
             head.extensions.remove::<Arc<Admitted>>().expect("every route has the middleware");
         let endpoint = &admitted.endpoint;
         let mode = endpoint.mode.unwrap_or(endpoint.context.state.default_mode);
-        Ok(Self { head, mode, admitted, body: Mutex::new(Some(body)) })
+        let has_stray_body = !endpoint.takes_body && !body.is_end_stream();
+
+        let request = Self { head, mode, admitted, body: Mutex::new(Some(body)) };
+        request.reject_undeclared_conditions()?;
+        if has_stray_body {
+            // Boxed, so that the future of an ordinary request does not grow.
+            Box::pin(request.reject_body()).await?;
+        }
+        Ok(request)
+    }
+}
+
+/// Input that the route has not declared. Ignoring it would apply a request that the client meant
+/// to be conditional.
+impl HttpRequest {
+    fn reject_undeclared_conditions(&self) -> Result<(), RequestError> {
+        // Caches add conditions to reads, and accept a full response.
+        if self.head.method.is_safe() {
+            return Ok(());
+        }
+        let declared = &self.admitted.endpoint.params;
+        for name in self.head.headers.keys() {
+            if matches!(*name, IF_MATCH | IF_NONE_MATCH | IF_UNMODIFIED_SINCE)
+                && !declared.iter().any(|param| name == param.name)
+            {
+                return Err(RequestError::malformed(format!(
+                    "{name} is not supported here; use token= to select an entry by its fencing \
+                     token"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the body is empty, which a chunked body reveals only when it is read.
+    async fn reject_body(&self) -> Result<(), RequestError> {
+        // Some HTTP libraries cannot send a POST without a body.
+        let tolerated = if self.head.method == Method::POST { "{}" } else { "" };
+        let body = self.take_body();
+        if body.size_hint().lower() <= tolerated.len() as u64
+            && let Ok(Ok(sent)) =
+                timeout_at(self.deadline()?, to_bytes(body, tolerated.len())).await
+            && (sent.is_empty() || sent == tolerated)
+        {
+            return Ok(());
+        }
+
+        let in_query =
+            self.admitted.endpoint.params.iter().filter(|param| param.place == Place::Query);
+        let accepted = in_query.map(|param| format!("?{}=", param.name)).collect::<Vec<_>>();
+        let mut detail = format!("{} takes no body here", self.head.method);
+        if !accepted.is_empty() {
+            detail += &format!("; pass options in the URL: {}", accepted.join(", "));
+        }
+        Err(RequestError::malformed(detail))
+    }
+
+    fn take_body(&self) -> Body {
+        let body = self.body.lock().expect("no panic while held").take();
+        body.expect("a body is read once")
     }
 }
 
@@ -125,8 +185,10 @@ impl HttpRequest {
     /// Reads the whole body. Its bytes count against the permit as they arrive, until the request
     /// ends.
     pub async fn read_body(&self, deadline: Instant) -> Result<Bytes, RequestError> {
-        let body = self.body.lock().expect("no panic while held").take();
-        let body = body.expect("a handler reads its body once");
+        if !self.admitted.endpoint.takes_body {
+            return Ok(Bytes::new());
+        }
+        let body = self.take_body();
         if body.size_hint().lower() > BODY_LEN_MAX as u64 {
             return Err(too_large());
         }

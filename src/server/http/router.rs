@@ -54,23 +54,29 @@ pub fn router(state: HttpState) -> HttpApi {
     let description = openapi::describe(&of_modes, &of_node);
     let context = Arc::new(ApiContext::new(state, paths.keys().cloned().collect(), description));
 
-    let middleware = |counter, template: &str, params, mode| {
-        let context = context.clone();
-        let endpoint = Endpoint { context, counter, template: template.to_owned(), params, mode };
+    let middleware = |counter, template: &str, route: Option<&Route>, mode| {
+        let endpoint = Endpoint {
+            context: context.clone(),
+            counter,
+            template: template.to_owned(),
+            params: route.map(|route| route.params.clone()).unwrap_or_default(),
+            takes_body: route.is_some_and(|route| route.operation.request_body.is_some()),
+            mode,
+        };
         from_fn_with_state(Arc::new(endpoint), admit_and_count)
     };
     let mut router = Router::new();
     for (counter, (path, routes)) in paths.iter().enumerate() {
-        let fallback = wrong_method.layer(middleware(Some(counter), path, Vec::new(), None));
+        let fallback = wrong_method.layer(middleware(Some(counter), path, None, None));
         let mut methods = MethodRouter::new().fallback(fallback);
         for (route, mode) in routes {
-            let layer = middleware(Some(counter), path, route.params.clone(), *mode);
+            let layer = middleware(Some(counter), path, Some(route), *mode);
             methods = methods.merge(route.handler.clone().route_layer(layer));
         }
         router = router.route(path, methods);
     }
     let router = router
-        .fallback(unknown_path.layer(middleware(None, "", Vec::new(), None)))
+        .fallback(unknown_path.layer(middleware(None, "", None, None)))
         .with_state(context.clone());
     HttpApi { context, router }
 }

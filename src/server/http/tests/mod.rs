@@ -18,5 +18,6 @@ mod round_trip;
 mod scripts;
 mod subjects;
 mod support;
+mod undeclared;
 mod watch;
 mod without_rights;

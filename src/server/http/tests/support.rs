@@ -471,7 +471,7 @@ pub fn valid_body(method: &str, path: &str) -> &'static str {
         (_, "/v1/cluster/transfer-leader") => r#"{"to":2}"#,
         (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
         (_, "/v1/{mode}/delete-prefix") => r#"{"target":"names","prefix":"a"}"#,
-        (_, "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
+        ("POST", "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
         (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,
         ("PUT", "/v1/{mode}/names/{name}") => r#"{"owner":"x"}"#,
         (_, path) if path.ends_with("/messages") => r#"{"message":1}"#,

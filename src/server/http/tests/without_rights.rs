@@ -67,7 +67,8 @@ async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, pref
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {token}"));
     }
-    let body = if path == "/v1/faults" { "{}" } else { valid_body(method, path) };
+    let body =
+        if (method, path) == ("PUT", "/v1/faults") { "{}" } else { valid_body(method, path) };
     api.respond(request.body(Body::from(body)).unwrap()).await.status().as_u16()
 }
 
