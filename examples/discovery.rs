@@ -26,6 +26,9 @@ async fn serve(client: Client, address: String) -> Result<(), Failure> {
 /// Returns the addresses of all servers.
 async fn find(client: Client) -> Result<Vec<String>, Failure> {
     let members = Group::new(&client, "web")?.members().await?;
+    if !members.is_sure {
+        eprintln!("the list may be incomplete");
+    }
     Ok(members.iter().map(|member| member.holder_text().to_owned()).collect())
 }
 

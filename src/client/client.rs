@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Action, Consistency, Mode, Outcome, Query, QueryResult, Reply, Revision};
+use quorate_api::{
+    Action, Consistency, Mode, Outcome, PAGE_LIMIT_MAX, Query, QueryResult, Reply, Revision,
+};
 use tokio::time::Instant;
 
 use super::access::{Access, AccessToken, UrlError};
@@ -362,6 +364,24 @@ impl Client {
             }
         }
         Ok(reply)
+    }
+
+    /// Runs a query, and follows a list to its end, regardless of its `limit`. Each page has its
+    /// own timeout. The reply has the first page's revision, and is sure only if all pages are.
+    pub async fn query_all(&self, mut query: Query) -> Result<Reply<QueryResult>, Error> {
+        if let Some(page) = query.page_mut() {
+            page.limit = PAGE_LIMIT_MAX;
+        }
+        let mut all = self.query(&query).await?;
+        while let Some(next) = all.value.next()
+            && let Some(page) = query.page_mut()
+        {
+            page.after = Some(next.to_owned());
+            let reply = self.query(&query).await?;
+            all.value = all.value.followed_by(reply.value);
+            all.provenance = all.provenance.followed_by(reply.provenance);
+        }
+        Ok(all)
     }
 
     /// Tries one server after another, until one returns a result or the timeout expires.

@@ -1,9 +1,12 @@
 //! Names and memberships: registering, joining, looking up, listing and deleting.
 
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::Ordering::Relaxed;
+
 use quorate_api::{
     Action, Code, Condition, DeleteOutcome, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member,
-    Meta, Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, QueryResult, RecordId,
-    Rejection, Reply, Revision, Token,
+    Meta, Name, Outcome, Owner, Page, Provenance, Query, QueryResult, RecordId, Rejection, Reply,
+    Revision, Token,
 };
 
 use super::call::Call;
@@ -43,6 +46,52 @@ pub struct ListPage<T> {
     pub next: Option<String>,
     /// The revision of the list. A watch that begins after this revision misses nothing.
     pub revision: Revision,
+    /// False if the page comes from an unsure `ap` server, and may lack live entries.
+    pub is_sure: bool,
+}
+
+impl<T> ListPage<T> {
+    pub(super) fn new(
+        items: Vec<T>,
+        next: Option<String>,
+        revision: Revision,
+        provenance: Provenance,
+    ) -> Self {
+        Self { items, next, revision, is_sure: provenance.is_sure != Some(false) }
+    }
+}
+
+/// All pages of a list. It dereferences to its items.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Listing<T> {
+    pub items: Vec<T>,
+    /// False if the list comes from an `ap` server that has just started or is partitioned. You can
+    /// use the items, but do not conclude that other entries are gone.
+    pub is_sure: bool,
+}
+
+impl<T> Deref for Listing<T> {
+    type Target = Vec<T>;
+
+    fn deref(&self) -> &Vec<T> {
+        &self.items
+    }
+}
+
+impl<T> DerefMut for Listing<T> {
+    fn deref_mut(&mut self) -> &mut Vec<T> {
+        &mut self.items
+    }
+}
+
+impl<T> IntoIterator for Listing<T> {
+    type Item = T;
+    type IntoIter = std::vec::IntoIter<T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.items.into_iter()
+    }
 }
 
 /// Names.
@@ -166,19 +215,15 @@ impl Client {
 
     /// Lists all members of a group. A member that joins or leaves between two pages may be
     /// missing.
-    pub async fn all_members(&self, group: impl IntoIdent<Group>) -> Result<Vec<Entry>, Error> {
+    pub async fn all_members(&self, group: impl IntoIdent<Group>) -> Result<Listing<Entry>, Error> {
         let group = ident(group)?;
-        let mut all = Vec::new();
-        let mut after = None;
-        loop {
-            let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
-            let page = self.members(group.clone(), page).await?;
-            all.extend(page.items);
-            match page.next {
-                Some(next) => after = Some(next),
-                None => return Ok(all),
-            }
+        let query = Query::Members { group: group.clone(), page: Page::default(), node: None };
+        let ListPage { items, is_sure, .. } = entries(self.query_all(query).await?)?;
+        let was_sure = self.servers().was_list_sure.swap(is_sure, Relaxed);
+        if was_sure && !is_sure {
+            tracing::warn!(%group, "members may be missing, because the server is unsure");
         }
+        Ok(Listing { items, is_sure })
     }
 
     /// Lists a page of the groups that have members, with the number of members.
@@ -186,7 +231,7 @@ impl Client {
         let reply = self.query(&Query::Groups { page }).await?;
         match reply.value {
             QueryResult::Groups { groups, next } => {
-                Ok(ListPage { items: groups, next, revision: reply.revision })
+                Ok(ListPage::new(groups, next, reply.revision, reply.provenance))
             }
             other => Err(unexpected_result(other)),
         }
@@ -322,7 +367,7 @@ fn single(reply: Reply<QueryResult>) -> Result<Option<Entry>, Error> {
 fn entries(reply: Reply<QueryResult>) -> Result<ListPage<Entry>, Error> {
     match reply.value {
         QueryResult::Entries { entries, next } => {
-            Ok(ListPage { items: entries, next, revision: reply.revision })
+            Ok(ListPage::new(entries, next, reply.revision, reply.provenance))
         }
         other => Err(unexpected_result(other)),
     }

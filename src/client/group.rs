@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::client::Client;
 use super::election::HeldEntry;
-use super::entries::{IntoIdent, ident};
+use super::entries::{IntoIdent, Listing, ident};
 use super::error::Error;
 use super::event::ClientEvent;
 use super::lease::Lease;
@@ -130,8 +130,8 @@ impl Group {
         Ok(HeldMembership { publisher, meta: sender, task })
     }
 
-    /// Returns the current members.
-    pub async fn members(&self) -> Result<Vec<Entry>, Error> {
+    /// Returns the current members. In `ap`, check [`Listing::is_sure`].
+    pub async fn members(&self) -> Result<Listing<Entry>, Error> {
         self.client.all_members(&self.group).await
     }
 

@@ -99,7 +99,7 @@ impl Client {
         let reply = self.query(&Query::Leases { page, of: None }).await?;
         match reply.value {
             QueryResult::Leases { leases, next } => {
-                Ok(ListPage { items: leases, next, revision: reply.revision })
+                Ok(ListPage::new(leases, next, reply.revision, reply.provenance))
             }
             other => Err(unexpected_result(other)),
         }

@@ -97,7 +97,9 @@ pub use crate::call::Call;
 pub use crate::can_stop::StopVerdict;
 pub use crate::client::{BuildError, Client, ClientBuilder};
 pub use crate::election::{Election, HeldEntry, HeldEntryLoss};
-pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};
+pub use crate::entries::{
+    GrantedEntry, IntoIdent, JoinRequest, ListPage, Listing, RegisterRequest,
+};
 pub use crate::error::{AccessError, CallError, Cause, Causes, CommandError, Error, IoError};
 pub use crate::event::{ClientEvent, MoveReason};
 pub use crate::group::{Group, HeldMembership};

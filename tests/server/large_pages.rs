@@ -3,6 +3,8 @@
 use quorate_api::path::quote;
 use test_support::nodes::{Nodes, http};
 
+use super::cli::expect;
+
 #[test]
 fn a_page_ends_after_a_mebibyte_of_metadata_and_has_a_cursor() {
     let nodes = Nodes::start(1, &[]);
@@ -25,10 +27,10 @@ fn a_page_ends_after_a_mebibyte_of_metadata_and_has_a_cursor() {
                 (0..30).flat_map(|at| [register(at), join(at)]).collect::<Vec<_>>().join(",");
             call("POST", &format!("/v1/{mode}/batch"), &format!("{{\"commands\":[{commands}]}}"));
         }
-        for (list, field, expected) in [
-            ("names", "names", [66, 24, 0]),
-            ("groups/g/members", "members", [66, 24, 0]),
-            ("leases/l", "entries", [66, 66, 48]),
+        for (list, command, field, expected) in [
+            ("names", "names", "names", [66, 24, 0]),
+            ("groups/g/members", "members g", "members", [66, 24, 0]),
+            ("leases/l", "lease get l", "entries", [66, 66, 48]),
         ] {
             let mut found = Vec::new();
             let mut after = String::new();
@@ -40,6 +42,15 @@ fn a_page_ends_after_a_mebibyte_of_metadata_and_has_a_cursor() {
             }
             found.resize(3, 0);
             assert_eq!(found, expected, "{mode} {list}");
+
+            for (limit, len) in [("", expected.iter().sum()), ("--limit 5", 5)] {
+                let command = format!("{command} {limit} --mode {mode} --json --timeout-ms 20000");
+                let output =
+                    expect(nodes.http_port(0), &Vec::from_iter(command.split_whitespace()), 0, "");
+                let all: serde_json::Value = serde_json::from_str(&output).unwrap();
+                assert_eq!(all[field].as_array().unwrap().len(), len, "{command}");
+                assert_eq!(all["next"].is_null(), limit.is_empty(), "{command}");
+            }
         }
     }
 }

@@ -58,6 +58,20 @@ pub enum Query {
     },
 }
 
+impl Query {
+    /// Returns the page that is asked for, or `None` if the result is not a list.
+    pub fn page_mut(&mut self) -> Option<&mut Page> {
+        match self {
+            Query::Names { page }
+            | Query::Members { page, .. }
+            | Query::Groups { page }
+            | Query::Lease { page, .. }
+            | Query::Leases { page, .. } => Some(page),
+            Query::Whereis { .. } | Query::Membership { .. } => None,
+        }
+    }
+}
+
 /// A part of a list, in byte order of the keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
@@ -144,6 +158,40 @@ impl QueryResult {
     ) -> Self {
         let (entries, next) = truncate_page(list, limit, |entry| entry.meta.size());
         Self::Entries { entries, next }
+    }
+
+    /// Returns the `after` of the next page, or `None` at the end.
+    pub fn next(&self) -> Option<&str> {
+        match self {
+            Self::Entries { next, .. }
+            | Self::Groups { next, .. }
+            | Self::Lease(LeaseStatus { next, .. })
+            | Self::Leases { next, .. } => next.as_deref(),
+            Self::Entry(_) | Self::Rejected(_) => None,
+        }
+    }
+
+    /// Appends the next page of the same list. A rejection replaces the list.
+    pub fn followed_by(self, mut later: Self) -> Self {
+        fn prepend<T>(mut earlier: Vec<T>, later: &mut Vec<T>) {
+            earlier.append(later);
+            *later = earlier;
+        }
+
+        match (self, &mut later) {
+            (Self::Entries { entries, .. }, Self::Entries { entries: rest, .. }) => {
+                prepend(entries, rest)
+            }
+            (Self::Groups { groups, .. }, Self::Groups { groups: rest, .. }) => {
+                prepend(groups, rest)
+            }
+            (Self::Leases { leases, .. }, Self::Leases { leases: rest, .. }) => {
+                prepend(leases, rest)
+            }
+            (Self::Lease(status), Self::Lease(rest)) => prepend(status.entries, &mut rest.entries),
+            _ => {}
+        }
+        later
     }
 }
 

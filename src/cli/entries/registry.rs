@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use quorate_api::{
     Action, ConditionFields, Consistency, DeletePrefixBody, Group, LeaseId, Member, Meta, Mode,
-    Name, NodeId, Owner, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, Token,
+    Name, NodeId, Owner, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, QueryResult, Reply, Token,
 };
-use quorate_client::{CallOptions, Client, Election};
+use quorate_client::{CallOptions, Client, Election, Error};
 use quorate_server::number;
 
 use super::delete_prefix::{self, PrefixArgs};
@@ -251,13 +251,23 @@ pub(crate) struct PartArgs {
     /// List only items after this one, to get the next page
     #[arg(long)]
     pub after: Option<String>,
-    /// The maximum number of items to list
-    #[arg(
-        long,
-        default_value_t = PAGE_LIMIT_DEFAULT,
-        value_parser = number::<usize>(1..=PAGE_LIMIT_MAX as u64)
-    )]
-    pub limit: usize,
+    /// List only one page of at most this many items [default: list all items]
+    #[arg(long, value_parser = number::<usize>(1..=PAGE_LIMIT_MAX as u64))]
+    pub limit: Option<usize>,
+}
+
+/// The limit of a page that stands for the whole list.
+const NO_LIMIT: usize = usize::MAX;
+
+/// Runs a query. A list is read to its end, unless the user has passed `--limit`.
+pub(crate) async fn run_query(
+    client: &Client,
+    mut query: Query,
+) -> Result<Reply<QueryResult>, Error> {
+    match query.page_mut() {
+        Some(Page { limit: NO_LIMIT, .. }) => client.query_all(query).await,
+        Some(_) | None => client.query(&query).await,
+    }
 }
 
 impl From<PageArgs> for Page {
@@ -268,7 +278,7 @@ impl From<PageArgs> for Page {
 
 impl From<PartArgs> for Page {
     fn from(args: PartArgs) -> Self {
-        Self { prefix: String::new(), after: args.after, limit: args.limit }
+        Self { prefix: String::new(), after: args.after, limit: args.limit.unwrap_or(NO_LIMIT) }
     }
 }
 
@@ -323,7 +333,7 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
                 Some(Consistency::Quorum(_)) => "ask fewer servers with a smaller --r",
                 _ => "read what this server has with --consistency stale",
             };
-            match client.with_options(options).query(&query).await {
+            match run_query(&client.with_options(options), query.clone()).await {
                 Ok(reply) => print_query_result(&query, &reply, format),
                 Err(error) => connect::report_with(&error, without_majority),
             }

@@ -12,7 +12,7 @@ use quorate_client::{Call, Client};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
 use crate::cli::entries::hold::{hold_lease, parse_ttl, reporting_client};
-use crate::cli::entries::registry::PartArgs;
+use crate::cli::entries::registry::{PartArgs, run_query};
 use crate::cli::output::{
     Format, print_json, print_outcome, print_query_result, print_rejection_in,
 };
@@ -138,7 +138,7 @@ fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
 fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
     connect.call(
         Intent::Read,
-        async |client| client.query(query).await,
+        async |client| run_query(client, query.clone()).await,
         |reply, format| print_query_result(query, reply, format),
     )
 }

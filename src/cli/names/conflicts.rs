@@ -1,8 +1,8 @@
 //! `quorate conflicts`: lists the names that had two owners, or acknowledges a record.
 
 use clap::{Args, Subcommand};
-use quorate_api::{ConflictsBody, Mode, RecordId, write};
-use quorate_client::{Call, Error};
+use quorate_api::{ConflictsBody, Mode, PAGE_LIMIT_MAX, RecordId, write};
+use quorate_client::{Call, Client, Error};
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent};
@@ -42,11 +42,22 @@ pub(crate) fn run(args: ConflictsArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ConflictsCommand::List(args.list)) {
         ConflictsCommand::List(ListArgs { page, connect }) => connect.with_mode(Mode::Ap).call(
             Intent::Read,
-            async |client| client.call(Call::conflicts(page.after.as_deref(), page.limit)).await,
+            async |client| list(client, &page).await,
             print_records,
         ),
         ConflictsCommand::Ack { id, connect } => acknowledge(&id, &connect),
     }
+}
+
+async fn list(client: &Client, page: &PartArgs) -> Result<ConflictsBody, Error> {
+    let limit = page.limit.unwrap_or(PAGE_LIMIT_MAX);
+    let mut all = client.call(Call::conflicts(page.after.as_deref(), limit)).await?;
+    while page.limit.is_none() && all.next.is_some() {
+        let rest = client.call(Call::conflicts(all.next.as_deref(), limit)).await?;
+        all.conflicts.extend(rest.conflicts);
+        all.next = rest.next;
+    }
+    Ok(all)
 }
 
 fn print_records(body: &ConflictsBody, format: Format) -> Exit {

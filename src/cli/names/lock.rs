@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt;
-use quorate_api::{Entry, Meta, Mode, Name, Owner, Page, Rejection};
+use quorate_api::{Entry, Meta, Mode, Name, Owner, Rejection};
 use quorate_client::{
     BootInstant, Client, Election, Error, HeldEntryLoss, LeaseLoss, Permit, PermitLoss,
     RecipeError, Semaphore, WaitReason,
@@ -259,8 +259,7 @@ async fn semaphore_limit(client: &Client, name: &Name) -> Option<u64> {
     if client.mode() == Mode::Ap {
         return None;
     }
-    let waiters =
-        client.without_retries().members(format!("{name}/waiters"), Page::default()).await.ok()?;
+    let waiters = client.without_retries().all_members(format!("{name}/waiters")).await.ok()?;
     let oldest = waiters.items.iter().min_by_key(|waiter| waiter.token)?;
     oldest.meta.decode::<serde_json::Value>().ok()?["limit"].as_u64()
 }

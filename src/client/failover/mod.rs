@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub(super) struct Servers {
     last_delay: Mutex<Option<Instant>>,
     /// The servers that have been reported as lacking a majority since the client last moved.
     without_majority: Mutex<Vec<Position>>,
+    /// False while lists are unsure, so that a polling client logs only one warning.
+    pub was_list_sure: AtomicBool,
     events: EventHandler,
 }
 
@@ -74,6 +77,7 @@ impl Servers {
             command_time: Mutex::default(),
             last_delay: Mutex::default(),
             without_majority: Mutex::default(),
+            was_list_sure: AtomicBool::new(true),
             events,
         }
     }

@@ -213,10 +213,10 @@ fn a_membership_lasts_until_the_member_leaves() {
             let group = Group::new(&client, "room").unwrap();
             let member = group.join("alice", r#"{"typing":true}"#, TTL).await.unwrap();
             let members = group.members().await.unwrap();
-            assert_eq!(members, [member.entry().unwrap().clone()]);
+            assert_eq!(members.items, [member.entry().unwrap().clone()]);
             assert_eq!(members[0].meta.as_str(), r#"{"typing":true}"#);
             member.leave().await.unwrap();
-            assert_eq!(group.members().await, Ok(Vec::new()));
+            assert_eq!(group.members().await.unwrap().items, []);
         }
     });
 }

@@ -72,7 +72,7 @@ fn a_removed_holder_loses_its_permit_and_never_rejoins() {
             timeout(4 * SECOND, permit.lost()).await.unwrap();
             sleep(10 * SECOND).await;
             assert!(!permit.is_held());
-            assert_eq!(client.all_members("slots/waiters").await.unwrap(), []);
+            assert_eq!(client.all_members("slots/waiters").await.unwrap().items, []);
         });
     }
 }

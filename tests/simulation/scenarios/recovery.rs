@@ -66,11 +66,13 @@ fn after_a_full_restart_entries_are_restored_and_a_watch_drops_only_dead_members
 
         (1..=2).for_each(|id| nodes.machine(id).kill());
         nodes.start_and_wait().await;
+        assert!(!web.members().await.unwrap().is_sure);
         let mut changes = changes_until(&mut watch, |update| *update == WatchUpdate::Sure).await;
         changes.extend(
             changes_until(&mut watch, |update| matches!(update, WatchUpdate::Change(_))).await,
         );
         assert_eq!(changes, ["updated alive", "left dead"]);
+        assert!(web.members().await.unwrap().is_sure);
         assert_eq!(watch.entries().map(|entry| entry.holder_text()).collect::<Vec<_>>(), ["alive"]);
 
         for _ in ["alive", "job"] {
