@@ -9,6 +9,7 @@ use clap::builder::BoolishValueParser;
 use quorate_api::{Code, FailureReason, Mode};
 use quorate_client::{Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
 use quorate_server::{STDERR, number};
+use tokio::time::sleep;
 
 use super::Exit;
 use super::local_cluster::control::{dev_urls, first_url};
@@ -123,17 +124,35 @@ impl Connect {
         Ok(client.with_mode(self.mode()))
     }
 
-    /// Returns the mode in use. A command that holds a lease never requests the server's default,
+    /// Returns the mode in use. A command that holds a lease never adopts the server's default,
     /// because a server's flag must not weaken what such a command guarantees.
     pub fn mode(&self) -> Mode {
         self.mode.or(self.default_mode.get().copied()).unwrap_or(Mode::Cp)
     }
 
-    /// Names the mode of `register --ttl` or `join --ttl`, which may not be that of a lookup.
-    pub fn note_holders_mode(&self) {
-        if self.mode.is_none() {
-            STDERR.line(&format!("mode: {} (the default with --ttl)", self.mode()));
+    /// Names the mode of a command that holds a lease, if a lookup would use the other mode. The
+    /// server is asked in the background, so that the command never waits for it.
+    pub fn note_holders_mode(&self, client: &Client) {
+        if self.mode.is_some() {
+            return;
         }
+        let client = client.clone();
+        tokio::spawn(async move {
+            let default = loop {
+                match client.call(Call::default_mode()).await {
+                    Ok(default) => break default,
+                    Err(error) if error.is_transient() => sleep(Duration::from_secs(1)).await,
+                    Err(_) => return,
+                }
+            };
+            if default != client.mode() {
+                STDERR.line(&format!(
+                    "mode: {} (the default for holding a lease; add --mode {default} to use the \
+                     server's default)",
+                    client.mode()
+                ));
+            }
+        });
     }
 
     pub fn with_mode(&self, mode: Mode) -> Self {

@@ -1,5 +1,6 @@
 //! The server's `--mode` switches the commands that hold no lease.
 
+use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use test_support::nodes::{Nodes, http, quorate_path};
@@ -11,7 +12,7 @@ fn spawn(port: u16, args: &[&str]) -> Child {
     let mut command = Command::new(quorate_path());
     command.args(args).env_remove("QUORATE_MODE");
     command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{port}"));
-    command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 #[test]
@@ -31,6 +32,26 @@ fn commands_without_a_lease_see_the_same_registry_as_curl() {
     until("the name is held in cp", || status("/v1/cp/names/held") == 200);
     holder.kill().unwrap();
     holder.wait().unwrap();
+}
+
+#[test]
+fn a_command_that_holds_a_lease_names_its_mode_if_the_default_differs() {
+    let nodes = Nodes::start(1, &["--mode", "ap"]);
+    for command in [
+        "lock job -- sleep 30",
+        "run --group web --member a -- sleep 30",
+        "join web b --ttl 10s",
+        "lease hold",
+    ] {
+        let mut holder = spawn(nodes.http_port(0), &Vec::from_iter(command.split(' ')));
+        let mut lines = BufReader::new(holder.stderr.take().unwrap()).lines();
+        let reader =
+            std::thread::spawn(move || lines.any(|line| line.unwrap().starts_with("mode: cp")));
+        until(command, || reader.is_finished());
+        holder.kill().unwrap();
+        holder.wait().unwrap();
+        assert!(reader.join().unwrap(), "{command}");
+    }
 }
 
 #[test]

@@ -299,8 +299,10 @@ pub(crate) fn run(command: RegistryCommand) -> anyhow::Result<Exit> {
     if command.holds_lease() {
         return connect::run(reporting_client(&connect).and_then(|client| {
             let command = parse(&connect, &client, command)?;
-            connect.note_holders_mode();
-            Ok(async move { Ok(execute(&client, command, format).await) })
+            Ok(async move {
+                connect.note_holders_mode(&client);
+                Ok(execute(&client, command, format).await)
+            })
         }));
     }
     connect.run(

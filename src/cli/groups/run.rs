@@ -75,6 +75,7 @@ pub fn run(mut args: RunArgs) -> anyhow::Result<ExitCode> {
     let runtime = crate::cli::runtime()?;
     let end = runtime.block_on(async {
         let mut program = ChildProgram::start(&args.command, None, None, &signals).await?;
+        args.connect.note_holders_mode(&client);
         let stop = Notify::new();
         let mut membership = pin!(args.keep_membership(&client, check, &stop));
         let mut is_stopping = false;

@@ -119,10 +119,10 @@ pub(crate) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
         ),
         LeaseCommand::Hold { ttl, connect } => {
             let format = connect.format();
-            connect::run(
-                reporting_client(&connect)
-                    .map(|client| async move { Ok(hold_lease(client, ttl, format).await) }),
-            )
+            connect::run(reporting_client(&connect).map(|client| async move {
+                connect.note_holders_mode(&client);
+                Ok(hold_lease(client, ttl, format).await)
+            }))
         }
     }
 }

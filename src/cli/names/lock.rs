@@ -86,7 +86,7 @@ pub(crate) fn run(mut args: LockArgs) -> anyhow::Result<ExitCode> {
     let mut signals = SignalRelay::start()?;
     if client.mode() == Mode::Ap && args.limit.is_none() {
         STDERR.line(
-            "warning: in ap two commands can hold a name at the same time, even without a \
+            "warning: in ap two commands can hold a name at the same time, for example in a \
              partition; use --mode cp",
         );
     }
@@ -104,6 +104,7 @@ async fn hold_and_run(
     client: &Client,
     signals: &mut SignalRelay,
 ) -> anyhow::Result<Result<ExitStatus, Exit>> {
+    args.connect.note_holders_mode(client);
     let held = match acquire(args, client, signals).await {
         Ok(held) => held,
         Err((reason, exit)) => {
