@@ -65,6 +65,7 @@ mod ending;
 mod failover;
 mod hedge;
 mod renewer;
+mod repair;
 mod search;
 mod stream;
 mod validity;

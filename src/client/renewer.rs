@@ -7,17 +7,15 @@
 
 use std::cmp::Ordering;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use quorate_api::{
-    Action, Condition, DeleteOutcome, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX,
-    KeepAliveReply, LeaseId, Mode, Page, Query, QueryResult, Rejection, Reply, Token, TokenDigest,
+    Action, Condition, DeleteOutcome, FailureReason, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply,
+    LeaseId, Mode, Page, Query, QueryResult, Rejection, Reply, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::bindings::{Bindings, Recovery};
 use super::call::{Call, Resend};
@@ -39,10 +37,6 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait for a keep-alive's response before the next server is asked too.
 const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How long deleting an abandoned grant may delay notifying the owner that its name is lost.
-const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of entries that are bound again concurrently.
-const REPAIRS_MAX: usize = 16;
 
 /// The state of a lease, which its owner and its background task share.
 ///
@@ -63,7 +57,7 @@ pub(super) struct LeaseRenewer {
     validity: Mutex<LeaseValidity>,
     bindings: Mutex<Bindings>,
     /// Notified whenever a server has confirmed or created the lease.
-    renewed: Notify,
+    pub renewed: Notify,
     /// The server that responded to the last keep-alive, if it was unsure.
     unsure_server: watch::Sender<Option<(Position, Standing)>>,
 }
@@ -167,15 +161,6 @@ impl LeaseRenewer {
         }
     }
 
-    /// Maintains the lease and its entries until the lease is permanently lost.
-    pub async fn run(self: Arc<Self>) {
-        tokio::select! {
-            () = self.keep_alive() => {}
-            () = self.leave_unsure_servers() => {}
-            () = self.repair_entries() => {}
-        }
-    }
-
     pub fn id(&self) -> LeaseId {
         self.id.borrow().clone()
     }
@@ -241,7 +226,7 @@ impl LeaseRenewer {
     }
 
     /// Changes the bindings, and notifies the owner of the resulting losses and events.
-    fn change_bindings(&self, change: impl FnOnce(&mut Bindings)) {
+    pub fn change_bindings(&self, change: impl FnOnce(&mut Bindings)) {
         let mut bindings = self.bindings();
         change(&mut bindings);
         let events = bindings.take_events();
@@ -255,7 +240,7 @@ impl LeaseRenewer {
         self.client.servers().events().report(event);
     }
 
-    fn retry_pause(&self) -> Duration {
+    pub fn retry_pause(&self) -> Duration {
         (self.ttl / RETRY_SHARE)
             .clamp(RETRY_MIN, RETRY_MAX)
             .mul_f64(self.client.env().jitter(0.5..1.0))
@@ -265,7 +250,7 @@ impl LeaseRenewer {
 /// Keep-alives.
 impl LeaseRenewer {
     /// Keeps the lease and its replacements alive. Returns when a lease is permanently lost.
-    async fn keep_alive(&self) {
+    pub async fn keep_alive(&self) {
         loop {
             let loss = self.renew_until_lost().await;
             if self.recovery == Recovery::Never {
@@ -430,7 +415,7 @@ impl LeaseRenewer {
 /// Moving between servers.
 impl LeaseRenewer {
     /// Looks for a better server whenever an unsure server has responded. Never returns.
-    async fn leave_unsure_servers(&self) {
+    pub async fn leave_unsure_servers(&self) {
         let mut unsure_server = self.unsure_server.subscribe();
         while unsure_server.changed().await.is_ok() {
             let Some((unsure, standing)) = *unsure_server.borrow_and_update() else { continue };
@@ -476,97 +461,4 @@ impl LeaseRenewer {
 
 fn has_lease(reply: &Reply<QueryResult>) -> bool {
     matches!(reply.value, QueryResult::Lease(_))
-}
-
-/// Repairs.
-impl LeaseRenewer {
-    /// Repairs the entries after each keep-alive, and retries on failure. Never returns.
-    async fn repair_entries(&self) {
-        loop {
-            self.renewed.notified().await;
-            while let Err(error) = self.repair().await {
-                tracing::debug!(
-                    lease = %self.id(),
-                    %error,
-                    "the entries of a lease were not repaired"
-                );
-                if lacks_lease(&error) {
-                    self.renew_now.notify_one();
-                }
-                sleep(self.retry_pause()).await;
-            }
-        }
-    }
-
-    /// Binds the missing entries again, and deletes grants that nobody uses.
-    async fn repair(&self) -> Result<(), Error> {
-        if self.check_loss().is_some() {
-            return Ok(());
-        }
-        let lease = self.id();
-        let mut missing = self.bindings().missing().into_iter();
-        let mut repairs = FuturesUnordered::new();
-        loop {
-            for holder in missing.by_ref().take(REPAIRS_MAX - repairs.len()) {
-                repairs.push(self.bind_again(holder, &lease));
-            }
-            match repairs.next().await {
-                None => break,
-                // An entry that the credential no longer allows must not block the repair of the
-                // others.
-                Some(Err(error)) if !error.cause().is_some_and(Cause::is_rejected_by_cluster) => {
-                    return Err(error);
-                }
-                Some(_) => {}
-            }
-        }
-        loop {
-            let Some((token, holder)) = self.bindings().next_stray() else { return Ok(()) };
-            match self.end(&holder, token).await {
-                Ok(_) | Err(Error::Rejected(_)) => self.bindings().forget_stray(token),
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    async fn bind_again(&self, holder: Holder, lease: &LeaseId) -> Result<(), Error> {
-        if let Holder::Member(group, member) = &holder
-            && let Some(listed) = self.client.membership(group, member).await?
-            && self.bindings().is_later_twin(&listed, lease)
-        {
-            self.change_bindings(|bindings| bindings.leave_to_twin(&holder));
-            return Ok(());
-        }
-        let Some(action) = self.bindings().action_if_missing(&holder) else { return Ok(()) };
-        if self.bindings().is_former(lease) {
-            return Ok(());
-        }
-        match self.send(&self.client, &action, lease).await {
-            Ok(granted) => {
-                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
-            }
-            Err(error) => {
-                let Some(Rejection::NameTaken { current }) = error.rejection() else {
-                    return Err(error);
-                };
-                // The owner may have registered the name with the next lease meanwhile.
-                if current.lease != Some(self.id()) {
-                    self.give_up(&holder, current).await;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives up a name that has a new owner.
-    async fn give_up(&self, name: &Holder, current: &Entry) {
-        let mut stray = self.bindings().abandoned_grant(name, current);
-        // Delete the grant before notifying the owner, whose process may then exit.
-        if let Some(token) = stray
-            && let Ok(Ok(_)) = timeout(GIVE_UP_TIMEOUT, self.end(name, token)).await
-        {
-            stray = None;
-        }
-        self.change_bindings(|bindings| bindings.lose_to(name, current.clone(), stray));
-    }
 }
