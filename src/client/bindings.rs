@@ -1,11 +1,11 @@
 //! Tracks the entries that a client believes its lease holds, and decides what to do when a server
-//! disagrees (protocol H1, H2). This module does no I/O.
+//! disagrees (protocol H1, H2, H11). This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_api::{
-    Action, Condition, ConflictRecord, Entry, Holder, KeepAliveReply, LeaseId, RecordId, Token,
-    TokenDigest,
+    Action, Condition, ConflictRecord, Entry, Holder, KeepAliveReply, LeaseId, RecordId, Revision,
+    Token, TokenDigest,
 };
 use tokio::sync::watch;
 
@@ -69,6 +69,7 @@ pub(super) struct EntryState {
 /// - `tokens` and `digest` contain exactly the fencing tokens of the `Held` entries. None belongs
 ///   to a former lease, because a server would report such a token as ended, and the name would be
 ///   lost.
+/// - `meta_digest` covers exactly the revisions of the same entries.
 /// - `missing` contains exactly the other entries.
 /// - A name that is known to be deleted is lost permanently. Registering it again could take it
 ///   from its next owner, or undo an operator's work.
@@ -80,6 +81,12 @@ pub(super) struct Bindings {
     entries: BTreeMap<Holder, Binding>,
     tokens: BTreeMap<Token, Holder>,
     digest: TokenDigest,
+    meta_digest: TokenDigest,
+    /// The server's `meta_digest` in the last keep-alive, until it has been compared.
+    reported_meta: Option<TokenDigest>,
+    /// The last pair of the server's and this client's `meta_digest` for which no metadata was
+    /// outdated. They differ if another client has bound entries to the lease.
+    checked_meta: Option<(TokenDigest, TokenDigest)>,
     missing: BTreeSet<Holder>,
     /// The leases that were lost, oldest first. A server may still show their entries.
     former_leases: VecDeque<LeaseId>,
@@ -97,6 +104,8 @@ pub(super) struct Bindings {
 struct Binding {
     /// The command that binds the entry again.
     action: Action,
+    /// The revision at which the entry was last known to have that command's metadata.
+    revision: Revision,
     state: watch::Sender<EntryState>,
 }
 
@@ -108,6 +117,9 @@ impl Bindings {
             entries: BTreeMap::new(),
             tokens: BTreeMap::new(),
             digest: TokenDigest::default(),
+            meta_digest: TokenDigest::default(),
+            reported_meta: None,
+            checked_meta: None,
             missing: BTreeSet::new(),
             former_leases: VecDeque::new(),
             strays: BTreeMap::new(),
@@ -165,25 +177,34 @@ impl Bindings {
         action: Action,
         lease: &LeaseId,
     ) -> watch::Receiver<EntryState> {
-        // Drop the condition, because repeating a takeover could displace a later owner.
-        let action = action.with_condition(Condition::Free);
-        let known = self.entries.remove(&entry.holder).map(|binding| binding.state);
         let unbound = EntryState { status: EntryStatus::Missing, token: entry.token };
-        let state = known.unwrap_or_else(|| watch::Sender::new(unbound));
-        let receiver = state.subscribe();
-        self.entries.insert(entry.holder.clone(), Binding { action, state });
+        let binding = self.entries.entry(entry.holder.clone()).or_insert_with(|| Binding {
+            action: action.clone(),
+            revision: entry.revision.clone(),
+            state: watch::Sender::new(unbound),
+        });
+        let receiver = binding.state.subscribe();
+        self.set_action(&entry.holder, action);
         self.losses.remove(&entry.holder);
-        self.set(&entry.holder, self.status_under(lease), Some(entry.token));
+        self.set(&entry.holder, self.status_under(lease), Some(entry));
         receiver
+    }
+
+    /// Records the owner's last command for an entry, if the entry is bound.
+    pub fn set_action(&mut self, holder: &Holder, action: Action) {
+        if let Some(binding) = self.entries.get_mut(holder) {
+            // Drop the condition, because repeating a takeover could displace a later owner.
+            binding.action = action.with_condition(Condition::Free);
+        }
     }
 
     /// Records the grant that the client received when it registered or joined again.
     pub fn bind_again(&mut self, entry: Entry, lease: &LeaseId) {
         let status = self.status_under(lease);
-        match self.set(&entry.holder, status.clone(), Some(entry.token)) {
+        match self.set(&entry.holder, status.clone(), Some(&entry)) {
             // The owner released the entry while the request was in flight.
             None => _ = self.strays.insert(entry.token, entry.holder),
-            Some(_) if status == EntryStatus::Held => {
+            Some(before) if status == EntryStatus::Held && before.status != status => {
                 self.events.push(ClientEvent::Restored(Box::new(entry)))
             }
             Some(_) => {}
@@ -203,6 +224,7 @@ impl Bindings {
     /// Applies the response to a keep-alive.
     pub fn apply_keep_alive(&mut self, reply: &KeepAliveReply) {
         self.seen = reply.lost.iter().map(|record| record.id.clone()).collect();
+        self.reported_meta = reply.meta_digest;
         for record in &reply.lost {
             self.drop_token(record.loser.token, |_| Some(NameLoss::Conflict(record.clone())));
         }
@@ -271,6 +293,41 @@ impl Bindings {
         self.missing.contains(holder).then(|| self.entries[holder].action.clone())
     }
 
+    /// Returns whether the last keep-alive is a reason to compare the metadata. It is so only once.
+    pub fn take_meta_mismatch(&mut self) -> bool {
+        let Some(reported) = self.reported_meta.take() else { return false };
+        reported != self.meta_digest
+            && self.checked_meta != Some((reported, self.meta_digest))
+            && !self.tokens.is_empty()
+    }
+
+    /// Compares all entries that a server lists for the lease with what the owner last wrote.
+    /// Returns those whose metadata is outdated.
+    pub fn compare_meta(&mut self, listed: &[Entry]) -> Vec<Entry> {
+        let mut outdated = Vec::new();
+        for entry in listed {
+            match self.action_if_held(entry.token) {
+                Some(Action::Register { meta, .. } | Action::Join { meta, .. })
+                    if meta == entry.meta =>
+                {
+                    self.set(&entry.holder, EntryStatus::Held, Some(entry));
+                }
+                // A join has no condition, so it could bring back a member that must not rejoin.
+                Some(Action::Join { .. }) if !self.members_rejoin => {}
+                Some(_) => outdated.push(entry.clone()),
+                None => {}
+            }
+        }
+        let of_server = listed.iter().map(|entry| &entry.revision).collect();
+        self.checked_meta = outdated.is_empty().then_some((of_server, self.meta_digest));
+        outdated
+    }
+
+    /// Returns the owner's last command for the entry with this fencing token, if it is still held.
+    pub fn action_if_held(&self, token: Token) -> Option<Action> {
+        self.tokens.get(&token).map(|holder| self.entries[holder].action.clone())
+    }
+
     /// Returns the next grant to delete. It is returned again until [`Bindings::forget_stray`].
     pub fn next_stray(&mut self) -> Option<(Token, Holder)> {
         // In `ap`, deleting by any of a holder's fencing tokens deletes all its grants, including
@@ -315,29 +372,34 @@ impl Bindings {
         self.losses.insert(name.clone(), loss);
     }
 
-    /// Sets the status of a bound entry, and its fencing token if there is a new grant. Returns the
-    /// previous state.
+    /// Sets the status of a bound entry, and its fencing token and revision if a server has shown
+    /// the entry. Returns the previous state.
     fn set(
         &mut self,
         holder: &Holder,
         status: EntryStatus,
-        token: Option<Token>,
+        shown: Option<&Entry>,
     ) -> Option<EntryState> {
-        let sender = &self.entries.get(holder)?.state;
+        let Binding { state: sender, revision, .. } = self.entries.get_mut(holder)?;
         let before = sender.borrow().clone();
-        let state = EntryState { status, token: token.unwrap_or(before.token) };
+        let state = EntryState { status, token: shown.map_or(before.token, |entry| entry.token) };
         if before != state {
             sender.send_replace(state.clone());
         }
         if before.status == EntryStatus::Held {
             self.tokens.remove(&before.token);
             self.digest.toggle(before.token);
+            self.meta_digest.toggle(&*revision);
+        }
+        if let Some(entry) = shown {
+            *revision = entry.revision.clone();
         }
         self.missing.remove(holder);
         match state.status {
             EntryStatus::Held => {
                 self.tokens.insert(state.token, holder.clone());
                 self.digest.toggle(state.token);
+                self.meta_digest.toggle(&*revision);
             }
             EntryStatus::Missing | EntryStatus::Twin => _ = self.missing.insert(holder.clone()),
             EntryStatus::Lost(_) => _ = self.entries.remove(holder),

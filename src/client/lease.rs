@@ -14,7 +14,7 @@ use super::bindings::{EntryState, EntryStatus, NameLoss, Recovery};
 use super::client::Client;
 use super::ending;
 use super::entries::{GrantedEntry, IntoIdent, RegisterRequest};
-use super::error::Error;
+use super::error::{Cause, Causes, Error};
 use super::renewer::{LeaseRenewer, lacks_lease};
 use super::validity::LeaseLoss;
 
@@ -203,6 +203,12 @@ impl Lease {
         }
     }
 
+    /// Lists all entries of the lease, and restores the metadata that was last written through this
+    /// `Lease`. In `ap`, that happens automatically whenever a keep-alive reveals a difference.
+    pub async fn reconcile(&self) -> Result<Vec<Entry>, Error> {
+        self.renewer.restore_meta().await
+    }
+
     /// Stops restoring an entry without deleting it, so that another lease can take it over
     /// without a gap. Until then, the entry lasts as long as the current lease.
     pub fn forget(&self, granted: &GrantedEntry) {
@@ -276,6 +282,16 @@ impl Lease {
     pub(super) async fn bind(&self, action: Action) -> Result<BoundEntry, Error> {
         let renewer = &self.renewer;
         let deadline = Instant::now() + renewer.client.options().timeout;
+        let holder = match action.clone() {
+            Action::Register { name, owner, .. } => Holder::Owner(name, owner),
+            Action::Join { group, member, .. } => Holder::Member(group, member),
+            _ => unreachable!("only registrations and joins are bound"),
+        };
+        let Ok(_guard) = timeout_at(deadline, renewer.locks.lock(&holder)).await else {
+            let causes = Causes::of("an earlier request for this entry", Cause::TimedOut);
+            return Err(Error::NotApplied(causes));
+        };
+
         let mut ids = renewer.id.subscribe();
         loop {
             let lease = ids.borrow_and_update().clone();
@@ -291,6 +307,11 @@ impl Lease {
                     if timeout_at(deadline, ids.changed()).await.is_err() {
                         return Err(error);
                     }
+                }
+                Err(error @ Error::Unknown(_)) => {
+                    // A repair must not undo this write if it was applied.
+                    renewer.bindings().set_action(&holder, action);
+                    return Err(error);
                 }
                 Err(error) => return Err(error),
             }

@@ -62,6 +62,7 @@ mod agreement;
 mod backoff;
 mod bindings;
 mod ending;
+mod entry_locks;
 mod failover;
 mod hedge;
 mod renewer;

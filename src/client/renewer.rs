@@ -3,7 +3,7 @@
 //!
 //! - [`LeaseRenewer::keep_alive`] renews the lease, and replaces it when it is lost
 //! - [`LeaseRenewer::leave_unsure_servers`] looks for a server with a better [`Standing`]
-//! - [`LeaseRenewer::repair_entries`] binds missing entries again (protocol H2)
+//! - [`LeaseRenewer::repair_entries`] restores entries and their metadata (protocol H2, H11)
 
 use std::cmp::Ordering;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -21,6 +21,7 @@ use super::bindings::{Bindings, Recovery};
 use super::call::{Call, Resend};
 use super::client::Client;
 use super::entries::{GrantedEntry, granted};
+use super::entry_locks::EntryLocks;
 use super::error::{Cause, Error};
 use super::event::{ClientEvent, MoveReason};
 use super::failover::Position;
@@ -54,6 +55,7 @@ pub(super) struct LeaseRenewer {
     pub bindings_changed: Notify,
     /// Requests an immediate keep-alive.
     pub renew_now: Notify,
+    pub locks: EntryLocks,
     validity: Mutex<LeaseValidity>,
     bindings: Mutex<Bindings>,
     /// Notified whenever a server has confirmed or created the lease.
@@ -154,6 +156,7 @@ impl LeaseRenewer {
             loss: watch::Sender::new(None),
             bindings_changed: Notify::new(),
             renew_now: Notify::new(),
+            locks: EntryLocks::default(),
             validity: Mutex::new(new.validity),
             bindings: Mutex::new(Bindings::new(recovery)),
             renewed: Notify::new(),

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use quorate_api::{Entry, Holder, LeaseId, Rejection};
+use futures_util::stream::{self, StreamExt};
+use quorate_api::{Condition, Entry, Holder, LeaseId, Page, Query, QueryResult, Rejection};
 use tokio::time::{sleep, timeout};
 
 use super::error::{Cause, Error};
@@ -13,7 +12,7 @@ use super::renewer::{LeaseRenewer, lacks_lease};
 
 /// How long deleting an abandoned grant may delay notifying the owner that its name is lost.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of entries that are bound again concurrently.
+/// Maximum number of entries that are repaired concurrently.
 const REPAIRS_MAX: usize = 16;
 
 impl LeaseRenewer {
@@ -44,42 +43,66 @@ impl LeaseRenewer {
         }
     }
 
-    /// Binds the missing entries again, and deletes grants that nobody uses.
+    /// Binds the missing entries again, deletes grants that nobody uses, and restores metadata.
     async fn repair(&self) -> Result<(), Error> {
         if self.check_loss().is_some() {
             return Ok(());
         }
         let lease = self.id();
-        let mut missing = self.bindings().missing().into_iter();
-        let mut repairs = FuturesUnordered::new();
+        let missing = self.bindings().missing();
+        repair_each(missing, |holder| self.bind_again(holder, &lease)).await?;
         loop {
-            for holder in missing.by_ref().take(REPAIRS_MAX - repairs.len()) {
-                repairs.push(self.bind_again(holder, &lease));
-            }
-            match repairs.next().await {
-                None => break,
-                // An entry that the credential no longer allows must not block the repair of the
-                // others.
-                Some(Err(error)) if !error.cause().is_some_and(Cause::is_rejected_by_cluster) => {
-                    return Err(error);
-                }
-                Some(_) => {}
-            }
-        }
-        loop {
-            let Some((token, holder)) = self.bindings().next_stray() else { return Ok(()) };
+            let Some((token, holder)) = self.bindings().next_stray() else { break };
             match self.end(&holder, token).await {
                 Ok(_) | Err(Error::Rejected(_)) => self.bindings().forget_stray(token),
                 Err(error) => return Err(error),
             }
         }
+        if self.bindings().take_meta_mismatch() {
+            self.restore_meta().await?;
+        }
+        Ok(())
+    }
+
+    /// Lists the lease's entries, and writes outdated metadata again (protocol H11).
+    pub async fn restore_meta(&self) -> Result<Vec<Entry>, Error> {
+        let lease = self.id();
+        let query = Query::Lease { lease: lease.clone(), page: Page::default() };
+        let QueryResult::Lease(status) = self.client.query_all(query).await?.value else {
+            return Ok(Vec::new());
+        };
+        let outdated = self.bindings().compare_meta(&status.entries);
+        repair_each(outdated, |entry| self.write_again(entry, &lease)).await?;
+        Ok(status.entries)
+    }
+
+    /// Repeats the owner's last write. If the entry has been lost, the next keep-alive finds out.
+    async fn write_again(&self, entry: Entry, lease: &LeaseId) -> Result<(), Error> {
+        let _guard = self.locks.lock(&entry.holder).await;
+        if self.has_later_twin(&entry.holder, lease).await? {
+            return Ok(());
+        }
+        let Some(action) = self.bindings().action_if_held(entry.token) else { return Ok(()) };
+        let action = action.with_condition(Condition::Token(entry.token));
+        match self.send(&self.client, &action, lease).await {
+            Ok(granted) => {
+                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
+            }
+            Err(Error::Rejected(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    async fn has_later_twin(&self, holder: &Holder, lease: &LeaseId) -> Result<bool, Error> {
+        let Holder::Member(group, member) = holder else { return Ok(false) };
+        let listed = self.client.membership(group, member).await?;
+        Ok(listed.is_some_and(|listed| self.bindings().is_later_twin(&listed, lease)))
     }
 
     async fn bind_again(&self, holder: Holder, lease: &LeaseId) -> Result<(), Error> {
-        if let Holder::Member(group, member) = &holder
-            && let Some(listed) = self.client.membership(group, member).await?
-            && self.bindings().is_later_twin(&listed, lease)
-        {
+        let _guard = self.locks.lock(&holder).await;
+        if self.has_later_twin(&holder, lease).await? {
             self.change_bindings(|bindings| bindings.leave_to_twin(&holder));
             return Ok(());
         }
@@ -115,4 +138,21 @@ impl LeaseRenewer {
         }
         self.change_bindings(|bindings| bindings.lose_to(name, current.clone(), stray));
     }
+}
+
+/// Runs a few repairs at a time, until one of them fails.
+async fn repair_each<T, F>(items: Vec<T>, repair: impl Fn(T) -> F) -> Result<(), Error>
+where
+    F: Future<Output = Result<(), Error>>,
+{
+    let mut repairs = stream::iter(items).map(repair).buffer_unordered(REPAIRS_MAX);
+    while let Some(result) = repairs.next().await {
+        // An entry that the credential no longer allows must not block the repair of the others.
+        if let Err(error) = result
+            && !error.cause().is_some_and(Cause::is_rejected_by_cluster)
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
 }

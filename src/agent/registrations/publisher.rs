@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Code, Holder, LeaseId, Meta, Page};
+use quorate_api::{Code, Holder, LeaseId, Meta};
 use quorate_client::{AccessToken, Cause, Client, Error, GrantedEntry, Lease};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -26,7 +26,7 @@ const CONCURRENCY: usize = 16;
 
 /// The memberships of one access token.
 ///
-/// The lease restores missing memberships. The opposite case, a membership that should be gone, can
+/// The lease restores missing memberships and their metadata. A membership that should be gone can
 /// result from a request with an unknown outcome or from a restart of the agent. Anti-entropy
 /// removes such memberships.
 struct MemberPublisher<'a> {
@@ -181,6 +181,7 @@ impl MemberPublisher<'_> {
                     }
                     Err(error) => {
                         report(Some(key), &error);
+                        self.joined.entry(key.clone()).and_modify(|(_, known)| *known = None);
                         has_succeeded = false;
                     }
                 }
@@ -193,21 +194,14 @@ impl MemberPublisher<'_> {
         has_succeeded
     }
 
-    /// Deletes the lease's unwanted entries, and marks the entries whose metadata is outdated.
-    async fn compare(&mut self, wanted: &WantedMembers) -> Result<(), Error> {
-        let mut page = Page::default();
-        while let Some(status) = self.client.lease_status(self.lease.id(), page.clone()).await? {
-            for entry in status.entries {
-                let Holder::Member(group, member) = entry.holder else { continue };
-                let key = (group, member);
-                if !wanted.contains_key(&key) {
-                    self.client.leave(key.0, key.1, entry.token).await?;
-                } else if let Some((granted, known)) = self.joined.get_mut(&key) {
-                    known.take_if(|_| granted.entry.meta != entry.meta);
-                }
+    /// Deletes the lease's unwanted entries.
+    async fn compare(&self, wanted: &WantedMembers) -> Result<(), Error> {
+        for entry in self.lease.reconcile().await? {
+            let Holder::Member(group, member) = entry.holder else { continue };
+            let key = (group, member);
+            if !wanted.contains_key(&key) {
+                self.client.leave(key.0, key.1, entry.token).await?;
             }
-            let Some(next) = status.next else { break };
-            page.after = Some(next);
         }
         Ok(())
     }

@@ -359,3 +359,37 @@ fn after_a_failover_a_member_replaces_its_predecessor_which_does_not_rejoin() {
         assert_eq!(majority.membership("web", "a").await.unwrap().unwrap().lease, later.lease_id());
     });
 }
+
+#[test]
+fn h11_the_registry_ends_with_the_last_metadata_of_a_holder_that_has_failed_over() {
+    const UP: &str = r#"{"state":"up"}"#;
+    const DRAINING: &str = r#"{"state":"draining"}"#;
+
+    for is_killed in [true, false] {
+        simulated(async |simulation, test| {
+            let nodes = Nodes::sure(&simulation, &test, 3).await;
+            let client = client(&nodes, &[nodes.url(1), nodes.url(2)]);
+            let lease = client.lease(LONG_TTL).await.unwrap();
+            let write = async |meta: &str| {
+                let name = lease.register("job", "a", meta).await.unwrap();
+                let member = lease.join("web", "a", meta).await.unwrap();
+                [name, member].map(|granted| (granted.entry.token, granted.entry.meta))
+            };
+            write(UP).await;
+            sleep(Duration::from_secs(1)).await;
+
+            nodes.isolate(1);
+            let mut last = write(DRAINING).await;
+            if is_killed {
+                nodes.kill(1);
+            } else {
+                sleep(Duration::from_secs(10)).await;
+                last = write(UP).await;
+                nodes.heal();
+            }
+            sleep(Duration::from_secs(15)).await;
+            let listed = [client.whereis("job").await, client.membership("web", "a").await];
+            assert_eq!(listed.map(|it| it.unwrap().unwrap()).map(|it| (it.token, it.meta)), last);
+        });
+    }
+}
