@@ -91,7 +91,7 @@ pub(super) struct Bindings {
     /// The leases that were lost, oldest first. A server may still show their entries.
     former_leases: VecDeque<LeaseId>,
     /// Grants that the lease may still hold although nobody uses them. They have to be deleted.
-    strays: BTreeMap<Token, Holder>,
+    strays: BTreeMap<Holder, BTreeSet<Token>>,
     /// The losses that the owner has not read yet.
     losses: BTreeMap<Holder, NameLoss>,
     /// The conflict records of the last response, which the next keep-alive acknowledges.
@@ -186,6 +186,8 @@ impl Bindings {
         let receiver = binding.state.subscribe();
         self.set_action(&entry.holder, action);
         self.losses.remove(&entry.holder);
+        // In `ap`, deleting by any of a holder's fencing tokens deletes all its grants.
+        self.strays.remove(&entry.holder);
         self.set(&entry.holder, self.status_under(lease), Some(entry));
         receiver
     }
@@ -203,7 +205,7 @@ impl Bindings {
         let status = self.status_under(lease);
         match self.set(&entry.holder, status.clone(), Some(&entry)) {
             // The owner released the entry while the request was in flight.
-            None => _ = self.strays.insert(entry.token, entry.holder),
+            None => self.add_stray(entry.holder, entry.token),
             Some(before) if status == EntryStatus::Held && before.status != status => {
                 self.events.push(ClientEvent::Restored(Box::new(entry)))
             }
@@ -235,7 +237,7 @@ impl Bindings {
         for token in &reply.unconfirmed {
             if let Some(name @ Holder::Owner(..)) = self.tokens.get(token).filter(|_| is_final) {
                 // The grant has not been deleted, and may become visible later.
-                self.strays.insert(*token, name.clone());
+                self.add_stray(name.clone(), *token);
             }
             self.drop_token(*token, |was| is_final.then_some(NameLoss::Unconfirmed { was }));
         }
@@ -267,7 +269,9 @@ impl Bindings {
     /// `stray` is the abandoned grant, if it could not be deleted yet.
     pub fn lose_to(&mut self, name: &Holder, current: Entry, stray: Option<Token>) {
         if self.missing.contains(name) {
-            self.strays.extend(stray.map(|token| (token, name.clone())));
+            if let Some(token) = stray {
+                self.add_stray(name.clone(), token);
+            }
             self.lose(name, NameLoss::Taken { was: name.clone(), current });
         }
     }
@@ -328,16 +332,27 @@ impl Bindings {
         self.tokens.get(&token).map(|holder| self.entries[holder].action.clone())
     }
 
-    /// Returns the next grant to delete. It is returned again until [`Bindings::forget_stray`].
-    pub fn next_stray(&mut self) -> Option<(Token, Holder)> {
-        // In `ap`, deleting by any of a holder's fencing tokens deletes all its grants, including
-        // newer ones.
-        self.strays.retain(|_, holder| !self.entries.contains_key(holder));
-        self.strays.first_key_value().map(|(token, holder)| (*token, holder.clone()))
+    pub fn add_stray(&mut self, holder: Holder, token: Token) {
+        self.strays.entry(holder).or_default().insert(token);
     }
 
-    pub fn forget_stray(&mut self, token: Token) {
-        self.strays.remove(&token);
+    /// Returns the holders that have grants to delete.
+    pub fn strays(&self) -> Vec<Holder> {
+        self.strays.keys().cloned().collect()
+    }
+
+    /// Returns a holder's next grant to delete, until [`Bindings::forget_stray`] is called for it.
+    pub fn next_stray(&self, holder: &Holder) -> Option<Token> {
+        self.strays.get(holder)?.first().copied()
+    }
+
+    pub fn forget_stray(&mut self, holder: &Holder, token: Token) {
+        if let Some(tokens) = self.strays.get_mut(holder)
+            && tokens.remove(&token)
+            && tokens.is_empty()
+        {
+            self.strays.remove(holder);
+        }
     }
 
     pub fn take_loss(&mut self) -> Option<NameLoss> {

@@ -58,7 +58,8 @@ pub struct Election {
 }
 
 /// A name, or a membership from [`Group::join_once`](crate::Group::join_once), that is held until
-/// it is dropped or lost. A dropped entry expires with its lease.
+/// it is dropped or lost. A dropped entry expires with its lease. If that lease was lost, dropping
+/// the entry releases it in the background, so keep it until the work has ended.
 ///
 /// In `ap`, the name is lost only when another client owns it or has deleted it. While no server
 /// responds, the name counts as held. It is registered again if the registry has lost it.

@@ -1,8 +1,10 @@
-//! `ap`: revokes leases and deletes entries on all servers concurrently (protocol H4).
+//! Revokes leases and deletes entries despite faults (protocol H4, H12).
 //!
-//! During a network partition, each side may have a grant of this client, and a deletion on one
-//! side does not reach the other. These requests bypass failover, because a server that lacks a
-//! former lease is not a reason to move the client.
+//! In `ap`, all servers are asked concurrently. During a network partition, each side may have a
+//! grant of this client, and a deletion on one side does not reach the other. These requests bypass
+//! failover, because a server that lacks a former lease is not a reason to move the client.
+
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_api::{
@@ -14,10 +16,44 @@ use super::backoff::Backoff;
 use super::call::Call;
 use super::client::Client;
 use super::entries::ended;
-use super::error::{Causes, CommandError, Error};
+use super::error::{CallError, Cause, Causes, CommandError, Error};
 use super::failover::{Position, is_temporary};
 use super::options::CallOptions;
 use super::search;
+
+/// The mean delay between two attempts to revoke a lease in the background.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// `ap`: the time after its TTL by which a lease has expired or is hidden on all servers.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
+
+/// Revokes a lease that its owner has given up, and retries for as long as the lease may exist.
+pub(super) async fn revoke_eventually(client: Client, lease: LeaseId, ttl: Duration) {
+    let expiry = Instant::now() + ttl + EXPIRY_MARGIN;
+    loop {
+        let _turn = client.servers().revocations.acquire().await;
+        let may_exist = match client.mode() {
+            // Time proves nothing, because each new leader restores the full TTL.
+            Mode::Cp => {
+                let result = client.without_retries().revoke_lease(&lease).await;
+                result.is_err_and(|error| error.is_transient())
+            }
+            Mode::Ap if Instant::now() >= expiry => false,
+            Mode::Ap => {
+                let deadline = Instant::now() + client.options().timeout;
+                let results = revoke_at_each(&client, &lease, deadline).await;
+                let is_revoked = results.iter().any(|(_, result)| {
+                    matches!(result, Ok(Reply { value: Outcome::Ended(_), .. }))
+                });
+                let mut failures = results.into_iter().filter_map(|(_, result)| result.err());
+                !is_revoked && failures.any(|error| is_temporary(&Cause::from_command_error(error)))
+            }
+        };
+        if !may_exist {
+            return;
+        }
+        sleep(RETRY_PAUSE.mul_f64(client.env().jitter(0.5..1.5))).await;
+    }
+}
 
 /// Revokes a lease on all servers. Retries until at least one responds or the client's timeout
 /// expires.
@@ -99,14 +135,10 @@ async fn revoke_once(
     lease: &LeaseId,
     deadline: Instant,
 ) -> Result<DeleteOutcome, Error> {
-    let servers = client.servers().all();
-    let action = Action::RevokeLease { lease: lease.clone(), by: None };
-    let results =
-        join_all(servers.iter().map(|at| execute_at(client, *at, &action, deadline))).await;
     let mut responses = Vec::new();
     let mut unknown = Vec::new();
     let mut not_applied = Vec::new();
-    for (at, result) in servers.into_iter().zip(results) {
+    for (at, result) in revoke_at_each(client, lease, deadline).await {
         match result {
             Ok(reply) => responses.push(ended(reply)),
             Err(CommandError::Unknown(cause)) => {
@@ -125,6 +157,18 @@ async fn revoke_once(
         None if unknown.is_empty() => Err(Error::NotApplied(Causes::ranked(not_applied))),
         None => Err(Error::Unknown(Causes::of_all([unknown, not_applied].concat()))),
     }
+}
+
+async fn revoke_at_each(
+    client: &Client,
+    lease: &LeaseId,
+    deadline: Instant,
+) -> Vec<(Position, Result<Reply<Outcome>, CommandError>)> {
+    let servers = client.servers().all();
+    let action = Action::RevokeLease { lease: lease.clone(), by: None };
+    let results =
+        join_all(servers.iter().map(|at| execute_at(client, *at, &action, deadline))).await;
+    servers.into_iter().zip(results).collect()
 }
 
 async fn execute_at(

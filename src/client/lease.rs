@@ -60,7 +60,8 @@ impl Client {
 }
 
 /// A lease that keeps itself alive until it is [closed](Lease::close) or dropped. A dropped lease
-/// expires after its TTL.
+/// expires after its TTL. If it was [lost](Lease::lost), dropping it revokes it in the background,
+/// so keep it until the work that depends on it has ended.
 ///
 /// **In `cp`**, and for [`Client::single_lease`], the lease counts as [lost](Lease::lost) when nine
 /// tenths of its TTL have passed since the last successful keep-alive was *sent*. The owner can
@@ -85,6 +86,7 @@ pub struct Lease {
     task: JoinHandle<()>,
     /// True if dropping the lease revokes it in the background, instead of letting it expire.
     pub(super) revokes_on_drop: bool,
+    is_revoked: bool,
 }
 
 /// An entry's original grant and its current state.
@@ -105,7 +107,12 @@ impl Lease {
 
     fn run(renewer: LeaseRenewer) -> Self {
         let renewer = Arc::new(renewer);
-        Self { task: tokio::spawn(renewer.clone().run()), renewer, revokes_on_drop: false }
+        Self {
+            task: tokio::spawn(renewer.clone().run()),
+            renewer,
+            revokes_on_drop: false,
+            is_revoked: false,
+        }
     }
 
     /// Returns the current id, which changes when the lease is replaced. Only entries that were
@@ -178,20 +185,32 @@ impl Lease {
     }
 
     /// Deletes an entry that was registered or joined through this lease. In `ap`, it is deleted on
-    /// all servers, as with [`Lease::close`].
+    /// all servers, as with [`Lease::close`]. After a failure, the lease keeps trying.
     pub async fn release(&self, granted: &GrantedEntry) -> Result<DeleteOutcome, Error> {
         let renewer = &self.renewer;
         let Entry { holder, token, .. } = &granted.entry;
         let Some(state) = renewer.bindings().release(holder) else {
             return renewer.end(holder, *token).await;
         };
+        let _guard = renewer.locks.try_lock(holder);
         let end_here = async {
             // In `cp`, another process that joins as the same member inherits the fencing token, so
-            // a deletion would remove that process.
+            // the repair has to look the member up before it deletes anything.
             if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
+                if renewer.client.mode() == Mode::Cp {
+                    renewer.bindings().add_stray(holder.clone(), state.token);
+                    renewer.repair_now.notify_one();
+                }
                 return Ok(DeleteOutcome::Before);
             }
-            renewer.end(holder, state.token).await
+            renewer.bindings().add_stray(holder.clone(), state.token);
+            let result = renewer.end(holder, state.token).await;
+            if result.as_ref().is_err_and(Error::is_transient) {
+                renewer.repair_now.notify_one();
+            } else {
+                renewer.bindings().forget_stray(holder, state.token);
+            }
+            result
         };
         if renewer.client.mode() == Mode::Cp {
             return end_here.await;
@@ -220,19 +239,17 @@ impl Lease {
     /// In `ap`, this lease and its predecessors are revoked on all servers concurrently, so that
     /// neither side of a partition keeps their entries. A server that hangs delays the result until
     /// the client's timeout.
+    ///
+    /// If this fails or is cancelled, the client keeps trying in the background.
     pub async fn close(mut self) -> Result<DeleteOutcome, Error> {
-        let result = self.revoke().await;
-        self.revokes_on_drop = false;
-        result
-    }
-
-    async fn revoke(&self) -> Result<DeleteOutcome, Error> {
+        self.revokes_on_drop = true;
         self.task.abort();
         let client = &self.renewer.client;
         let id = self.id();
         let is_replaced = self.renewer.recovery == Recovery::BindAgain;
         let is_lost = self.renewer.check_loss().is_some();
         let mut leases = self.renewer.bindings().with_former(&id);
+        let has_former = leases.len() > 1;
         let result = match client.mode() {
             // No server has been able to create the replacement lease, so a revocation would only
             // time out.
@@ -247,6 +264,8 @@ impl Lease {
                 tokio::join!(ending::revoke(client, &id), ending::revoke_lost(client, &leases)).0
             }
         };
+        // Dropping the lease takes care of whatever may be left.
+        self.is_revoked = result.is_ok() && !is_lost && !has_former;
         match result {
             // The lease is already gone, as the next keep-alive would have discovered.
             Err(error) if is_replaced && lacks_lease(&error) => Ok(DeleteOutcome::Before),
@@ -270,7 +289,6 @@ impl Lease {
                 Ok((self, bound))
             }
             Err(error) => {
-                // If this fails too, the entry expires with the lease.
                 let _ = self.close().await;
                 Err(error)
             }
@@ -287,9 +305,15 @@ impl Lease {
             Action::Join { group, member, .. } => Holder::Member(group, member),
             _ => unreachable!("only registrations and joins are bound"),
         };
-        let Ok(_guard) = timeout_at(deadline, renewer.locks.lock(&holder)).await else {
-            let causes = Causes::of("an earlier request for this entry", Cause::TimedOut);
-            return Err(Error::NotApplied(causes));
+        let _guard = match timeout_at(deadline, renewer.delete_strays(&holder)).await {
+            Ok(Err(Error::Unknown(causes) | Error::NoResponse(causes))) => {
+                return Err(Error::NotApplied(causes));
+            }
+            Ok(result) => result?,
+            Err(_) => {
+                let causes = Causes::of("an earlier request for this entry", Cause::TimedOut);
+                return Err(Error::NotApplied(causes));
+            }
         };
 
         let mut ids = renewer.id.subscribe();
@@ -322,12 +346,20 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.task.abort();
-        if self.revokes_on_drop
+        // A lost lease may have survived an outage, and would keep its names for another TTL.
+        let is_given_up = self.revokes_on_drop || !self.is_held();
+        if is_given_up
+            && !self.is_revoked
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let client = self.renewer.client.clone();
-            let id = self.id();
-            runtime.spawn(async move { client.revoke_lease(&id).await });
+            let leases = self.renewer.bindings().with_former(&self.id());
+            for lease in leases.into_iter().rev() {
+                runtime.spawn(ending::revoke_eventually(
+                    self.renewer.client.clone(),
+                    lease,
+                    self.ttl(),
+                ));
+            }
         }
     }
 }

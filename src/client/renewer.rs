@@ -58,8 +58,8 @@ pub(super) struct LeaseRenewer {
     pub locks: EntryLocks,
     validity: Mutex<LeaseValidity>,
     bindings: Mutex<Bindings>,
-    /// Notified whenever a server has confirmed or created the lease.
-    pub renewed: Notify,
+    /// Notified whenever a server has confirmed or created the lease, or a release has failed.
+    pub repair_now: Notify,
     /// The server that responded to the last keep-alive, if it was unsure.
     unsure_server: watch::Sender<Option<(Position, Standing)>>,
 }
@@ -159,7 +159,7 @@ impl LeaseRenewer {
             locks: EntryLocks::default(),
             validity: Mutex::new(new.validity),
             bindings: Mutex::new(Bindings::new(recovery)),
-            renewed: Notify::new(),
+            repair_now: Notify::new(),
             unsure_server: watch::Sender::new(None),
         }
     }
@@ -280,7 +280,7 @@ impl LeaseRenewer {
             }
             next = match self.renew(&mut checked).await {
                 Ok(()) => {
-                    self.renewed.notify_one();
+                    self.repair_now.notify_one();
                     self.validity().next_keep_alive(self.client.env().jitter(0.0..1.0))
                 }
                 Err(error) => {
@@ -411,7 +411,7 @@ impl LeaseRenewer {
         self.id.send_replace(new.id.clone());
         self.report(ClientEvent::LeaseReplaced(new.id));
         self.unsure_server.send_replace(new.unsure_server);
-        self.renewed.notify_one();
+        self.repair_now.notify_one();
     }
 }
 

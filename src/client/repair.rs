@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use quorate_api::{Condition, Entry, Holder, LeaseId, Page, Query, QueryResult, Rejection};
+use quorate_api::{Condition, Entry, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection};
 use tokio::time::{sleep, timeout};
 
+use super::entry_locks::EntryGuard;
 use super::error::{Cause, Error};
 use super::renewer::{LeaseRenewer, lacks_lease};
 
@@ -28,7 +29,7 @@ impl LeaseRenewer {
     /// Repairs the entries after each keep-alive, and retries on failure. Never returns.
     pub async fn repair_entries(&self) {
         loop {
-            self.renewed.notified().await;
+            self.repair_now.notified().await;
             while let Err(error) = self.repair().await {
                 tracing::debug!(
                     lease = %self.id(),
@@ -51,17 +52,30 @@ impl LeaseRenewer {
         let lease = self.id();
         let missing = self.bindings().missing();
         repair_each(missing, |holder| self.bind_again(holder, &lease)).await?;
-        loop {
-            let Some((token, holder)) = self.bindings().next_stray() else { break };
-            match self.end(&holder, token).await {
-                Ok(_) | Err(Error::Rejected(_)) => self.bindings().forget_stray(token),
-                Err(error) => return Err(error),
-            }
-        }
+        let strays = self.bindings().strays();
+        repair_each(strays, |holder| async move { self.delete_strays(&holder).await.map(drop) })
+            .await?;
         if self.bindings().take_meta_mismatch() {
             self.restore_meta().await?;
         }
         Ok(())
+    }
+
+    /// Locks an entry, and deletes its grants that nobody uses (protocol H12). A new registration
+    /// would otherwise inherit such a grant's fencing token, and a late deletion would hit it.
+    pub async fn delete_strays<'a>(&'a self, holder: &'a Holder) -> Result<EntryGuard<'a>, Error> {
+        let guard = self.locks.lock(holder).await;
+        loop {
+            let Some(token) = self.bindings().next_stray(holder) else { return Ok(guard) };
+            // In `cp`, a twin inherits the fencing token.
+            if self.client.mode() == Mode::Ap || !self.has_later_twin(holder, &self.id()).await? {
+                match self.end(holder, token).await {
+                    Ok(_) | Err(Error::Rejected(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            self.bindings().forget_stray(holder, token);
+        }
     }
 
     /// Lists the lease's entries, and writes outdated metadata again (protocol H11).

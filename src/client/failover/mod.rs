@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_api::{CodeKind, FailureReason};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::AccessToken;
@@ -29,6 +30,8 @@ const WRONG_CLUSTER_ROUNDS: usize = 3;
 /// Minimum interval between searches for a sure server, for all requests together and for each
 /// stream. It limits futile searches while no server is sure.
 pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(2);
+/// Maximum number of leases that are revoked in the background at the same time.
+const REVOCATIONS_MAX: usize = 16;
 
 /// The servers of one cluster, and which of them the client uses. Each address of an endpoint's
 /// name is a server.
@@ -46,6 +49,8 @@ pub(super) struct Servers {
     without_majority: Mutex<Vec<Position>>,
     /// False while lists are unsure, so that a polling client logs only one warning.
     pub was_list_sure: AtomicBool,
+    /// The turns of the revocations in the background, which must not flood a failed cluster.
+    pub revocations: Semaphore,
     events: EventHandler,
 }
 
@@ -78,6 +83,7 @@ impl Servers {
             last_delay: Mutex::default(),
             without_majority: Mutex::default(),
             was_list_sure: AtomicBool::new(true),
+            revocations: Semaphore::new(REVOCATIONS_MAX),
             events,
         }
     }

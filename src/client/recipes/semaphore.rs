@@ -201,7 +201,6 @@ impl Semaphore {
                     return Ok(Some(permit));
                 }
             } else {
-                // If this fails, the place expires with its lease.
                 let _ = timeout(LEAVE_TIMEOUT, place.resign()).await;
                 return result;
             }
@@ -361,7 +360,7 @@ impl Permit {
         }
     }
 
-    /// Passes the permit on to the next waiter. If this fails, the permit expires after its TTL.
+    /// Passes the permit on to the next waiter. If this fails, the client keeps trying.
     pub async fn release(self) -> Result<(), Error> {
         let results = join_all(self.entries.into_iter().map(HeldEntry::resign)).await;
         results.into_iter().try_for_each(|result| result.map(drop))

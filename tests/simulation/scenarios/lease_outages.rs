@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_api::{Mode, NodeId};
-use quorate_client::Group;
+use quorate_client::{Election, Group};
 use tokio::time::sleep;
 
 use super::nodes::Nodes;
@@ -106,5 +106,57 @@ fn h2_a_member_survives_an_outage_although_there_is_no_room_for_a_new_lease() {
             nodes.retry_until_known(leader, "GET", "/v1/cp/groups/web/members/a", "").await.status,
             200
         );
+    });
+}
+
+#[test]
+fn h12_what_a_client_gave_up_during_an_outage_is_released_when_the_quorum_returns() {
+    for (outage, ttl) in [(30, 120), (60, 10)] {
+        simulated(async |simulation, test| {
+            let nodes = Nodes::new(&simulation, &test, 3).await;
+            let leader = create_lease(&nodes).await;
+            let client = nodes.client_of(&[nodes.url(leader)], Mode::Cp);
+            let ttl = Duration::from_secs(ttl);
+            let held =
+                Election::new(&client, "job", "a").unwrap().ttl(ttl).try_now().await.unwrap();
+            let web = Group::new(&client, "web").unwrap();
+            let member = web.join("left", "{}", ttl).await.unwrap();
+            let shared = client.membership_lease(ttl).await.unwrap();
+            let released = shared.join("web", "released", "{}").await.unwrap();
+            let wanted = shared.join("web", "wanted", "{}").await.unwrap();
+
+            let give_up = async {
+                sleep(Duration::from_secs(15)).await;
+                if held.is_held() {
+                    held.resign().await.unwrap_err();
+                } else {
+                    drop(held);
+                }
+                let _ = tokio::join!(member.leave(), shared.release(&released));
+            };
+            tokio::join!(lose_quorum(&nodes, leader, outage), give_up);
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(client.whereis("job").await, Ok(None));
+            let members = web.members().await.unwrap();
+            assert_eq!(Vec::from_iter(members.iter().map(|it| it.token)), [wanted.entry.token]);
+        });
+    }
+}
+
+#[test]
+fn h12_a_name_that_is_registered_again_is_out_of_reach_of_its_failed_release() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let client = nodes.client_of(&[nodes.url(1)], Mode::Cp);
+        let lease = client.lease(Duration::from_secs(120)).await.unwrap();
+        let first = lease.register("job", "a", "{}").await.unwrap();
+        nodes.kill(1);
+        lease.release(&first).await.unwrap_err();
+
+        nodes.start_and_wait().await;
+        let second = lease.register("job", "a", "{}").await.unwrap();
+        assert!(second.entry.token > first.entry.token);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(client.is_current("job", second.entry.token).await, Ok(true));
     });
 }

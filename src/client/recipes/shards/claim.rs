@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::RETRY_PAUSE;
 use super::shares::{PoolMeta, PoolView};
 use super::worker::PoolWorker;
+use crate::ending::revoke_eventually;
 use crate::recipes::error::{RecipeError, may_retry};
 use crate::{Election, HeldEntry, Rejection, Token};
 
@@ -76,10 +77,9 @@ impl Claim {
                 if timeout(pool.grace.max(CANCEL_TIME_MIN), task.shutdown()).await.is_err() {
                     return Err(RecipeError::HandlerStuck { shard: election.name().clone() });
                 }
-                // If the release fails or gets no turn, the name expires with its lease.
                 let turn = timeout(pool.client.options().timeout, worker.requests.acquire()).await;
-                if turn.is_ok() {
-                    let _ = pool.client.revoke_lease(lease).await;
+                if turn.is_err() || pool.client.revoke_lease(&lease).await.is_err() {
+                    tokio::spawn(revoke_eventually(pool.client.clone(), lease, pool.ttl));
                 }
                 RETRY_PAUSE
             }
