@@ -24,6 +24,7 @@ from .errors import (
 from .group import Group, Membership
 from .handlers import Shard
 from .lease import Lease
+from .listing import Listing, Pages
 from .losses import end_process
 from .semaphore import Permit, Semaphore
 from .shards import Shards
@@ -46,11 +47,13 @@ __all__ = [
     "Lease",
     "LeaseBlock",
     "LeaseLost",
+    "Listing",
     "Membership",
     "Meta",
     "NoAnswer",
     "NotApplied",
     "OutcomeUnknown",
+    "Pages",
     "Permit",
     "Refused",
     "Semaphore",

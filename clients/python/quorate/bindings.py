@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from .cleanup import Orphan
 from .entry import Entry, Token, entry_path
 from .errors import LeaseLost
 from .losses import entry_lost
@@ -27,11 +28,13 @@ class Binding:
     entry: Entry
     #: The fencing token that keep-alives check. None while the entry is missing or a twin has it.
     token: Token | None = None
+    #: The revision of the last acknowledged write. None while `token` is None.
+    revision: str | None = None
     #: All fencing tokens of this binding, with their leases. The user may know only the first.
     tokens: dict[Token, str] = field(default_factory=dict)
     #: True if the whole lease is lost together with this entry.
     is_required: bool = False
-    #: True if the registry may have older metadata than `body`.
+    #: True if the registry may have other metadata than `body`.
     is_outdated: bool = False
     #: The thread that bound the entry first.
     thread: threading.Thread = field(default_factory=threading.current_thread)
@@ -41,19 +44,28 @@ class Binding:
         """True if the entry has to be written to the registry again."""
         return self.token is None or self.is_outdated
 
+    @property
+    def is_missing_name(self) -> bool:
+        return self.token is None and bool(self.entry.name)
+
 
 class Bindings:
     """The bindings of one lease, by path. The lease's lock guards them.
 
-    `digest` always covers the bindings' current fencing tokens. It is computed in the same way as
-    the digest in a keep-alive response, so that the two can be compared.
+    `digest` always covers the bindings' current fencing tokens, and `meta_digest` their revisions.
+    Both are computed as in a keep-alive response, so that they can be compared with it.
     """
 
     def __init__(self) -> None:
         self.by_path: dict[str, Binding] = {}
         self.digest = 0
-        #: Abandoned grants that could not be deleted yet, by path.
-        self.orphans: dict[str, Entry] = {}
+        self.meta_digest = 0
+        #: The server's and the client's `meta_digest` at the last check that found no difference.
+        self.checked_meta = (0, 0)
+        #: The paths of the application's writes that are in flight.
+        self.writing: list[str] = []
+        #: Abandoned grants that could not be deleted yet, with their paths.
+        self.orphans: dict[Orphan, str] = {}
         self._losses: dict[Token, LeaseLost] = {}
 
     def find(self, path: str, token: Token) -> Binding | None:
@@ -78,14 +90,21 @@ class Bindings:
         """Returns false if the binding was released or lost."""
         return self.by_path.get(binding.path) is binding
 
-    def set_token(self, binding: Binding, token: Token | None) -> None:
-        """Replaces the fencing token of a live binding, and updates the digest."""
-        self.digest ^= digest(binding.token) ^ digest(token)
-        binding.token = token
+    def set_grant(self, binding: Binding, written: Entry | None) -> None:
+        """Records an acknowledged write of a live binding, or that its entry is missing."""
+        self._toggle_in_digests(binding)
+        binding.entry = written or binding.entry
+        binding.token = written.token if written else None
+        binding.revision = written.revision if written else None
+        self._toggle_in_digests(binding)
+
+    def _toggle_in_digests(self, binding: Binding) -> None:
+        self.digest ^= digest(binding.token)
+        self.meta_digest ^= digest(binding.revision)
 
     def remove(self, binding: Binding) -> None:
-        """Removes a binding and updates the digest. `binding.token` is left unchanged."""
-        self.digest ^= digest(binding.token)
+        """Removes a binding and updates the digests. `binding.token` is left unchanged."""
+        self._toggle_in_digests(binding)
         del self.by_path[binding.path]
 
     def copy(self) -> list[Binding]:
@@ -96,18 +115,23 @@ class Bindings:
         """Returns the bindings that have a fencing token, keyed by its string form."""
         return {str(one.token): one for one in self.by_path.values() if one.token is not None}
 
+    def is_meta_confirmed_by(self, shown: int | None) -> bool:
+        """Returns true if the `meta_digest` of a keep-alive needs no check."""
+        return shown in (None, self.meta_digest) or (shown, self.meta_digest) == self.checked_meta
+
     def is_settled(self) -> bool:
-        """Returns true if no entry has to be written or withdrawn."""
-        return not self.orphans and not any(one.is_pending for one in self.by_path.values())
+        """Returns true if no entry has to be written."""
+        return not any(one.is_pending for one in self.by_path.values())
 
     def absent(self) -> list[Binding]:
-        """Returns the bindings whose entry is missing or has outdated metadata, names first."""
+        """Returns the bindings whose entry is missing or has outdated metadata. Missing names come
+        first, because the validity of the lease waits for them."""
         absent = [one for one in self.by_path.values() if one.is_pending]
-        return sorted(absent, key=lambda one: not one.entry.name)
+        return sorted(absent, key=lambda one: not one.is_missing_name)
 
 
 def digest(token: Token | None) -> int:
-    """Returns the first 8 bytes of the SHA-256 of a token's text."""
+    """Returns the first 8 bytes of the SHA-256 of a fencing token or a revision."""
     if token is None:
         return 0
     return int.from_bytes(hashlib.sha256(str(token).encode()).digest()[:8], "big")

@@ -1,4 +1,4 @@
-"""The `with` and `async with` blocks of elections and semaphores."""
+"""The `with` and `async with` blocks of leases, elections and semaphores."""
 
 from __future__ import annotations
 
@@ -7,12 +7,16 @@ import contextlib
 import traceback
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Callable, Generic
+from typing import TYPE_CHECKING, Callable, Generic, TypeVar
 
 from .aio import Block, Stop
 from .errors import LeaseLost
-from .lease import AnyLease
 from .losses import closed
+
+if TYPE_CHECKING:
+    from .lease import Lease
+
+AnyLease = TypeVar("AnyLease", bound="Lease")
 
 #: The seconds that the body of an `async with` gets to stop after `Client.close`, and that its
 #: thread gets after a cancellation.

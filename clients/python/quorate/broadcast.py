@@ -37,11 +37,11 @@ UNAWAITED_MAX = 8
 
 
 class Broadcast:
-    """One release. All its requests share one deadline, which is the client's timeout."""
+    """One release. All its requests share one deadline."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, deadline: float) -> None:
         self._client = client
-        self._deadline = time.monotonic() + client.timeout
+        self._deadline = deadline
 
     def revoke(self, leases: list[str], bindings: list[Binding]) -> None:
         """Revokes leases. If a server does not know a lease, deletes the entries there by fencing

@@ -8,10 +8,10 @@ import math
 import socket
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, Callable, TypeVar
 
-from . import aio
+from . import aio, release
 from .access import TlsFiles, token_source
 from .agreement import Agreement
 from .block import GRACE
@@ -23,7 +23,8 @@ from .entry import Entry, Meta, Token, copy_meta, member_path, name_path
 from .errors import Error, LeaseLost, NoAnswer, Refused
 from .group import Group
 from .hedge import Hedge
-from .lease import Lease
+from .lease import DeferredLease, Lease
+from .listing import Pages
 from .resources import Resources
 from .responses import (
     LEASE_GONE,
@@ -108,6 +109,7 @@ class Client:
         self.timeout = timeout
         self._resources = PerProcess(Resources)
         self._is_closed = False
+        self._was_last_list_sure = True
 
     def __repr__(self) -> str:
         urls = ",".join(host.origin.url for host in self.endpoints.hosts)
@@ -205,19 +207,21 @@ class Client:
     def _release(self, path: str, token: Token) -> bool:
         for lease in self._resources.get().keeper.leases():
             binding = lease._forget(path, token)
-            if binding and self.mode == "ap":
-                return lease._end(path, binding.entry, binding)
             if binding:
-                token = binding.entry.token
+                return release.delete(lease, binding.entry, binding)
         return self.end(path, token)
 
-    def names(self, prefix: str = "") -> Iterator[Entry]:
+    def names(self, prefix: str = "") -> Pages:
         """Lists the names that begin with `prefix`, in byte order."""
-        return self.pages(f"names?prefix={segment(prefix)}", "names")
+        return Pages(self, f"names?prefix={segment(prefix)}", "names")
 
     def lease(self, ttl: float = 10.0) -> Lease:
-        """Creates a lease that a background thread keeps alive. `ttl` is in seconds."""
-        return Lease(self, ttl)
+        """Creates a lease that a background thread keeps alive. `ttl` is in seconds.
+
+        This method does not block a running event loop. In that case, the lease is created by
+        `async with`, or else by its first use, which blocks.
+        """
+        return DeferredLease(self, ttl) if aio.running_loop() else Lease(self, ttl)
 
     def election(
         self,
@@ -317,18 +321,6 @@ class Client:
         """Deletes the entry at a path. Returns false if it was already gone."""
         request = Request("DELETE", f"{path}?token={token}")
         return self.call(request, lambda body: bool(body["ended"] == "now"), timeout)
-
-    def pages(self, path: str, key: str) -> Iterator[Entry]:
-        """Yields the entries of a paginated list, requesting each page when it is needed."""
-
-        def read(body: Any) -> tuple[list[Entry], str | None]:
-            return [Entry.read(entry) for entry in body[key]], body["next"]
-
-        after: str | None = ""
-        while after is not None:
-            page = Request("GET", f"{path}&limit=1000&after={segment(after)}")
-            entries, after = self.call(page, read)
-            yield from entries
 
     def call(self, request: Request, read: Callable[[Any], T], timeout: float | None = None) -> T:
         """Sends a request to each server in turn until one returns a definite result. `read` parses

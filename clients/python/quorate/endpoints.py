@@ -26,7 +26,7 @@ REFRESH_TIMEOUT = 0.1
 #: The timeout of a search for a better server, and the minimum interval between two searches.
 SEARCH_TIMEOUT = 1.0
 #: Callers stop waiting this many seconds after a search has started, because servers may hang.
-SEARCH_WAIT_MAX = 0.25
+SEARCH_WAIT_MAX = 0.3
 #: The longest backoff between two attempts, in seconds.
 PAUSE_MAX = 0.5
 

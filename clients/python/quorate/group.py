@@ -9,13 +9,14 @@ import threading
 import time
 from typing import TYPE_CHECKING, Callable
 
-from . import aio, recovery
+from . import aio, recovery, release
 from .background import log
 from .bindings import Binding
 from .connection import segment
 from .entry import Entry, Meta, copy_meta, entry_path
 from .errors import Error, NotApplied
 from .lease import RETRY_MAX, Lease
+from .listing import Listing, Pages
 from .losses import closed
 from .scheduling import call_later
 
@@ -50,9 +51,11 @@ class Group:
         """
         return Membership(self._client, self.name, member, meta, ttl)
 
-    def members(self) -> list[Entry]:
-        """Returns all members, in byte order."""
-        return list(self._client.pages(f"groups/{segment(self.name)}/members?", "members"))
+    def members(self) -> Listing:
+        """Returns all members, in byte order. In `ap`, some may be missing unless `is_sure`."""
+        pages = Pages(self._client, f"groups/{segment(self.name)}/members?", "members")
+        members = list(pages)
+        return Listing(members, pages.is_sure)
 
     def watch(self) -> View:
         """Returns a view that yields the current members, and the newest list after changes."""
@@ -236,7 +239,7 @@ class Membership:
         if self._is_closed:
             # A concurrent `close` may have missed the lease or its entry.
             self._lease.abandon(closed())
-            self._lease._revoke()
+            release.revoke(self._lease)
 
 
 class _MemberLease(Lease):

@@ -14,13 +14,13 @@ import threading
 import time
 from collections import deque
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Callable, TypeVar
+from typing import TYPE_CHECKING, Any, Callable
 from urllib.parse import unquote
 
-from . import background, recovery
+from . import background, recovery, release
 from .background import log
 from .bindings import Binding, Bindings
-from .broadcast import Broadcast
+from .block import AnyLease, LeaseBlock
 from .connection import Health, Request, segment
 from .endpoints import SEARCH_WAIT_MAX
 from .entry import Entry, Meta, Token, copy_meta, entry_path, member_path, name_path
@@ -42,8 +42,6 @@ TOKENS_MAX = 1000
 RETRY_MAX = 1.0
 #: Maximum number of former lease ids to remember. Older leases expired long ago.
 FORMER_MAX = 1000
-
-AnyLease = TypeVar("AnyLease", bound="Lease")
 
 
 class Lease:
@@ -98,16 +96,20 @@ class Lease:
         self._seen: list[str] = []
         #: The ids of the leases under which missing entries are being restored.
         self._restoring: set[str] = set()
+        self._was_valid_at_last_check = True
+        self._block: LeaseBlock[Lease] | None = None
+        self._open(timeout)
+
+    def _open(self, timeout: float | None) -> None:
         #: The current lease and its validity, regardless of which entries are bound to it.
         self.id, self._validity = self._create(timeout)
         #: The deadline of `valid`. It is extended only while the lease holds all its names.
         self._valid_until = self._validity.until
-        self._was_valid_at_last_check = True
         self._keeper.add(self, self._next_due())
-        if client._is_closed:
+        if self._client._is_closed:
             # The client was closed during the request, and may have missed this lease.
             self.close(timeout=0)
-            client._check_open()
+            self._client._check_open()
 
     def __repr__(self) -> str:
         state = "lost" if self.lost else f"{self.remaining:.1f} s left"
@@ -218,14 +220,13 @@ class Lease:
         """Releases one name or membership, and keeps the lease's other entries.
 
         Returns false if the entry was already gone, or if another process with the same owner or
-        member id has it. After an error, stop relying on the entry and call this method again.
-        Otherwise the entry may stay for the life of the lease.
+        member id has it. If no server responds, raises the error and keeps trying in the
+        background, so stop relying on the entry in any case.
         """
         if self._process != os.getpid():
             return False
-        path = entry_path(entry)
-        binding = self._forget(path, entry.token)
-        return self._end(path, binding.entry if binding else entry, binding)
+        binding = self._forget(entry_path(entry), entry.token)
+        return release.delete(self, binding.entry if binding else entry, binding)
 
     def abandon(self, reason: LeaseLost) -> None:
         """Marks the lease as lost and stops its keep-alives. Its entries stay in the registry until
@@ -245,14 +246,14 @@ class Lease:
             self._listeners.pop()(reason)
 
     def close(self, timeout: float | None = None) -> None:
-        """Revokes the lease and all its entries. If no server can be reached, they expire within
-        the TTL. After `timeout` seconds, the request continues in the background.
+        """Revokes the lease and all its entries. If that takes longer than `timeout` seconds or
+        the client's timeout, the client keeps trying in the background.
         """
+        self.abandon(closed())
         if self._process != os.getpid() or self._is_revoked:
             return
         if timeout is None:
-            self.abandon(closed())
-            self._revoke()
+            release.revoke(self)
         else:
             done = threading.Event()
             self._close_later(done.set)
@@ -269,28 +270,13 @@ class Lease:
 
         def close() -> None:
             try:
-                if not self._resources.release_breaker.outage_since(queued_at):
-                    self.close()
+                if not self._is_revoked:
+                    release.revoke(self, queued_at)
             finally:
                 allow_exit()
                 done()
 
         self._resources.releases.submit(close, is_urgent=not self._is_membership)
-
-    def _revoke(self) -> None:
-        with self._changed:
-            leases, bindings = self._leases(), self._bound.copy()
-        try:
-            if self._client.mode == "ap":
-                Broadcast(self._client).revoke(leases, bindings)
-            else:
-                self._client.call(Request("DELETE", f"leases/{segment(self.id)}"), bool)
-        except Error as error:
-            log(logging.INFO, f"{self._subject()} could not be revoked, and will expire: {error}")
-            self._resources.release_breaker.record(error)
-        else:
-            self._is_revoked = True
-            self._resources.release_breaker.record(None)
 
     def __enter__(self: AnyLease) -> AnyLease:
         self._begin_work(self._interrupt)
@@ -306,6 +292,21 @@ class Lease:
         self.close()
         if lost and error is None:
             raise lost
+
+    async def __aenter__(self: AnyLease) -> AnyLease:
+        self._block = self._block or LeaseBlock(lambda _: self._acquire())
+        await self._block.__aenter__()
+        return self
+
+    async def __aexit__(self, *details: Any) -> None:
+        if self._block:
+            await self._block.__aexit__(*details)
+
+    def _acquire(self) -> Lease:
+        if lost := self.lost:
+            self.close(timeout=0)
+            raise lost
+        return self
 
     def _begin_work(self, stop_signal: Callable[[], object]) -> None:
         """Makes `Client.close` call `stop_signal`, instead of revoking the lease under the work."""
@@ -373,8 +374,17 @@ class Lease:
             log(logging.WARNING, str(reason))
 
     def _bind(self, path: str, body: Mapping[str, Any], required: bool, timeout: float) -> Entry:
-        """Binds an entry. If the lease turns out to be gone, retries with its replacement."""
         deadline = time.monotonic() + min(timeout, self._client.timeout)
+        if not self.lost:
+            release.finish_deleting(self, path, deadline)
+        self._bound.writing.append(path)
+        try:
+            return self._write(path, body, required, deadline)
+        finally:
+            self._bound.writing.remove(path)
+
+    def _write(self, path: str, body: Mapping[str, Any], required: bool, deadline: float) -> Entry:
+        """Binds an entry. If the lease turns out to be gone, retries with its replacement."""
         while True:
             lease = self._wait_until_alive(deadline)
             try:
@@ -394,11 +404,10 @@ class Lease:
             binding.tokens[entry.token] = lease
             if lease != self.id:
                 # The lease was replaced while the request was in flight.
-                self._bound.set_token(binding, None)
+                self._bound.set_grant(binding, None)
                 self._keep_alive_in(0)
                 return entry
-            binding.entry = entry
-            self._bound.set_token(binding, entry.token)
+            self._bound.set_grant(binding, entry)
         return entry
 
     def _check_repeated_bind(self, known: Binding, entry: Entry) -> None:
@@ -455,24 +464,6 @@ class Lease:
         """Marks the lease as lost if the released entry was required."""
         if binding.is_required:
             self._lose_entry(binding, "was released by this process")
-
-    def _end(self, path: str, entry: Entry, binding: Binding | None = None) -> bool:
-        """Deletes an entry of this lease. In `ap`, also deletes the binding's former grants."""
-        if self._client.mode == "cp":
-            # A twin's takeover keeps the membership's fencing token, so check the lease too.
-            if entry.group:
-                entry = self._client.get(path) or entry
-            return self._is_own(entry) and self._client.end(path, entry.token)
-        if not self._is_own(entry):
-            return False
-        broadcast = Broadcast(self._client)
-        if not broadcast.has_twin(path, entry, self._leases()):
-            return broadcast.end(path, entry.token, [*binding.tokens] if binding else [])
-        if entry.lease and (not binding or binding.token is not None):
-            # Deleting by fencing token would also delete the twin's grant. Replace the lease
-            # instead, and let our grant expire with the old lease.
-            self._invalidate(entry.lease)
-        return False
 
     def _leases(self) -> list[str]:
         """Returns the ids of the current and former leases, newest first."""
@@ -544,7 +535,7 @@ class Lease:
             self._former.append(self.id)
             self.id, self._validity, self._seen = lease, validity, []
             for binding in self._bound.by_path.values():
-                self._bound.set_token(binding, None)
+                self._bound.set_grant(binding, None)
             self._extend()
             self._changed.notify_all()
         self._after_renewal(is_replaced=True)
@@ -568,12 +559,13 @@ class Lease:
                 return self._keep_alive_in(0)
             self._validity.renew(sent, kept.expires_in)
             self._is_expiry_logged = False
-            if self._bound.is_settled():
+            is_meta_confirmed = self._bound.is_meta_confirmed_by(kept.meta_digest)
+            if is_meta_confirmed and self._bound.is_settled():
                 # This is the common case, which has to be cheap with thousands of leases.
                 self._valid_until = self._validity.until
                 return self._keeper.schedule(self, self._next_due())
             self._extend()
-        self._after_renewal()
+        self._after_renewal(checks_meta=not is_meta_confirmed)
 
     def _find_better_server(
         self, reply: Reply[Any], timeout: float, wait_max: float = SEARCH_WAIT_MAX
@@ -583,18 +575,20 @@ class Lease:
             return False
         return self._client.endpoints.find_better(reply.health, timeout, wait_max)
 
-    def _after_renewal(self, is_replaced: bool = False) -> None:
-        """Schedules the next keep-alive, restores missing entries and deletes orphaned grants."""
+    def _after_renewal(self, is_replaced: bool = False, checks_meta: bool = False) -> None:
+        """Schedules the next keep-alive, and restores missing entries and outdated metadata."""
         self._keeper.schedule(self, self._next_due())
         with self._changed:
             lease, absent = self.id, self._bound.absent()
-            if lease in self._restoring or not (absent or self._bound.orphans):
+            if lease in self._restoring or not (absent or checks_meta):
                 return
             self._restoring.add(lease)
 
         def restore() -> None:
             try:
                 recovery.restore_all(self, lease, absent)
+                if checks_meta:
+                    recovery.restore_all(self, lease, recovery.find_outdated(self, lease))
             finally:
                 self._restoring.discard(lease)
 
@@ -604,7 +598,7 @@ class Lease:
     def _extend(self) -> None:
         """Extends the deadline of `valid`, unless a name still has to be restored."""
         with self._changed:
-            if not any(binding.entry.name for binding in self._bound.absent()):
+            if not any(binding.is_missing_name for binding in self._bound.by_path.values()):
                 self._valid_until = self._validity.until
 
     def _send_keep_alive(self, tokens: list[str]) -> Reply[KeepAliveResult]:
@@ -651,7 +645,36 @@ class Lease:
             if has_ended and binding.is_required:
                 return self._lose_entry(binding, "was removed")
             # In `ap`, the server that accepted a registration may crash before replicating it.
-            self._bound.set_token(binding, None)
+            self._bound.set_grant(binding, None)
+
+
+class DeferredLease(Lease):
+    """A lease that is created only when it is needed, so that `async with` can use a thread."""
+
+    def _open(self, timeout: float | None) -> None:
+        # Until the lease is created, `close` has nothing to revoke.
+        self._is_revoked = True
+
+    def __getattr__(self, name: str) -> Any:
+        """Creates the lease when it is used without `async with`."""
+        if name in ("id", "_validity", "_valid_until"):
+            self._create_once()
+        return super().__getattribute__(name)
+
+    def _acquire(self) -> Lease:
+        self._create_once()
+        return super()._acquire()
+
+    def _create_once(self) -> None:
+        # This request may hold the lock, because the keeper does not know the lease yet.
+        with self._changed:
+            if "id" in vars(self):
+                return
+            if self._lost:
+                self.id, self._validity, self._valid_until = "", Validity(0, 0), 0
+                return
+            super()._open(None)
+            self._is_revoked = False
 
 
 def _read_created(body: Mapping[str, Any]) -> tuple[str, float]:

@@ -1,17 +1,21 @@
-"""Restores the missing entries of a lease, and withdraws its lost grants (protocol H2 and H4)."""
+"""Restores a lease's entries and metadata, and withdraws its lost grants (protocol H2 and H4)."""
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import logging
-import math
 import time
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
+from . import release
 from .background import log
-from .bindings import Binding
+from .bindings import Binding, digest
+from .connection import Request, segment
 from .entry import Entry, entry_path, is_older
 from .errors import Error, Refused
+from .listing import Pages
 from .validity import now
 
 if TYPE_CHECKING:
@@ -22,8 +26,8 @@ WITHDRAW_TIMEOUT = 1.0
 
 
 def restore_all(lease: Lease, lease_id: str, absent: list[Binding]) -> None:
-    """Restores missing entries. Stops if `lease_id` is lost, is replaced or expires."""
-    last_name = sum(bool(binding.entry.name) for binding in absent) - 1
+    """Writes entries again. Stops if `lease_id` is lost, is replaced or expires."""
+    last_name = sum(binding.is_missing_name for binding in absent) - 1
     for at, binding in enumerate(absent):
         if lease._lost or lease_id != lease.id or not lease._validity.remaining(now()):
             return
@@ -40,7 +44,32 @@ def restore_all(lease: Lease, lease_id: str, absent: list[Binding]) -> None:
                 lease._keep_alive_in(lease._retry_pause())
         if at == last_name:
             lease._extend()
-    _delete_orphans(lease)
+
+
+def find_outdated(lease: Lease, lease_id: str) -> list[Binding]:
+    """Marks and returns the bindings whose grant has another revision than their last write."""
+    try:
+        listed = list(Pages(lease._client, f"leases/{segment(lease_id)}?", "entries", warns=False))
+    except Error as error:
+        log(logging.INFO, f"The metadata of {lease._subject()} could not be checked: {error}")
+        return []
+
+    # The list may come from another server than the keep-alive, so it gets its own digest.
+    shown = 0
+    for entry in listed:
+        shown ^= digest(entry.revision)
+
+    outdated = []
+    with lease._changed:
+        by_token = lease._bound.by_token()
+        for entry in listed:
+            binding = by_token.get(str(entry.token))
+            if binding and binding.revision != entry.revision:
+                binding.is_outdated = True
+                outdated.append(binding)
+        if not outdated:
+            lease._bound.checked_meta = shown, lease._bound.meta_digest
+    return outdated
 
 
 def _withdraw(lease: Lease, names: list[Binding], winner: Entry) -> None:
@@ -58,8 +87,8 @@ def _withdraw(lease: Lease, names: list[Binding], winner: Entry) -> None:
             current = winner if winner.name == binding.entry.name else None
             _end_grant(lease, binding.entry, current, deadline)
         except Error:
-            with lease._changed:
-                lease._bound.orphans[binding.path] = binding.entry
+            attempt = functools.partial(_end_grant, lease, binding.entry, None)
+            release.delete_later(lease, binding.entry, attempt)
 
 
 def _end_grant(lease: Lease, entry: Entry, current: Entry | None, deadline: float) -> None:
@@ -75,20 +104,6 @@ def _end_grant(lease: Lease, entry: Entry, current: Entry | None, deadline: floa
         lease._client.end(path, entry.token, deadline - time.monotonic())
 
 
-def _delete_orphans(lease: Lease) -> None:
-    """Retries failed withdrawals, because the lease would keep those grants alive forever."""
-    for path, entry in lease._bound.orphans.copy().items():
-        try:
-            _end_grant(lease, entry, None, math.inf)
-        except Error as error:
-            log(logging.INFO, f"{unquote(path)} could not be withdrawn: {error}")
-            if error.retryable or not isinstance(error, Refused):
-                return lease._keep_alive_in(lease._retry_pause())
-        with lease._changed:
-            if lease._bound.orphans.get(path) is entry:
-                del lease._bound.orphans[path]
-
-
 def restore(lease: Lease, binding: Binding, lease_id: str) -> None:
     """Restores an entry, unless a twin has joined later.
 
@@ -96,30 +111,44 @@ def restore(lease: Lease, binding: Binding, lease_id: str) -> None:
     twin is overwritten, because it may be the crashed predecessor of this process.
     """
     deadline = time.monotonic() + lease._client.timeout
-    entry = lease._client.get(binding.path) if binding.entry.group else None
-    # The user may have released the entry in the meantime, or bound it with other metadata.
-    if not lease._bound.has(binding) or not binding.is_pending:
-        return
-    if entry and not lease._is_own(entry) and not is_older(entry.token, binding.entry.token):
-        return
+    listed = lease._client.get(binding.path) if binding.entry.group else None
+    if listed and listed.lease and not lease._is_own(listed):
+        if not is_older(listed.token, binding.entry.token):
+            return
+
     with lease._changed:
-        body, is_outdated = binding.body, binding.is_outdated
-    if not entry or entry.lease != lease_id or is_outdated:
+        # The user may have released the entry in the meantime, or bound it again.
+        if not lease._bound.has(binding) or not binding.is_pending or lease_id != lease.id:
+            return
+        # The registry's other metadata may come from a write whose response is still on its way.
+        if binding.token is not None and binding.path in lease._bound.writing:
+            return
+        body, token = binding.body, binding.token
+
+    # Writing metadata must not bring back an entry whose deletion is a loss. The next keep-alive
+    # finds out whether the entry was deleted, or has only not reached this server.
+    if token is not None and binding.entry.name:
+        request = Request("PUT", f"{binding.path}?token={token}", {**body, "lease": lease_id})
+        entry = lease._client.call_timed(request, Entry.read).result
+        if isinstance(entry, Refused):
+            return
+    elif token is not None and binding.is_required and not listed:
+        return
+    else:
         entry = lease._put(binding.path, body, lease_id, deadline - time.monotonic())
-        if binding.token is None:
+        if token is None:
             log(logging.INFO, f"{unquote(binding.path)} was restored")
+        elif binding.is_required and entry.token != token:
+            lease._lose_entry(binding, "was removed")
+
     with lease._changed:
         # This request may have overwritten metadata that another thread set in the meantime.
         binding.is_outdated = binding.body is not body
         binding.tokens[entry.token] = lease_id
         if lease._bound.has(binding) and lease_id == lease.id:
-            binding.entry = entry
-            lease._bound.set_token(binding, entry.token)
+            lease._bound.set_grant(binding, entry)
         if binding.path in lease._bound.by_path:
             return
     # The entry was released while the request was in flight, so delete it again.
-    try:
-        lease._end(binding.path, entry)
-    except Error:
-        with lease._changed:
-            lease._bound.orphans[binding.path] = entry
+    with contextlib.suppress(Error):
+        release.delete(lease, entry)

@@ -6,6 +6,7 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any
 
+from .cleanup import Cleanup
 from .keeper import Keeper
 from .scheduling import CircuitBreaker, Pool
 
@@ -26,6 +27,7 @@ class Resources:
         self.joins = Pool("block", POOL_SIZE)
         self.join_retries = Pool("join", POOL_SIZE)
         self.releases = Pool("release", POOL_SIZE)
+        self.cleanup = Cleanup(POOL_SIZE)
         self.join_breaker = CircuitBreaker(POOL_SIZE)
         self.release_breaker = CircuitBreaker(POOL_SIZE)
         self.workers: set[Shards] = set()

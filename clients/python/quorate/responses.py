@@ -49,6 +49,8 @@ class KeepAliveResult(NamedTuple):
 
     expires_in: float
     digest: int
+    #: `ap`: the digest of the entries' revisions. Servers of 0.4.0 send none.
+    meta_digest: int | None
     #: The fencing tokens from the request that the lease has permanently lost.
     ended: set[str]
     #: `ap`: the fencing tokens that this server neither lists nor knows to be deleted.
@@ -64,7 +66,8 @@ class KeepAliveResult(NamedTuple):
         ]
         ended, unconfirmed = set(body.get("ended", [])), body.get("unconfirmed", [])
         digest = int(body["digest"], 16)
-        return cls(body["expires_in_ms"] / 1000, digest, ended, unconfirmed, conflicts)
+        meta_digest = int(body["meta_digest"], 16) if "meta_digest" in body else None
+        return cls(body["expires_in_ms"] / 1000, digest, meta_digest, ended, unconfirmed, conflicts)
 
 
 def read_keep_alives(ids: list[str], body: Mapping[str, Any]) -> list[KeepAliveResult | Refused]:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from . import aio, background
 from .entry import Entry, Event
+from .listing import Listing
 from .watch import Watch
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ Key = tuple[str, str, str]
 class View:
     """A local copy of some names and groups. Iterate with `for` or `async for`.
 
-    Each list is complete: first the names, then the members, in byte order. A thread applies the
+    Each list has first the names, then the members, in byte order. A thread applies the
     changes as they arrive, so a slow reader skips to the newest list. The thread starts with the
     first read, and ends when the view is closed or garbage collected.
 
@@ -49,7 +50,7 @@ class View:
         return f"<View {self._wanted or 'of everything'}>"
 
     @property
-    def entries(self) -> list[Entry]:
+    def entries(self) -> Listing:
         """The newest list, without a request. Only the first read waits for the registry, and
         raises `TimeoutError` after the client's timeout."""
         replica = self._replica()
@@ -58,16 +59,16 @@ class View:
             raise RuntimeError(f"{self!r} is closed: read it inside its `with` block")
         if entries is None:
             raise TimeoutError(f"{self!r} has no data yet: check that the servers are reachable")
-        return list(entries)
+        return entries.copy()
 
-    def next(self, timeout: float | None = None) -> list[Entry] | None:
+    def next(self, timeout: float | None = None) -> Listing | None:
         """Waits until the list differs from the one that this method returned last. Returns None
         after `timeout` seconds, or if the view is closed."""
         entries = self._replica().wait_for_change(self._returned, timeout)
         if entries is None:
             return None
         self._returned = entries
-        return list(entries)
+        return entries.copy()
 
     def close(self) -> None:
         """Stops watching, and wakes up any thread that waits for a list."""
@@ -75,26 +76,26 @@ class View:
         for replica in list(self._replicas.values()):
             replica.close()
 
-    def __iter__(self) -> Iterator[list[Entry]]:
+    def __iter__(self) -> Iterator[Listing]:
         known = None
         while (known := self._replica().wait_for_change(known, None)) is not None:
-            yield list(known)
+            yield known.copy()
 
-    def __next__(self) -> list[Entry]:
+    def __next__(self) -> Listing:
         entries = self.next()
         if entries is None:
             raise StopIteration
         return entries
 
-    def __aiter__(self) -> AsyncIterator[list[Entry]]:
+    def __aiter__(self) -> AsyncIterator[Listing]:
         known = None
 
-        async def read() -> list[Entry]:
+        async def read() -> Listing:
             nonlocal known
             known = await self._replica().wait_for_change_async(known)
             if known is None:
                 raise StopAsyncIteration
-            return list(known)
+            return known.copy()
 
         return aio.Reader(read)
 
@@ -146,17 +147,17 @@ class Replica:
         self.error: Exception | None = None
         self._entries: dict[Key, Entry] = {}
         #: The sorted entries, computed only when somebody reads them.
-        self._sorted: list[Entry] | None = None
+        self._sorted: Listing | None = None
         #: The pages of the state that is being received, or None once the state is complete.
         self._pages: list[Entry] | None = []
         #: The entries that the server does not show.
         self._missing: set[Key] = set()
         self._has_state = False
         self._is_sure = True
+        #: Follows `_is_sure` only once the state of that server has arrived.
+        self._are_entries_sure = True
 
-    def wait_for_change(
-        self, known: list[Entry] | None, timeout: float | None
-    ) -> list[Entry] | None:
+    def wait_for_change(self, known: list[Entry] | None, timeout: float | None) -> Listing | None:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         with self._changed:
             while not self.is_closed:
@@ -164,7 +165,8 @@ class Replica:
                 if self.error:
                     raise self.error.with_traceback(None)
                 if self._has_state and self._sorted is None:
-                    self._sorted = [self._entries[key] for key in sorted(self._entries)]
+                    entries = [self._entries[key] for key in sorted(self._entries)]
+                    self._sorted = Listing(entries, self._are_entries_sure)
                 if self._has_state and self._sorted != known:
                     return self._sorted
                 if time.monotonic() >= deadline:
@@ -172,7 +174,7 @@ class Replica:
                 self._changed.wait(min(deadline - time.monotonic(), WAIT_MAX))
         return None
 
-    async def wait_for_change_async(self, known: list[Entry] | None) -> list[Entry] | None:
+    async def wait_for_change_async(self, known: list[Entry] | None) -> Listing | None:
         # A reader that always finds a change must not starve the other tasks.
         await asyncio.sleep(0)
         while True:
@@ -243,6 +245,7 @@ class Replica:
             elif change.kind in ("ended", "left"):
                 self._entries.pop(key, None)
 
+        self._are_entries_sure = self._is_sure
         while self._is_sure and self._missing:
             self._entries.pop(self._missing.pop(), None)
 

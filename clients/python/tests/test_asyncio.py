@@ -68,6 +68,28 @@ class AsyncioTest(ClusterTest):
 
         asyncio.run(main())
 
+    def test_a_lease_is_created_without_blocking_the_loop_and_cancels_its_body_when_lost(self):
+        async def main():
+            proxy = self.proxies()[0]
+            proxy.freeze()
+            asyncio.get_running_loop().call_soon(proxy.thaw)
+            async with self.client(urls=[proxy.url]).lease(LONG) as lease:
+                lease.join(self.name, "a")
+                lease.release(lease.register(self.name, "a", required=True))
+                await asyncio.sleep(LONG)
+
+        self.assertRaisesRegex(quorate.LeaseLost, "was released", asyncio.run, main())
+        self.assert_nothing_stays()
+
+    def test_a_lease_works_in_a_loop_without_async_with(self):
+        async def main():
+            self.client().lease().close()
+            with self.client().lease(LONG) as lease:
+                self.assertEqual([lease.register(self.name, "a")], self.held())
+
+        asyncio.run(main())
+        self.assertEqual(self.held(), [])
+
     def test_a_candidate_that_gave_up_does_not_win_later(self):
         async def lead():
             async with self.client().election(self.name, "b", ttl=LONG):

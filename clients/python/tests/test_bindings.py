@@ -6,8 +6,10 @@ import unittest
 from unittest import mock
 
 import quorate
+from quorate import recovery
 from quorate.bindings import digest
 from quorate.connection import Request
+from quorate.entry import entry_path
 
 from .servers import SOON, TTL, ClusterTest, Server, WaitingTest, responds
 
@@ -180,6 +182,22 @@ class ReplacedLeaseTest(ClusterTest):
             self.assertTrue(self.own.leave(self.name, "a", before[1].token))
             self.assertEqual(self.held(), [])
 
+    def test_outdated_metadata_is_written_again_without_reviving_a_deleted_name(self):
+        lease = self.closing(self.own.lease(600))
+        name = lease.register(self.name, "a", meta={"x": 1})
+        member = lease.join(self.name, "a", meta={"x": 1})
+        for entry, body in [(name, {"owner": "a"}), (member, {})]:
+            self.other.call(Request("PUT", entry_path(entry), {**body, "lease": lease.id}), bool)
+        lease._keep_alive_in(0)
+        self.until("both are repaired", lambda: all(entry.meta for entry in self.held()))
+        self.assertEqual([entry.token for entry in self.held()], [name.token, member.token])
+
+        binding = lease._bound.by_path[entry_path(name)]
+        binding.is_outdated = True
+        self.other.unregister(self.name, name.token)
+        recovery.restore(lease, binding, lease.id)
+        self.assertIsNone(self.other.whereis(self.name))
+
     def test_a_request_that_finds_its_lease_gone_uses_the_replacement(self):
         with self.own.lease(600) as lease:
             self.revoke(lease)
@@ -258,8 +276,9 @@ class ReplacedLeaseTest(ClusterTest):
 
     def test_a_retried_withdrawal_spares_a_name_that_was_registered_again(self):
         lease, outage = self.lose_name_without_withdrawal()
-        entry = lease.register(self.name, "a")
+        self.assertRaises(quorate.NotApplied, lease.register, self.name, "a")
         outage.stop()
+        entry = lease.register(self.name, "a")
         self.until("the retries have ended", lambda: not lease._bound.orphans)
         self.assertEqual(self.held(), [entry])
 

@@ -2,8 +2,10 @@
 
 import json
 import os
+import threading
 import time
 import unittest
+from collections import defaultdict
 from unittest import mock
 
 import quorate
@@ -37,11 +39,23 @@ class FailoverTest(unittest.TestCase):
         for path, longest in [("leases", 0.5), ("leases/a/keepalive", 0.02)]:
             handlers = iter([busy, GOOD])
             client = self.client(lambda connection: next(handlers)(connection), busy, timeout=30)
+            # The clients of earlier tests may still be repeating their releases in other threads.
+            sleeps = defaultdict(list)
             with mock.patch("quorate.client.time", wraps=time) as clock:
+                clock.sleep = lambda seconds: sleeps[threading.get_ident()].append(seconds)
                 client.call(Request("POST", path), dict)
-            failover, backoff = [call.args[0] for call in clock.sleep.call_args_list]
+            failover, backoff = sleeps[threading.get_ident()]
             self.assertEqual(failover, 0)
             self.assertTrue(longest / 2 <= backoff <= longest, (path, backoff))
+
+    def test_a_list_continues_after_an_empty_page_and_is_unsure_if_any_page_is(self):
+        empty = responds(200, '{"members":[],"next":"a"}', "quorate-sure: false\r\n")
+        last = responds(200, json.dumps({"members": [ENTRY], "next": None}))
+        pages = iter([empty, last])
+        client = self.client(lambda connection: next(pages)(connection), timeout=30)
+        members = client.group("g").members()
+        self.assertEqual((len(members), members.is_sure), (1, False))
+        self.assertIn("may be incomplete", repr(members))
 
     def test_a_lost_lease_is_kept_alive_while_a_full_registry_rejects_a_new_one(self):
         created = responds(201, json.dumps({"lease": "old", "expires_in_ms": 200}))

@@ -1,0 +1,71 @@
+"""Lists of entries that say whether they are complete."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from .background import log
+from .connection import Health, Request, segment
+from .entry import Entry
+
+if TYPE_CHECKING:
+    from .client import Client
+
+
+class Listing(list[Entry]):
+    """A list of entries. Unless `is_sure`, it came from a server that may miss live entries."""
+
+    def __init__(self, entries: Iterable[Entry] = (), is_sure: bool = True) -> None:
+        super().__init__(entries)
+        self.is_sure = is_sure
+
+    def __repr__(self) -> str:
+        return super().__repr__() + ("" if self.is_sure else " (may be incomplete)")
+
+    def copy(self) -> Listing:
+        return Listing(self, self.is_sure)
+
+
+class Pages(Iterator[Entry]):
+    """An iterator over a list, which requests each page when it is needed.
+
+    Read `is_sure` after the last entry. It is false if any page came from an unsure server.
+    """
+
+    def __init__(self, client: Client, path: str, key: str, warns: bool = True) -> None:
+        self.is_sure = True
+        self._client = client
+        self._path = path
+        self._key = key
+        self._warns = warns
+        self._page: Iterator[Entry] = iter(())
+        self._after: str | None = ""
+
+    def __next__(self) -> Entry:
+        # A page can be empty although more pages follow.
+        while (entry := next(self._page, None)) is None:
+            if self._after is None:
+                raise StopIteration
+            self._fetch(self._after)
+        return entry
+
+    def _fetch(self, after: str) -> None:
+        cursor = f"&after={segment(after)}" if after else ""
+        request = Request("GET", f"{self._path}&limit=1000{cursor}")
+        reply = self._client.call_timed(request, self._read)
+        entries, self._after = reply.get()
+        self._page = iter(entries)
+        self.is_sure &= reply.health is Health.SURE
+        if self._warns:
+            self._warn_once()
+
+    def _read(self, body: Any) -> tuple[list[Entry], str | None]:
+        return [Entry.read(entry) for entry in body[self._key]], body["next"]
+
+    def _warn_once(self) -> None:
+        if self._client._was_last_list_sure and not self.is_sure:
+            reason = "the server is unsure, for example after a restart or in a network partition"
+            log(logging.WARNING, f"A list of {self._key} may be incomplete, because {reason}.")
+        self._client._was_last_list_sure = self.is_sure
