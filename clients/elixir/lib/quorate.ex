@@ -259,10 +259,10 @@ defmodule Quorate do
     {config, _, name} = split(key)
     meta = Meta.normalize!(meta)
 
-    with %Entry{lost: false} = entry <- Keeper.find(config.name, {:name, name}),
+    with %Entry{lost: false} = entry <- Keeper.begin_write(config.name, {:name, name}),
          entry = %{entry | meta: meta},
-         :written <- Limiter.run(config, fn -> Record.put_meta(config, entry) end),
-         :ok <- Keeper.set_meta(config.name, entry) do
+         {:written, json} <- Limiter.run(config, fn -> Record.put_meta(config, entry) end),
+         :ok <- Keeper.set_meta(config.name, entry, json) do
       :ok
     else
       :stale ->
@@ -328,7 +328,7 @@ defmodule Quorate do
     defaults = [meta: %{}, member: Owner.text(self()), defer: config.mode == :ap, rejoin: true]
     options = options |> Keyword.validate!(defaults) |> Map.new()
     key = {:member, group, options.member, self()}
-    known = Keeper.find(config.name, key)
+    known = Keeper.begin_write(config.name, key)
     check_join(config, known, options)
 
     entry = known || %Entry{key: key, pid: self(), name: name, rejoin: options.rejoin}
@@ -381,11 +381,23 @@ defmodule Quorate do
     forget(config, {:member, group, member, self()})
   end
 
-  @doc "Returns the members of a group, each with its metadata."
+  @doc """
+  Returns the members of a group, each with its metadata. Logs a warning when lists begin to come
+  from an unsure server; see `fetch_members/1`.
+  """
   @spec members(key) :: [{owner, map}]
-  def members(key) do
+  def members(key), do: key |> fetch_members() |> elem(1)
+
+  @doc """
+  Like `members/1`, but also returns whether the list is complete. `:unsure` occurs only in `ap`,
+  and means that live members may be missing, and that no sure server was found within 0.3 s.
+  """
+  @spec fetch_members(key) :: {:sure | :unsure, [{owner, map}]}
+  def fetch_members(key) do
     {config, _, group} = split(key)
-    config |> Limiter.run(fn -> Entry.members(config, group) end) |> result()
+    {certainty, members} = result(Limiter.run(config, fn -> Entry.members(config, group) end))
+    Client.note_list(config, key, certainty)
+    {certainty, members}
   end
 
   @doc """
@@ -468,10 +480,14 @@ defmodule Quorate do
          do: Keeper.keep(config.name, entry)
   end
 
-  # If the release cannot be sent, the entries expire with their leases.
   defp forget(config, key) do
-    entries = Keeper.forget(config.name, key)
-    if entries != [], do: Limiter.run(config, fn -> Release.run(config, entries) end)
+    with [_ | _] = entries <- Keeper.forget(config.name, key) do
+      case Limiter.run(config, fn -> Release.run(config, entries) end) do
+        {:error, _not_sent} -> Keeper.release_later(config.name, entries)
+        left -> Keeper.release_later(config.name, left)
+      end
+    end
+
     :ok
   end
 

@@ -34,6 +34,16 @@ defmodule GroupsTest do
       await_members(group, [])
       assert Quorate.members(group) == []
     end
+
+    test "#{mode}: a leave that fails continues in the background", %{name: name} do
+      {url, _} = wire = Wire.start_link(Cluster.port(1))
+      group = {client(unquote(mode), endpoints: [url], ttl: 120_000), name}
+      Quorate.join(group)
+      Wire.cut(wire)
+      Quorate.leave(group)
+      Wire.heal(wire)
+      until(fn -> Quorate.members(group) == [] end)
+    end
   end
 
   test "a message to a group reaches each of its processes", %{name: name} do
@@ -103,7 +113,7 @@ defmodule GroupsTest do
     {:ok, watch} = Quorate.watch(:members, group, active: :once)
     await_members(group, [])
     for at <- 1..5, do: Quorate.join(group, member: "m#{at}")
-    until(fn -> map_size(:sys.get_state(watch).newest) == 5 end)
+    until(fn -> map_size(:sys.get_state(watch).newest.shown) == 5 end)
     refute_received _
     Quorate.watch_next(watch)
     assert_receive {:quorate, :members, _, members}, 30_000

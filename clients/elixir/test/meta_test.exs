@@ -34,6 +34,19 @@ defmodule MetaTest do
     assert Quorate.lookup(key).meta == %{"load" => 3}
   end
 
+  test "ap: outdated metadata of a name is written again", %{name: name} do
+    client = client(:ap, endpoints: [Cluster.url(1)], ttl: 120_000)
+    key = {client, name}
+    {:ok, _} = Holder.start(key)
+    :ok = Quorate.set_meta(key, %{load: 3})
+    {config, _, _} = Quorate.split(key)
+    entry = Quorate.Keeper.find(client, {:name, name})
+    Quorate.Record.put_meta(config, %{entry | meta: %{}})
+    send(client, :renew)
+    until(fn -> Quorate.lookup(key).meta == %{"load" => 3} end)
+    assert Quorate.lookup(key).token == entry.token
+  end
+
   test "two keys that become the same string raise, at any depth", %{name: name} do
     key = {client(:cp), name}
 

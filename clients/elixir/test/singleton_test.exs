@@ -32,6 +32,20 @@ defmodule SingletonTest do
     assert is_pid(until(fn -> Quorate.owner(key) end))
   end
 
+  defmodule Ignoring do
+    use GenServer
+    def start_link(options), do: GenServer.start_link(__MODULE__, nil, options)
+    def init(nil), do: :ignore
+  end
+
+  test "a child that returns :ignore leaves its singleton idle, and the name free", %{name: name} do
+    key = {client(:cp), name}
+    singleton = start_supervised!({Quorate.Singleton, name: key, child: Ignoring})
+    send(singleton, {:quorate, :owner, key, nil})
+    assert %{pid: nil} = :sys.get_state(singleton, 30_000)
+    until(fn -> Quorate.lookup(key) == nil end)
+  end
+
   defmodule Unnamed do
     use Agent
     def start_link(_options), do: Agent.start_link(fn -> nil end)

@@ -33,6 +33,8 @@ defmodule Quorate.Client do
   @lookup_age_failing 1_000
   # The timeout of a search for a better server, and the minimum interval between readers' searches.
   @search_time 1_000
+  # How long a list from an unsure server waits for a better server.
+  @sure_wait 300
   # A server's health, from worst to best. A server that reaches a majority becomes sure within 10
   # s, and leases must have moved to it by then. In `cp`, every server counts as sure.
   @no_majority 0
@@ -274,6 +276,39 @@ defmodule Quorate.Client do
 
   defp not_applied?({failure, _why}), do: failure == :not_sent
 
+  @doc "Reads like `request/5`, but briefly looks for a better server after an unsure response."
+  def read_sure(config, path) do
+    deadline = now() + config.timeout
+
+    with {:ok, _, _, from} = first <- request(config, "GET", path) do
+      wait = (deadline - now()) |> div(2) |> min(@sure_wait)
+
+      with true <- wait > 0 and move_to_better(config, from, wait),
+           {:ok, 200, _, _} = second <- request(config, "GET", path, nil, deadline - now()) do
+        second
+      else
+        _ ->
+          look_for_better(config, from)
+          first
+      end
+    end
+  end
+
+  @doc "Returns whether a response of `request/5` came from a sure server."
+  def sure?(from), do: from.health == @sure
+
+  @doc "Logs that a list may be incomplete, unless the client's previous list was unsure too."
+  def note_list(config, _key, :sure), do: :atomics.put(config.unsure_list, 1, 0)
+
+  def note_list(config, key, :unsure) do
+    if :atomics.exchange(config.unsure_list, 1, 1) == 0 do
+      Log.write(:warning, fn ->
+        "the list of #{inspect(key)} may be incomplete, because the server is unsure, for " <>
+          "example after a restart or in a network partition"
+      end)
+    end
+  end
+
   @doc "Starts a background search for a sure server, unless one was started recently."
   def look_for_sure(config, server),
     do: look_for_better(config, %{server: server, health: @unsure})
@@ -287,10 +322,11 @@ defmodule Quorate.Client do
   Probes all other servers in parallel, unless the response came from a sure server. Fails over to
   the healthiest server if it is better than `from`, and returns whether it did.
   """
-  def move_to_better(_config, %{health: @sure}), do: false
+  def move_to_better(config, from, timeout \\ @search_time)
+  def move_to_better(_config, %{health: @sure}, _timeout), do: false
 
-  def move_to_better(config, from) do
-    probe = &HTTP.request(config, &1, "GET", "/leases?limit=1", "", @search_time)
+  def move_to_better(config, from, timeout) do
+    probe = &HTTP.request(config, &1, "GET", "/leases?limit=1", "", timeout)
 
     isolated(fn ->
       parent = self()

@@ -4,12 +4,16 @@ defmodule Quorate.Entry do
   # own lease, so after any failure it expires once that lease is no longer renewed. It also means
   # that revoking the lease never deletes an entry that another process has created since.
 
-  alias Quorate.{Client, Clock, Keeper, Owner, Release}
+  alias Quorate.{Client, Clock, Keeper, Owner}
 
   # - `name`: the name as the user's term.
   # - `token`: the fencing token, or nil while the entry is missing from the registry.
   # - `digest`: the digest in a keep-alive response that confirms the fencing token.
   # - `renewed`: when the last such keep-alive was sent.
+  # - `revision`: the revision of the last acknowledged write, which wrote `meta`.
+  # - `meta_digest`: the digest in a keep-alive response that confirms the revision.
+  # - `writing_since`: when the application began a write that has not been acknowledged.
+  # - `release_failed_at`: when a release of the entry first failed.
   # - `former`: the previous leases, newest first.
   # - `former_grants`: the previous fencing tokens as `{lease, token}`, newest first.
   # - `lost`: true if the name is permanently lost.
@@ -18,6 +22,7 @@ defmodule Quorate.Entry do
   # - `deferred`: true if the process joined while no server was responding.
   # - `rejection`: the last logged reason why the registry rejected the entry.
   defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
+              [:revision, :meta_digest, :writing_since, :release_failed_at] ++
               [meta: %{}, former: [], former_grants: [], lost: false, records: []] ++
               [rejoin: true, deferred: false, rejection: nil]
 
@@ -44,14 +49,20 @@ defmodule Quorate.Entry do
     %{entry | lease: lease, former: entry.former -- leases(kept)}
   end
 
-  @doc "Sets the fencing token, and the digest of a lease that holds only this entry."
-  def with_token(entry, nil),
+  @doc "Marks the entry as missing from the registry."
+  def without_token(entry),
     do: %{entry | token: nil, digest: nil, former_grants: Enum.take(grants(entry), @former_max)}
 
-  def with_token(entry, token) do
-    <<digest::binary-size(8), _::binary>> = :crypto.hash(:sha256, token)
-    digest = Base.encode16(digest, case: :lower)
-    %{entry | token: token, digest: digest, deferred: false, rejection: nil}
+  @doc "Records the response to a write, with the digests of a lease that holds only this entry."
+  def written(entry, %{"token" => token, "revision" => revision}) do
+    entry = %{entry | token: token, digest: digest(token)}
+    entry = %{entry | revision: revision, meta_digest: digest(revision)}
+    %{entry | deferred: false, rejection: nil, writing_since: nil}
+  end
+
+  defp digest(text) do
+    <<digest::binary-size(8), _::binary>> = :crypto.hash(:sha256, text)
+    Base.encode16(digest, case: :lower)
   end
 
   @doc """
@@ -61,7 +72,7 @@ defmodule Quorate.Entry do
   def without_lease(%{lease: nil} = entry), do: entry
 
   def without_lease(entry) do
-    %{with_token(entry, nil) | lease: nil, former: Enum.take(leases(entry), @former_max)}
+    %{without_token(entry) | lease: nil, former: Enum.take(leases(entry), @former_max)}
   end
 
   @doc "Returns `{:ok, entry}` with a lease, which is new if the entry had none."
@@ -84,7 +95,7 @@ defmodule Quorate.Entry do
     with {:ok, entry} <- with_lease(config, entry) do
       with other when elem(other, 0) != :ok <- put(config, entry, "") do
         # The write may have been applied despite the error, so release it in the background.
-        spawn(fn -> Release.run(config, [%{entry | former: []}]) end)
+        Keeper.release_later(config.name, [%{entry | former: []}])
         other
       end
     end
@@ -99,8 +110,8 @@ defmodule Quorate.Entry do
 
   defp put(config, entry, condition) do
     case Client.call(config, "PUT", path(entry.key) <> "?" <> condition, body(entry)) do
-      {:ok, status, %{"token" => token}} when status in [200, 201] ->
-        {:ok, with_token(entry, token)}
+      {:ok, status, %{"token" => _} = json} when status in [200, 201] ->
+        {:ok, written(entry, json)}
 
       {:ok, 409, %{"code" => "name_taken", "current" => %{"owner" => owner, "token" => token}}} ->
         # Take the name over from a dead local process, so that a restart succeeds.
@@ -140,7 +151,7 @@ defmodule Quorate.Entry do
   @doc """
   Returns `{:ok, true}` if a twin, which is another process with the same member id, holds the
   membership. Ignores a twin that joined before this entry last did, because it may be the crashed
-  predecessor of this process.
+  predecessor of this process. A member without a lease belongs to no process.
   """
   def twin?(_, %{key: {:name, _}}), do: {:ok, false}
   def twin?(_, %{deferred: true}), do: {:ok, false}
@@ -149,7 +160,7 @@ defmodule Quorate.Entry do
     case Client.call(config, "GET", path(entry.key) <> "?") do
       {:ok, 200, %{"lease" => lease, "token" => token}} ->
         is_older = Enum.any?(grants(entry), &(order(token) < order(elem(&1, 1))))
-        {:ok, lease not in leases(entry) and not is_older}
+        {:ok, lease != nil and lease not in leases(entry) and not is_older}
 
       {:ok, 404, %{"code" => "not_found"}} ->
         {:ok, false}
@@ -163,23 +174,25 @@ defmodule Quorate.Entry do
   # timestamp. The decimal fencing tokens of `cp` keep their order when parsed in the same way.
   defp order(token), do: for(part <- String.split(token, "."), do: String.to_integer(part, 16))
 
-  @doc "Returns `{:ok, [{member, meta}]}`."
-  def members(config, group, after_member \\ "") do
-    path = "/groups/#{encode(group)}/members?limit=1000&#{after_member}"
+  @doc "Returns `{:ok, {:sure | :unsure, [{member, meta}]}}`."
+  def members(config, group, cursor \\ "") do
+    path = "/groups/#{encode(group)}/members?limit=1000&#{cursor}"
 
-    with {:ok, 200, %{"members" => page, "next" => next}} <- Client.call(config, "GET", path),
-         {:ok, rest} <-
-           if(next, do: members(config, group, "after=#{encode(next)}&"), else: {:ok, []}) do
+    with {:ok, 200, %{"members" => page, "next" => next}, from} <- Client.read_sure(config, path),
+         {:ok, {certainty, rest}} <- members_after(config, group, next) do
       page =
         for %{"member" => text, "meta" => meta} <- page,
             member = Owner.parse(text),
             do: {member, meta}
 
-      {:ok, page ++ rest}
+      {:ok, {if(Client.sure?(from), do: certainty, else: :unsure), page ++ rest}}
     else
       other -> Client.failure(other)
     end
   end
+
+  defp members_after(_config, _group, nil), do: {:ok, {:sure, []}}
+  defp members_after(config, group, next), do: members(config, group, "after=#{encode(next)}&")
 
   @doc "Returns the path of a key in the HTTP API."
   def path({:name, name}), do: "/names/#{encode(name)}"

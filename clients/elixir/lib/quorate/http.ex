@@ -3,6 +3,9 @@ defmodule Quorate.HTTP do
   # A minimal HTTP client with one connection per request, which the server closes after responding.
   # OTP's httpc is unsuitable, because it automatically waits and retries after a 503.
 
+  # The default buffer holds only about six events.
+  @listen [active: :once, buffer: 65_536]
+
   @doc """
   Returns `{:ok, status, headers, text}`, `{:not_sent, why}` if there was no connection, or
   `{:error, why}` if the server may have received the request.
@@ -79,8 +82,8 @@ defmodule Quorate.HTTP do
   end
 
   @doc "Requests the next chunk of a stream as a message to this process."
-  def listen({:ssl, socket}), do: :ssl.setopts(socket, active: :once)
-  def listen({:gen_tcp, socket}), do: :inet.setopts(socket, active: :once)
+  def listen({:ssl, socket}), do: :ssl.setopts(socket, @listen)
+  def listen({:gen_tcp, socket}), do: :inet.setopts(socket, @listen)
 
   def close({module, socket}), do: module.close(socket)
 

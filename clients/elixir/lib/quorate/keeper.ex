@@ -7,6 +7,9 @@ defmodule Quorate.Keeper do
   use GenServer, shutdown: 10_000
   alias Quorate.{Client, Clock, Entry, Guard, Limiter, Log, Recovery, Release, Renewal, Slots}
 
+  # The fields of an entry that describe its last acknowledged write.
+  @written [:token, :digest, :revision, :meta_digest]
+
   def start_link(options) do
     options = Client.hide_secrets(options)
     GenServer.start_link(__MODULE__, options, name: Keyword.get(options, :name, Quorate))
@@ -25,7 +28,13 @@ defmodule Quorate.Keeper do
   def deferring?(client), do: GenServer.call(client, :deferring?)
 
   @doc "Records written metadata. Returns `:stale` if the fencing token has changed since."
-  def set_meta(client, entry), do: GenServer.call(client, {:set_meta, entry})
+  def set_meta(client, entry, json), do: GenServer.call(client, {:set_meta, entry, json})
+
+  @doc "Like `find/2`, but keeps renewals from undoing the write that the caller is about to send."
+  def begin_write(client, key), do: GenServer.call(client, {:begin_write, key})
+
+  @doc "Releases entries in the background, and keeps trying until a server responds."
+  def release_later(client, entries), do: GenServer.cast(client, {:release, entries})
 
   @doc "Returns the entry with this key, or `nil`."
   def find(client, key), do: GenServer.call(client, {:find, key})
@@ -33,7 +42,7 @@ defmodule Quorate.Keeper do
   @doc "Waits until the guard has stopped the workers, if the process with this name has died."
   def await_workers(client, key) do
     entry = find(client, key)
-    if entry && not Process.alive?(entry.pid), do: await_end(entry.guard, :infinity)
+    if entry && not Process.alive?(entry.pid), do: await_end(entry.guard)
   end
 
   @doc """
@@ -68,7 +77,7 @@ defmodule Quorate.Keeper do
     {:ok, limiter} = Limiter.start_link()
     config = Client.publish(options, limiter)
     send(self(), :renew)
-    # `monitors`: the key of each entry's monitor. `releaser`: the task that releases entries.
+    # `monitors`: the key of each entry's monitor. `releaser`: the releasing task and its entries.
     # `released`: entries for the next releaser. `failing`: the last renewal has failed.
     state = %{
       config: config,
@@ -109,17 +118,27 @@ defmodule Quorate.Keeper do
 
   def handle_call({:defer, %{key: key} = entry}, _from, state) do
     state = if state.entries[key], do: state, else: add(state, %{entry | renewed: Clock.now()})
-    entry = %{Entry.with_token(state.entries[key], nil) | meta: entry.meta, deferred: true}
+    entry = %{Entry.without_token(state.entries[key]) | meta: entry.meta, deferred: true}
     {:reply, :ok, %{state | deferring: true} |> mark_missing(entry) |> start_recovery()}
   end
 
   def handle_call(:deferring?, _from, state),
     do: {:reply, state.deferring and state.recovery != nil, state}
 
-  def handle_call({:set_meta, %{token: token} = entry}, _from, state) do
+  def handle_call({:set_meta, %{token: token} = entry, json}, _from, state) do
     case state.entries[entry.key] do
-      %{token: ^token} = known -> {:reply, :ok, put(state, %{known | meta: entry.meta})}
-      _ -> {:reply, :stale, state}
+      %{token: ^token} = known ->
+        {:reply, :ok, put(state, Entry.written(%{known | meta: entry.meta}, json))}
+
+      _ ->
+        {:reply, :stale, state}
+    end
+  end
+
+  def handle_call({:begin_write, key}, _from, state) do
+    case state.entries[key] do
+      nil -> {:reply, nil, state}
+      entry -> {:reply, entry, put(state, %{entry | writing_since: Clock.now()})}
     end
   end
 
@@ -147,6 +166,9 @@ defmodule Quorate.Keeper do
   @impl true
   def handle_cast({:release_slot, slot}, state),
     do: {:noreply, %{state | slots: Slots.release(state.slots, slot)}}
+
+  def handle_cast({:release, entries}, state),
+    do: {:noreply, start_releaser(%{state | released: entries ++ state.released})}
 
   # Renewals may overlap, so that one that hangs does not delay the next.
   @impl true
@@ -184,7 +206,7 @@ defmodule Quorate.Keeper do
     {:noreply, start_recovery(%{state | recovery: nil, missing: missing})}
   end
 
-  def handle_info({:EXIT, pid, _}, %{releaser: pid} = state) do
+  def handle_info({:EXIT, pid, _}, %{releaser: {pid, _}} = state) do
     {:noreply, start_releaser(%{state | releaser: nil})}
   end
 
@@ -215,19 +237,21 @@ defmodule Quorate.Keeper do
     with {pid, _} <- state.recovery, do: Process.exit(pid, :kill)
     guards = for {_, %{guard: guard}} <- state.entries, guard, do: guard
     Enum.each(guards, &Guard.stop(&1, nil, "its client has stopped"))
-    Enum.each(guards, &await_end(&1, :infinity))
-    Release.run(config, state.released ++ Map.values(state.entries), :all)
-    if state.releaser, do: await_end(state.releaser, config.timeout)
+    Enum.each(guards, &await_end/1)
+    Release.run(config, stop_releaser(state) ++ Map.values(state.entries), :all)
   end
 
-  defp await_end(pid, timeout) do
-    monitor = Process.monitor(pid)
+  # Returns the entries that may not have been released yet.
+  defp stop_releaser(%{releaser: nil} = state), do: state.released
 
-    receive do
-      {:DOWN, ^monitor, _, _, _} -> :ok
-    after
-      timeout -> Process.exit(pid, :kill)
-    end
+  defp stop_releaser(%{releaser: {pid, entries}} = state) do
+    Process.exit(pid, :kill)
+    state.released ++ entries
+  end
+
+  defp await_end(pid) do
+    monitor = Process.monitor(pid)
+    receive do: ({:DOWN, ^monitor, _, _, _} -> :ok)
   end
 
   # In `ap`, a lease that was not renewed in time may have expired at only some of the servers.
@@ -261,7 +285,7 @@ defmodule Quorate.Keeper do
   # changed.
   defp apply_outcome({original, outcome}, state) do
     entry = state.entries[original.key]
-    # Only a recovery writes metadata. A renewal must count even if the metadata keeps changing.
+    # Unlike a recovery, a renewal must count even if the metadata keeps changing.
     fields = if original.token, do: [:pid, :lease, :token], else: [:pid, :lease, :token, :meta]
 
     if entry && kept?(state.config, entry) &&
@@ -281,7 +305,15 @@ defmodule Quorate.Keeper do
       do: Log.write(:info, fn -> "#{inspect(entry.pid)} has joined #{inspect(entry.name)}" end)
 
     fields = [:lease, :former, :token, :former_grants, :digest, :deferred, :rejection]
+    # With the same fencing token, the application may have written a newer revision meanwhile.
+    fields = if new.token == entry.token, do: fields, else: fields ++ @written
     apply_outcome(state, Map.merge(entry, Map.take(new, fields)), {:renewed, new.renewed})
+  end
+
+  defp apply_outcome(state, entry, {:rewritten, new}) do
+    if entry.meta === new.meta,
+      do: put(state, Map.merge(entry, Map.take(new, @written))),
+      else: state
   end
 
   defp apply_outcome(state, entry, {:rejected, new, why}) do
@@ -302,7 +334,7 @@ defmodule Quorate.Keeper do
 
   defp apply_outcome(state, entry, {:lost, winner, records}) do
     Guard.stop(entry.guard, winner, "its registration was removed from the registry")
-    put(state, %{Entry.with_token(entry, nil) | lost: true, records: records})
+    put(state, %{Entry.without_token(entry) | lost: true, records: records})
   end
 
   # A recovery has restored an entry that was since removed, or now has another lease or metadata.
@@ -313,7 +345,7 @@ defmodule Quorate.Keeper do
 
       # The old metadata may have overwritten the new metadata.
       entry.meta != new.meta ->
-        put(state, Entry.with_token(entry, nil))
+        put(state, Entry.without_token(entry))
 
       true ->
         state
@@ -344,8 +376,10 @@ defmodule Quorate.Keeper do
 
   # Runs one task at a time, which bounds the number of connections when many processes exit.
   defp start_releaser(%{releaser: nil, released: [_ | _]} = state) do
-    {:ok, pid} = Task.start_link(Release, :run, [state.config, state.released])
-    %{state | releaser: pid, released: []}
+    %{config: config, released: entries} = state
+    keeper = self()
+    {:ok, pid} = Task.start_link(fn -> release_later(keeper, Release.retry(config, entries)) end)
+    %{state | releaser: {pid, entries}, released: []}
   end
 
   defp start_releaser(state), do: state

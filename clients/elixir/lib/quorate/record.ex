@@ -40,14 +40,15 @@ defmodule Quorate.Record do
   defp condition(:absent), do: ["if-none-match: *"]
   defp condition(revision), do: [~s(if-match: "#{URI.encode(revision)}")]
 
-  @doc "Writes a held name's metadata. Sending the fencing token avoids recreating a lost name."
+  @doc "Writes a held entry's metadata. Sending the fencing token avoids recreating a lost name."
   def put_meta(_config, %Entry{token: nil}), do: :missing
 
   def put_meta(config, %Entry{} = entry) do
-    path = "#{Entry.path(entry.key)}?token=#{Entry.encode(entry.token)}&"
+    condition = if Entry.name?(entry), do: "token=#{Entry.encode(entry.token)}&"
+    path = "#{Entry.path(entry.key)}?#{condition}"
 
     case Client.call_once(config, "PUT", path, Entry.body(entry), []) do
-      {:ok, 200, _} -> :written
+      {:ok, status, json} when status in [200, 201] -> {:written, json}
       {:ok, status, _} when status in [404, 410, 412] -> :missing
       other -> Client.failure(other)
     end

@@ -112,8 +112,7 @@ defmodule Quorate.Recovery do
   defp command({%{key: {:name, name}} = entry, token}),
     do: %{register: Map.merge(Entry.body(entry), %{name: name, token: token})}
 
-  defp classify({entry, _}, %{"entry" => %{"token" => token}}),
-    do: {:changed, Entry.with_token(entry, token)}
+  defp classify({entry, _}, %{"entry" => json}), do: {:changed, Entry.written(entry, json)}
 
   # Take the name over if it belongs to a former lease of this process, or to a dead local process.
   defp classify({entry, replaced}, %{"code" => "name_taken", "current" => current}) do

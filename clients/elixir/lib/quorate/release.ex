@@ -1,6 +1,7 @@
 defmodule Quorate.Release do
   @moduledoc false
-  # Releases entries by revoking their leases. If no server responds, the leases expire instead.
+  # Releases entries by revoking their leases. If no server responds, the keeper tries again,
+  # because in `cp` a new leader restores the full TTL of every lease.
   #
   # In `ap`, all leases are revoked at all servers in parallel. Otherwise, servers on the other side
   # of a partition would list the entry until its lease expires. A former lease may also still be
@@ -11,25 +12,58 @@ defmodule Quorate.Release do
   # - After a request times out, the release skips that server and marks it as silent. Later
   #   releases do not wait for the server until it responds again.
 
-  alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Servers}
+  alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Owner, Servers}
 
   @stream [max_concurrency: 16, ordered: false, timeout: :infinity]
   # Maximum number of releases in flight to silent servers. Each one holds connections open.
   @unawaited_max 8
   @pause 200
+  # In `ap`, no server shows a lease this many ms after its TTL has ended.
+  @expiry_margin 2_000
 
-  @doc "Releases entries. `:all` also waits for silent servers, which a stopping client must do."
-  def run(config, entries, wait_for \\ :responsive)
-
-  def run(%{mode: :cp} = config, entries, _) do
-    revoke = &Client.call(config, "DELETE", path(&1.lease) <> "?")
-    entries |> Enum.filter(& &1.lease) |> Task.async_stream(revoke, @stream) |> Stream.run()
+  @doc """
+  Releases entries, and returns those for which no server has responded definitively. `:all` also
+  waits for silent servers, which a stopping client must do.
+  """
+  def run(config, entries, wait_for \\ :responsive) do
+    for entry <- attempt(config, entries, wait_for),
+        do: %{entry | release_failed_at: entry.release_failed_at || now()}
   end
 
-  def run(config, entries, wait_for) do
-    entries = Enum.filter(entries, &(Entry.leases(&1) != []))
-    if entries != [], do: repeat(config, entries, wait_for, now() + config.timeout)
-    :ok
+  @doc """
+  Like `run/2`, for the keeper's repeated attempts. After a failure, one entry goes ahead of the
+  others, so that a dead cluster gets one release at a time.
+  """
+  def retry(config, entries) do
+    # Other processes may be waiting for the guarded entries.
+    entries =
+      entries |> Enum.reject(&expired?(config, &1)) |> Enum.sort_by(&(!Entry.guarded?(&1)))
+
+    ahead = entries |> Enum.find(& &1.release_failed_at) |> List.wrap()
+    left = if run(config, ahead) == [], do: run(config, entries -- ahead), else: entries
+    if left != [], do: Process.sleep(@pause)
+    left
+  end
+
+  defp expired?(config, %{release_failed_at: time}),
+    do: config.mode == :ap and time != nil and now() - time > config.ttl + @expiry_margin
+
+  defp attempt(%{mode: :cp} = config, entries, _) do
+    entries = Enum.filter(entries, & &1.lease)
+    revoke = &{&1, Client.call(config, "DELETE", path(&1.lease) <> "?")}
+
+    released =
+      entries
+      |> Task.async_stream(revoke, @stream)
+      |> Stream.take_while(&match?({:ok, {_, {:ok, _, _}}}, &1))
+      |> Enum.map(fn {:ok, {entry, _}} -> entry end)
+
+    entries -- released
+  end
+
+  defp attempt(config, entries, wait_for) do
+    with [_ | _] = entries <- Enum.filter(entries, &(Entry.leases(&1) != [])),
+         do: repeat(config, entries, wait_for, now() + config.timeout)
   end
 
   # Retries until the deadline, or until every entry has been released by at least one server.
@@ -44,6 +78,8 @@ defmodule Quorate.Release do
     if left != [] and now() + @pause < deadline do
       Process.sleep(@pause)
       repeat(%{config | timeout: max(deadline - now(), 1)}, left, wait_for, deadline)
+    else
+      left
     end
   end
 
@@ -81,35 +117,43 @@ defmodule Quorate.Release do
     if entry.lease && entry.records != [],
       do: request.("POST", path(entry.lease) <> "/keepalive", JSON.encode(%{seen: entry.records}))
 
-    unknown = Enum.filter(Entry.leases(entry), &(request.("DELETE", path(&1), "") == 404))
+    unknown =
+      Enum.filter(Entry.leases(entry), &match?({404, _}, request.("DELETE", path(&1), "")))
+
     tokens = for {lease, token} <- Entry.grants(entry), lease in unknown, do: token
 
     # The server that has the lease may be unreachable, so delete by fencing token here. The
-    # deletion spreads when the partition heals. Skip a member that is still listed, because the
-    # deletion would also remove a twin's membership (protocol A7).
+    # deletion spreads when the partition heals. Skip an entry whose holder is still listed, because
+    # the deletion would also remove a twin's grant, or a newer one of this process (protocol A7).
     path = Entry.path(entry.key)
 
-    if tokens != [] and
-         (Entry.name?(entry) or request.("GET", path <> "?include=hidden", "") == 404),
-       do:
-         for(token <- tokens, do: request.("DELETE", "#{path}?token=#{Entry.encode(token)}", ""))
+    if tokens != [] and not listed?(entry, request.("GET", path <> "?include=hidden", "")) do
+      for token <- tokens, do: request.("DELETE", "#{path}?token=#{Entry.encode(token)}", "")
+    end
 
     :ok
   catch
     failure -> failure
   end
 
-  # Returns the status, or throws `:busy` or `:unreachable`.
+  defp listed?(%{key: {:name, _}, pid: pid}, {_status, text}) do
+    owner = Owner.text(pid)
+    match?({:ok, %{"owner" => ^owner}}, JSON.decode(text))
+  end
+
+  defp listed?(_member, {status, _text}), do: status != 404
+
+  # Returns the status and the body, or throws `:busy` or `:unreachable`.
   defp request(config, server, method, path, body) do
     sent = now()
 
     case HTTP.request(config, server, method, path, body, config.timeout) do
-      {:ok, status, _, _} ->
+      {:ok, status, _, text} ->
         Servers.set_silent(config, server, false)
         # A server of another cluster (421), or one that rejects the client, has released nothing.
         if status in [401, 403, 421, 429] or status >= 500, do: throw(:busy)
         Limiter.responded(config)
-        status
+        {status, text}
 
       {_failure, _why} ->
         if now() - sent >= config.timeout, do: Servers.set_silent(config, server, true)

@@ -4,7 +4,7 @@ defmodule Quorate.Renewal do
   # request, unless a digest in the response differs from the expected one. Renewals can overlap, so
   # they leave restoring entries to `Quorate.Recovery`.
 
-  alias Quorate.{Client, Clock, Entry, Owner}
+  alias Quorate.{Client, Clock, Entry, Keeper, Owner, Record}
 
   # This is short, because the losing process keeps running while the client looks up the winner.
   @winner_timeout 500
@@ -20,6 +20,7 @@ defmodule Quorate.Renewal do
 
   - `{:renewed, sent}`: the lease still holds the entry.
   - `{:changed, entry}`: the entry has a new fencing token, digest or lease.
+  - `{:rewritten, entry}`: the registry had another revision, so the metadata was written again.
   - `{:missing, entry}`: the entry has changed, and must be registered again.
   - `{:lost, winner, records}`: the name is permanently lost.
   """
@@ -47,8 +48,8 @@ defmodule Quorate.Renewal do
         send(keeper, {:renewal, :ok})
         {renewed, unconfirmed} = entries |> Enum.zip(results) |> Enum.split_with(&renewed?/1)
         send(keeper, {:outcomes, for({entry, _} <- renewed, do: {entry, {:renewed, sent}})})
-        unconfirmed = for {entry, result} <- unconfirmed, do: {entry, result, sent}
-        {from, unconfirmed}
+        unconfirmed = unconfirmed ++ Enum.filter(renewed, &outdated?/1)
+        {from, for({entry, result} <- unconfirmed, do: {entry, result, sent})}
 
       other ->
         {:error, {_, why}} = Client.failure(other)
@@ -62,24 +63,36 @@ defmodule Quorate.Renewal do
 
   defp renewed?(_), do: false
 
+  # Servers send no `meta_digest` in `cp`, or if they run 0.4.0.
+  defp outdated?({entry, %{"meta_digest" => shown}}),
+    do: entry.token != nil and shown != entry.meta_digest
+
+  defp outdated?(_), do: false
+
   defp resolve(config, unconfirmed, keeper) do
     classified =
       for {entry, result, sent} <- unconfirmed, do: {entry, classify(config, entry, result, sent)}
 
-    {differing, outcomes} = Enum.split_with(classified, &match?({_, {:differs, _}}, &1))
+    {differing, outcomes} = Enum.split_with(classified, &match?({_, {:differs, _, _}}, &1))
     if outcomes != [], do: send(keeper, {:outcomes, outcomes})
 
-    # Check names first. Entries that do not fit into this interval are left to the next renewal,
-    # and shuffling keeps them from being starved.
+    # Check names first, and metadata last. Entries that do not fit into this interval are left to
+    # the next renewal, and shuffling keeps them from being starved.
     responded = Clock.now()
 
     differing
     |> Enum.shuffle()
-    |> Enum.sort_by(fn {entry, _} -> not Entry.guarded?(entry) end)
+    |> Enum.sort_by(fn {entry, {:differs, result, _}} ->
+      {renewed?({entry, result}), not Entry.guarded?(entry)}
+    end)
     |> Stream.take_while(fn _ -> Clock.since(responded) < interval(config) end)
     |> Task.async_stream(
-      fn {entry, {:differs, sent}} ->
-        outcome = check(config, %{entry | renewed: sent})
+      fn {entry, {:differs, result, sent}} ->
+        outcome =
+          if renewed?({entry, result}),
+            do: rewrite(config, entry, result["meta_digest"]),
+            else: check(config, %{entry | renewed: sent})
+
         if outcome, do: send(keeper, {:outcomes, [{entry, outcome}]})
       end,
       max_concurrency: 16,
@@ -90,7 +103,7 @@ defmodule Quorate.Renewal do
   end
 
   defp classify(_, entry, %{"status" => 200} = result, sent),
-    do: conflict(entry, result) || {:differs, sent}
+    do: conflict(entry, result) || {:differs, result, sent}
 
   defp classify(config, entry, _lease_is_gone, _sent) do
     if config.mode == :cp and Entry.guarded?(entry),
@@ -119,11 +132,39 @@ defmodule Quorate.Renewal do
             conflict(entry, result) || {:lost, winner(config, entry), []}
 
           true ->
-            {:missing, Entry.with_token(entry, nil)}
+            {:missing, Entry.without_token(entry)}
         end
 
       _ ->
         nil
+    end
+  end
+
+  # If this write overtakes one of the application, the keeper still records the application's
+  # revision, so the next renewal writes again. It cannot undo a release, which revokes the lease.
+  defp rewrite(config, entry, shown) do
+    with {:ok, false} <- Entry.twin?(config, entry),
+         true <- last_write?(config, entry),
+         {:written, json} <- Record.put_meta(config, entry) do
+      new = Entry.written(entry, json)
+
+      # If nothing was outdated, the digests differ because the lease holds an extra grant.
+      if new.revision == entry.revision and new.digest != entry.digest,
+        do: {:rewritten, %{entry | meta_digest: shown}},
+        else: {:rewritten, new}
+    else
+      _ -> nil
+    end
+  end
+
+  # The other revision may come from a write of the application during this renewal.
+  defp last_write?(config, %{revision: revision, token: token, meta: meta} = entry) do
+    case Keeper.find(config.name, entry.key) do
+      %{revision: ^revision, token: ^token, meta: ^meta, writing_since: since} ->
+        since == nil or Clock.since(since) > config.timeout
+
+      _ ->
+        false
     end
   end
 

@@ -20,7 +20,8 @@ defmodule Quorate.Singleton do
   the name again. A process that traps exits has a tenth of the `:ttl` (5 s at most) to run
   `terminate/2`, even if it was already stopping. If the process exits for any other reason,
   `Quorate.Singleton` exits with the same reason, and its supervisor restarts it according to the
-  child's `:restart` value.
+  child's `:restart` value. If the child's start returns `:ignore`, this singleton stays idle until
+  it is restarted, and leaves the name to other nodes.
 
   A waiting singleton logs who owns the name, or why no server responds. Candidates do not form a
   queue: once the name is free, the first request wins.
@@ -80,6 +81,9 @@ defmodule Quorate.Singleton do
   @impl true
   def handle_continue(:start, state), do: start(state)
 
+  # The child has returned `:ignore`, but messages of the watcher or the timer may still arrive.
+  defp start(%{watcher: nil} = state), do: {:noreply, state}
+
   defp start(%{spec: %{start: {module, function, arguments}}} = state) do
     case apply(module, function, arguments) do
       {:ok, pid} ->
@@ -96,8 +100,10 @@ defmodule Quorate.Singleton do
       {:error, reason} ->
         failed(reason, state)
 
+      # After an exit, the supervisor would restart a permanent singleton until it gives up.
       :ignore ->
-        {:stop, :normal, state}
+        GenServer.stop(state.watcher)
+        {:noreply, %{state | watcher: nil}}
     end
   catch
     :exit, reason -> failed(reason, state)

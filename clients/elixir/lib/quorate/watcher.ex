@@ -3,6 +3,9 @@ defmodule Quorate.Watcher do
   # Implements `Quorate.watch/3`. Each stream starts with the complete state, and feeds a
   # `Quorate.View`. The watcher never resumes from a position, so it stays correct even after the
   # cluster was restored from a backup or recreated.
+  #
+  # An event only updates the view. Building a message takes time in proportion to the whole view,
+  # so the watcher then reads events for at least as long before it builds the next message.
 
   use GenServer
   alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Log, Name, Owner, Record, Servers, View}
@@ -52,8 +55,10 @@ defmodule Quorate.Watcher do
     # missing entries. `rejected_at`: when the servers began to reject the watch.
     stream = %{server: nil, stream: nil, buffer: "", deadline: nil, failing: false}
     stream = Map.put(stream, :rejected_at, nil)
-    # `newest`: the entries of the last complete view, which outlast a broken stream.
+    # `newest`: the last complete view, which outlasts a broken stream. `changed`: no message has
+    # been built from that view. `pausing`: it is too early to build the next message.
     view = %{view: %View{}, held_since: nil, newest: nil, last_sent: :nothing}
+    view = Map.merge(view, %{changed: false, pausing: false})
     send(self(), :open)
     {:ok, state |> Map.merge(stream) |> Map.merge(view)}
   end
@@ -154,6 +159,7 @@ defmodule Quorate.Watcher do
   @impl true
   def handle_info({:DOWN, _, :process, _, _}, state), do: {:stop, :normal, state}
   def handle_info(:open, state), do: open(state)
+  def handle_info(:resume, state), do: wait(deliver(%{state | pausing: false}))
 
   def handle_info(:timeout, state),
     do: wait(if(hold_ended?(state), do: report(state), else: state))
@@ -207,13 +213,25 @@ defmodule Quorate.Watcher do
   defp report(state) do
     view = if hold_ended?(state), do: View.drop_missing(state.view), else: state.view
     held_since = if view.missing != %{}, do: state.held_since || now()
-    deliver(%{state | view: view, newest: View.entries(view), held_since: held_since})
+    deliver(%{state | view: view, newest: view, changed: true, held_since: held_since})
   end
 
-  defp deliver(state) when state.active == false or state.newest == nil, do: state
+  defp deliver(state) when state.active == false or state.pausing or not state.changed, do: state
 
   defp deliver(state) do
-    value = value(state, for({_, entry} <- Enum.sort(state.newest), do: entry))
+    {micros, state} = :timer.tc(fn -> send_newest(state) end)
+    pause = div(micros, 1_000)
+    if pause > 0, do: Process.send_after(self(), :resume, pause)
+    %{state | changed: false, pausing: pause > 0}
+  end
+
+  defp send_newest(%{newest: view} = state) do
+    # A watch retains the entries that an unsure server lacks, but a new watch has none to retain.
+    if view.unsure and state.last_sent == :nothing and state.subject != :owner,
+      do: Client.note_list(state.config, state.key, :unsure)
+
+    sorted = view |> View.entries() |> Map.to_list() |> List.keysort(0)
+    value = value(state, for({_, entry} <- sorted, do: entry))
 
     if value === state.last_sent do
       state
