@@ -59,16 +59,42 @@ defmodule SingletonTest do
     assert why =~ "SingletonTest.Unnamed has to pass its option :name on"
   end
 
-  test "a child runs terminate/2 when it loses its name, but only until the deadline", %{
-    name: name
-  } do
+  # The grace period is a tenth of the TTL, and a stalled machine would miss a short one. So the TTL
+  # is long, and the test moves the last renewal into the past.
+  for phase <- [:starting, :running] do
+    test "a #{phase} child runs terminate/2 when its lease is not renewed", %{name: name} do
+      client = client(:cp, ttl: 600_000)
+      child = {Reporter, test: self(), slow_init: true}
+      singleton = start_supervised!({Quorate.Singleton, name: {client, name}, child: child})
+      assert_receive {:started, pid, _, _}, 30_000
+
+      if unquote(phase == :running) do
+        send(pid, :finish)
+        :sys.get_state(singleton, 30_000)
+      end
+
+      guard = Quorate.Keeper.find(client, {:name, name}).guard
+      {monotonic, wall} = Quorate.Clock.now()
+      # A real renewal must not undo the move.
+      :sys.suspend(client)
+      Quorate.Guard.renew(guard, {monotonic - 480_000, wall})
+      until(fn -> Process.info(pid, :messages) != {:messages, []} end)
+      :sys.resume(client)
+
+      send(pid, :finish)
+      assert_receive {:terminating, ^pid, _, {:quorate, :name_lost, ^name, nil}}, 10_000
+      assert_receive {:started, successor, _, _}, 30_000
+      send(successor, :finish)
+    end
+  end
+
+  test "a child that hangs in terminate/2 is killed before its name is free", %{name: name} do
     wire = Wire.start_link(Cluster.port(1))
     client = client(:cp, endpoints: [elem(wire, 0)], ttl: 3_000, timeout: 1_000)
     child = {Reporter, test: self(), slow: true}
     start_supervised!({Quorate.Singleton, name: {client, name}, child: child})
     assert_receive {:started, pid, _, _}, 30_000
     Wire.cut(wire)
-    assert_receive {:terminating, ^pid, _, {:quorate, :name_lost, ^name, nil}}, 10_000
     key = {client(:cp), name}
     until(fn -> Quorate.lookup(key)[:owner] != Quorate.Owner.text(pid) end)
     refute Process.alive?(pid)

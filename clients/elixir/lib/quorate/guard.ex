@@ -193,12 +193,26 @@ defmodule Quorate.Guard do
         do: await_exit(pid) + Child.default_shutdown(),
         else: started + time
 
+    if match?(%{parent: nil}, guard), do: await_late_parent(pid, reason, deadline)
+
     # A supervisor may have started new children meanwhile.
     pids = tree(guard, Enum.reject(pids, &ended?(&1, deadline)))
     Enum.each(pids, &Process.exit(&1, :kill))
     Enum.each(pids, &ended?(&1, deadline + time_to_stop(guard)))
     Process.exit(backup, :kill)
     pids
+  end
+
+  # A singleton calls `set_parent/1` after its child's `init/1`, and the name may be lost first.
+  defp await_late_parent(pid, reason, deadline) do
+    monitor = Process.monitor(pid)
+
+    receive do
+      {:parent, parent} -> send(parent, {:stop_child, pid, reason})
+      {:DOWN, ^monitor, _, _, _} -> :ok
+    after
+      max(deadline - System.monotonic_time(:millisecond), 0) -> :ok
+    end
   end
 
   # The caller may be killed while it waits, and no link leads to the workers of a dead child.
