@@ -230,8 +230,7 @@ defmodule Quorate.Watcher do
     if view.unsure and state.last_sent == :nothing and state.subject != :owner,
       do: Client.note_list(state.config, state.key, :unsure)
 
-    sorted = view |> View.entries() |> Map.to_list() |> List.keysort(0)
-    value = value(state, for({_, entry} <- sorted, do: entry))
+    value = value(state, for({_, entry} <- View.entries(view), do: entry))
 
     if value === state.last_sent do
       state
