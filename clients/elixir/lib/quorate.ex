@@ -63,7 +63,7 @@ defmodule Quorate do
   `{:quorate, :unavailable, why}` if no server can serve the request, and
   `{:quorate, :refused, why}` if a server rejects it. Starting a process with a `:via` name fails in
   the same way, which a supervisor treats as an ordinary start error. In `ap`, `join/2` succeeds
-  without a server.
+  without a server. A release that fails continues in the background until the client stops.
 
   If a caller is killed in the middle of a function, its write may still be applied. A name or a
   membership that it was registering or releasing then stays listed for up to the `:ttl`.
@@ -482,7 +482,9 @@ defmodule Quorate do
 
   defp forget(config, key) do
     with [_ | _] = entries <- Keeper.forget(config.name, key) do
-      case Limiter.run(config, fn -> Release.run(config, entries) end) do
+      options = [queued_at: System.monotonic_time(:millisecond)]
+
+      case Limiter.run(config, fn -> Release.run(config, entries, options) end) do
         {:error, _not_sent} -> Keeper.release_later(config.name, entries)
         left -> Keeper.release_later(config.name, left)
       end

@@ -57,6 +57,8 @@ defmodule ReleaseTest do
   test "stopping a client just after a partition reaches both sides", %{name: name} do
     client = client(:ap, ttl: @long)
     start_service(client, name)
+    # With this many entries, the client first tries to release them at only one server.
+    for at <- 1..20, do: Quorate.join({client, name}, member: "#{at}")
     Cluster.converge()
     Cluster.quorate(["cut", "1"])
     stop_supervised!(client)

@@ -121,7 +121,11 @@ class Bindings:
 
     def is_settled(self) -> bool:
         """Returns true if no entry has to be written."""
-        return not any(one.is_pending for one in self.by_path.values())
+        # This runs for each keep-alive, and a loop is several times faster than `any`.
+        for binding in self.by_path.values():
+            if binding.is_pending:
+                return False
+        return True
 
     def absent(self) -> list[Binding]:
         """Returns the bindings whose entry is missing or has outdated metadata. Missing names come

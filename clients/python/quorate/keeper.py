@@ -82,7 +82,9 @@ class Keeper:
         with self._lock:
             if lease in self._due:
                 self._due[lease] = min(self._due[lease], due)
-                self._wake_by(due)
+                # `_mark_idle` wakes the keeper for a busy lease.
+                if lease not in self._busy:
+                    self._wake_by(due)
 
     def repair(self, lease: Lease, job: Job, is_urgent: bool = False) -> None:
         """Queues a job that replaces a lease, or restores its entries."""

@@ -26,8 +26,13 @@ EXPIRY_MARGIN = 2.0
 
 def revoke(lease: Lease, queued_at: float = math.inf) -> None:
     """Revokes the current and former leases, or else keeps trying in the background."""
+    lifetime = lease.ttl + EXPIRY_MARGIN if lease._client.mode == "ap" else math.inf
+    until = min(queued_at, time.monotonic()) + lifetime
+    if time.monotonic() >= until:
+        return
+
     with lease._changed:
-        attempt = functools.partial(_revoke, lease, lease._leases(), lease._bound.copy())
+        attempt = functools.partial(_revoke, lease, lease._leases(), lease._bound.copy(), queued_at)
 
     breaker = lease._resources.release_breaker
     error = breaker.outage_since(queued_at)
@@ -40,16 +45,15 @@ def revoke(lease: Lease, queued_at: float = math.inf) -> None:
         breaker.record(error)
 
     if error and is_undecided(error):
-        lifetime = lease.ttl + EXPIRY_MARGIN if lease._client.mode == "ap" else math.inf
-        until = time.monotonic() + lifetime
         lease._resources.cleanup.add(attempt, until, is_urgent=not lease._is_membership)
 
 
-def _revoke(lease: Lease, ids: list[str], bindings: list[Binding]) -> None:
+def _revoke(lease: Lease, ids: list[str], bindings: list[Binding], queued_at: float) -> None:
     client = lease._client
     deadline = time.monotonic() + client.timeout
     if client.mode == "ap":
-        Broadcast(client, deadline).revoke(ids, bindings)
+        if not lease._resources.shortcut.revoke(client, ids, queued_at):
+            Broadcast(client, deadline).revoke(ids, bindings)
     else:
         # A member stays on a former lease that has survived an outage, until it has rejoined.
         while ids:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from .cleanup import Cleanup
 from .keeper import Keeper
 from .scheduling import CircuitBreaker, Pool
+from .shortcut import Shortcut
 
 if TYPE_CHECKING:
     from .aio import Block, Closable
@@ -28,6 +29,7 @@ class Resources:
         self.join_retries = Pool("join", POOL_SIZE)
         self.releases = Pool("release", POOL_SIZE)
         self.cleanup = Cleanup(POOL_SIZE)
+        self.shortcut = Shortcut()
         self.join_breaker = CircuitBreaker(POOL_SIZE)
         self.release_breaker = CircuitBreaker(POOL_SIZE)
         self.workers: set[Shards] = set()

@@ -5,6 +5,7 @@ import threading
 import time
 
 import quorate
+from quorate import release
 from quorate.connection import Request
 from quorate.election import RETURN_MAX
 from quorate.entry import member_path, name_path
@@ -78,6 +79,21 @@ class StoppingTest(ClusterTest):
         self.converge()
         self.isolate_first_server()
         lease.close()
+        self.assertEqual([self.held(at) for at in range(3)], [[]] * 3)
+
+    def test_a_queued_close_reaches_both_sides_of_a_partition_that_begins_meanwhile(self):
+        client = self.at(0, 1, 2)
+        first, second = self.lease(client), self.lease(client)
+        first.join(self.name, "a")
+        second.join(self.name, "b")
+        self.converge()
+        queued_at = time.monotonic() - 1
+        first.abandon(quorate.LeaseLost("lease_closed", ""))
+        release.revoke(first, queued_at)
+
+        self.isolate_first_server()
+        second.abandon(quorate.LeaseLost("lease_closed", ""))
+        release.revoke(second, queued_at)
         self.assertEqual([self.held(at) for at in range(3)], [[]] * 3)
 
     def test_a_close_revokes_a_former_lease_without_causing_a_failover(self):

@@ -238,7 +238,7 @@ defmodule Quorate.Keeper do
     guards = for {_, %{guard: guard}} <- state.entries, guard, do: guard
     Enum.each(guards, &Guard.stop(&1, nil, "its client has stopped"))
     Enum.each(guards, &await_end/1)
-    Release.run(config, stop_releaser(state) ++ Map.values(state.entries), :all)
+    Release.run(config, stop_releaser(state) ++ Map.values(state.entries), wait_for: :all)
   end
 
   # Returns the entries that may not have been released yet.
@@ -285,13 +285,16 @@ defmodule Quorate.Keeper do
   # changed.
   defp apply_outcome({original, outcome}, state) do
     entry = state.entries[original.key]
-    # Unlike a recovery, a renewal must count even if the metadata keeps changing.
-    fields = if original.token, do: [:pid, :lease, :token], else: [:pid, :lease, :token, :meta]
 
-    if entry && kept?(state.config, entry) &&
-         Map.take(entry, fields) == Map.take(original, fields),
-       do: apply_outcome(state, entry, outcome),
-       else: discard(state, entry, outcome)
+    if entry && kept?(state.config, entry) && unchanged?(entry, original),
+      do: apply_outcome(state, entry, outcome),
+      else: discard(state, entry, outcome)
+  end
+
+  # Unlike a recovery, a renewal must count even if the metadata keeps changing.
+  defp unchanged?(entry, %{pid: pid, lease: lease, token: token} = original) do
+    match?(%{pid: ^pid, lease: ^lease, token: ^token}, entry) and
+      (token != nil or entry.meta == original.meta)
   end
 
   defp apply_outcome(state, entry, {:renewed, sent}) do

@@ -12,7 +12,7 @@ defmodule Quorate.Release do
   # - After a request times out, the release skips that server and marks it as silent. Later
   #   releases do not wait for the server until it responds again.
 
-  alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Owner, Servers}
+  alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Owner, Servers, Shortcut}
 
   @stream [max_concurrency: 16, ordered: false, timeout: :infinity]
   # Maximum number of releases in flight to silent servers. Each one holds connections open.
@@ -22,11 +22,13 @@ defmodule Quorate.Release do
   @expiry_margin 2_000
 
   @doc """
-  Releases entries, and returns those for which no server has responded definitively. `:all` also
-  waits for silent servers, which a stopping client must do.
+  Releases entries, and returns those for which no server has responded definitively.
+
+  With `wait_for: :all`, it also waits for silent servers, which a stopping client must do.
+  `:queued_at` is the monotonic time in ms since which the entries have been waiting.
   """
-  def run(config, entries, wait_for \\ :responsive) do
-    for entry <- attempt(config, entries, wait_for),
+  def run(config, entries, options \\ []) do
+    for entry <- attempt(config, entries, options),
         do: %{entry | release_failed_at: entry.release_failed_at || now()}
   end
 
@@ -61,9 +63,10 @@ defmodule Quorate.Release do
     entries -- released
   end
 
-  defp attempt(config, entries, wait_for) do
+  defp attempt(config, entries, options) do
     with [_ | _] = entries <- Enum.filter(entries, &(Entry.leases(&1) != [])),
-         do: repeat(config, entries, wait_for, now() + config.timeout)
+         [_ | _] = entries <- Shortcut.run(config, entries, options[:queued_at] || now()),
+         do: repeat(config, entries, options[:wait_for], now() + config.timeout)
   end
 
   # Retries until the deadline, or until every entry has been released by at least one server.

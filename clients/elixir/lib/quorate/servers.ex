@@ -40,6 +40,7 @@ defmodule Quorate.Servers do
     # - `seed`: spreads clients over the addresses of a host name.
     # - `looked_up`, `searched`: when the last DNS lookup and search for a better server began.
     # - `unawaited`: the number of releases in flight to silent servers.
+    # - `caught_up`, `shortcut_failed`: the last catch-up and failure of `Quorate.Shortcut`.
     # - `unsure_list`: 1 if the last list came from an unsure server.
     %{
       endpoints: endpoints,
@@ -48,6 +49,8 @@ defmodule Quorate.Servers do
       looked_up: long_ago(),
       searched: long_ago(),
       unawaited: :atomics.new(1, []),
+      caught_up: long_ago(),
+      shortcut_failed: long_ago(),
       unsure_list: :atomics.new(1, []),
       write_time: :atomics.new(1, [])
     }
