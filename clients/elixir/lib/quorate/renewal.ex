@@ -47,7 +47,7 @@ defmodule Quorate.Renewal do
       {:ok, 200, %{"results" => results}, from} ->
         send(keeper, {:renewal, :ok})
         {renewed, unconfirmed} = entries |> Enum.zip(results) |> Enum.split_with(&renewed?/1)
-        send(keeper, {:outcomes, for({entry, _} <- renewed, do: {entry, {:renewed, sent}})})
+        send(keeper, {:outcomes, for({entry, _} <- renewed, do: renewed(entry, sent))})
         unconfirmed = unconfirmed ++ Enum.filter(renewed, &outdated?/1)
         {from, for({entry, result} <- unconfirmed, do: {entry, result, sent})}
 
@@ -57,6 +57,10 @@ defmodule Quorate.Renewal do
         {nil, []}
     end
   end
+
+  # Copying entries is much of an idle client's work, so this has only what the keeper compares.
+  defp renewed(%{key: key, pid: pid, lease: lease, token: token, meta: meta}, sent),
+    do: {%{key: key, pid: pid, lease: lease, token: token, meta: meta}, {:renewed, sent}}
 
   defp renewed?({entry, %{"status" => 200, "digest" => digest} = result}),
     do: entry.token == nil or (digest == entry.digest and conflict(entry, result) == nil)
