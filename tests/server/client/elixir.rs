@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use test_kit::root;
 use test_support::browser::BROWSERS;
-use test_support::nodes::{free_port, quorate_path, stderr};
+use test_support::nodes::{free_port, quorate_path};
 use test_support::{skipped, temporary};
 
 use crate::dev::{Dev, free_ports};
@@ -27,18 +26,6 @@ impl Drop for Epmd {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-/// Builds the client in a directory, and returns the command that runs a script with it.
-pub fn script(file: &str, dir: &Path) -> Command {
-    let mut mix = Command::new("mix");
-    mix.arg("compile").current_dir(root().join("clients/elixir")).env("LC_ALL", "C.UTF-8");
-    let built = mix.env("MIX_HOME", dir).env("MIX_BUILD_PATH", dir.join("build")).output().unwrap();
-    assert!(built.status.success(), "{}", stderr(&built));
-    let mut command = Command::new("elixir");
-    command.arg("-pa").arg(dir.join("build/lib/quorate/ebin")).arg(file);
-    command.env("LC_ALL", "C.UTF-8").env("ERL_CRASH_DUMP", dir.join("crash.dump"));
-    command
 }
 
 #[test]

@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 use test_support::nodes::{Nodes, http};
 use test_support::until;
 
-use self::services::{Program, Service};
+use self::services::Service;
 use super::bad_day::Network;
 use super::doc_examples::lacks;
+use super::holders::programs::Program;
 
 const SERVERS: usize = 5;
 const SERVICES: usize = 20;
 const PROGRAMS: [Program; 5] =
-    [Program::Run, Program::Python, Program::Elixir, Program::Run, Program::Python];
+    [Program::Cli, Program::Python, Program::Elixir, Program::Cli, Program::Python];
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// Servers and services. The services are dropped first.

@@ -3,23 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use test_kit::root;
-use test_support::nodes::quorate_path;
+use quorate_client::Mode;
 
 use crate::bad_day::Job;
-use crate::client::elixir;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Program {
-    /// `quorate watch` under `quorate run`.
-    Run,
-    Python,
-    /// A process that also registers a name equal to its member id.
-    Elixir,
-}
+use crate::holders::programs::{Program, Role, Settings, USUAL};
 
 pub struct Service {
     pub program: Program,
@@ -38,40 +28,14 @@ impl Service {
         ttl: Duration,
         dir: &Path,
     ) -> Self {
-        let mut command = match program {
-            Program::Run => {
-                let mut command = Command::new(quorate_path());
-                command.args([
-                    "run",
-                    "--group",
-                    "web",
-                    "--member",
-                    &member,
-                    "--ttl",
-                    &format!("{ttl:?}"),
-                    "--",
-                ]);
-                command.args([quorate_path(), "watch", "--group", "web", "--initial"]);
-                command
-            }
-            Program::Python => {
-                let mut command = Command::new("python3");
-                command.args(["-B", "service.py"]).env("PYTHONPATH", root().join("clients/python"));
-                command
-            }
-            Program::Elixir => elixir::script("service.exs", dir),
-        };
-        let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
-        // The commands begin at the same server as the libraries.
-        command.env("QUORATE_ORDERED_ENDPOINTS", "true");
-        command.env("QUORATE_ENDPOINTS", urls.join(",")).env("QUORATE_MODE", "ap");
-        command.env("SERVICE_MEMBER", &member).env("SERVICE_TTL", ttl.as_secs().to_string());
+        let settings = Settings { name: "web", ttl, ..USUAL };
+        let mut command = program.command(Mode::Ap, Role::Service, &member, settings, ports);
         let [output, errors] = ["out", "err"].map(|kind| dir.join(format!("{member}.{kind}")));
         command
             .stdin(Stdio::null())
             .stdout(File::create(&output).unwrap())
             .stderr(File::create(&errors).unwrap());
-        let job = Job::start(command.current_dir(root().join("tests/server/discovery")));
+        let job = Job::start(&mut command);
         Self { program, member, job, output, errors }
     }
 

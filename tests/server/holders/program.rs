@@ -1,0 +1,122 @@
+//! The Rust program. [`Role`](super::programs::Role) describes what it does.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{Write, stdin};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use quorate_client::{Client, Election, Group, Semaphore, Shard, Shards};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// Runs the program and exits, if this process was given a role.
+pub fn run_if_asked() {
+    let Ok(role) = std::env::var("HOLDERS_ROLE") else { return };
+    // The client's tasks run on other threads, so this thread may block on its input.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let endpoints = std::env::var("QUORATE_ENDPOINTS").unwrap();
+        let mode = std::env::var("QUORATE_MODE").unwrap().parse().unwrap();
+        let client = Client::builder().endpoints(endpoints.split(',')).mode(mode).build().unwrap();
+        let name: &str = &setting("NAME");
+        let group = Group::new(&client, name).unwrap();
+        match role.as_str() {
+            "Election" => lead(&client, name).await,
+            "Semaphore" => hold_permits(&client, name).await,
+            "Shards" => own_shards(&client, name).await,
+            "Member" => stay_member(&group).await,
+            "Crowd" => join_and_leave(&group).await,
+            "Reader" => read(&group).await,
+            "Lister" => list(&group).await,
+            _ => panic!("this program cannot be a {role}"),
+        }
+        std::process::exit(0)
+    })
+}
+
+fn setting(name: &str) -> String {
+    std::env::var(format!("HOLDERS_{name}")).unwrap()
+}
+
+fn number(name: &str) -> usize {
+    setting(name).parse().unwrap()
+}
+
+fn ttl() -> Duration {
+    Duration::from_secs(number("TTL") as u64)
+}
+
+fn record(resource: impl Display, value: impl Display) {
+    let line = format!("{resource} {value} {}\n", setting("WORKER"));
+    let mut file = File::options().append(true).open(setting("FILE")).unwrap();
+    file.write_all(line.as_bytes()).unwrap();
+}
+
+async fn lead(client: &Client, name: &str) {
+    let election = Election::new(client, name, "rust").unwrap().ttl(ttl());
+    loop {
+        let held = election.campaign().await.unwrap();
+        while held.is_held() {
+            record(name, held.token());
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+async fn hold_permits(client: &Client, name: &str) {
+    let semaphore = Semaphore::new(client, name, "rust", number("LIMIT")).unwrap().ttl(ttl());
+    loop {
+        let permit = semaphore.acquire().await.unwrap();
+        for _ in (0..number("STEPS")).take_while(|_| permit.is_held()) {
+            record(name, permit.token());
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+async fn own_shards(client: &Client, name: &str) {
+    let handler = async |shard: Shard| {
+        let behaviour = setting("BEHAVIOUR");
+        assert_ne!(behaviour, "Fails");
+        while behaviour == "Hangs" || shard.is_active() {
+            record(shard.index(), shard.token());
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let mut terminations = signal(SignalKind::terminate()).unwrap();
+    let pool = Shards::new(client, name, "rust", number("COUNT")).unwrap().ttl(ttl());
+    pool.run(handler, terminations.recv()).await.unwrap();
+}
+
+async fn stay_member(group: &Group) {
+    let member = group.join(setting("WORKER"), "{}", ttl()).await.unwrap();
+    for state in stdin().lines() {
+        member.set_meta(format!(r#"{{"state":"{}"}}"#, state.unwrap())).unwrap();
+    }
+}
+
+async fn join_and_leave(group: &Group) {
+    let joins = (0..number("COUNT")).map(|member| group.join(member.to_string(), "{}", ttl()));
+    let members: Vec<_> = stream::iter(joins).buffered(16).map(Result::unwrap).collect().await;
+    stdin().lines().next();
+    let _leaves = JoinSet::from_iter(members.into_iter().map(|member| member.leave()));
+    std::future::pending().await
+}
+
+async fn read(group: &Group) {
+    let mut copy = group.local_copy();
+    loop {
+        record("members", copy.changed().await.unwrap().len());
+        if setting("BEHAVIOUR") == "Slow" {
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+}
+
+async fn list(group: &Group) {
+    for _ in stdin().lines() {
+        let members = group.members().await.unwrap();
+        record(if members.is_sure { "sure" } else { "unsure" }, members.len());
+    }
+}
