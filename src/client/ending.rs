@@ -55,6 +55,18 @@ pub(super) async fn revoke_eventually(client: Client, lease: LeaseId, ttl: Durat
     }
 }
 
+/// `cp`: revokes a lease within the client's timeout, which includes the wait for a turn.
+pub(super) async fn revoke_in_turn(
+    client: &Client,
+    lease: &LeaseId,
+) -> Result<DeleteOutcome, Error> {
+    let deadline = Instant::now() + client.options().timeout;
+    let turn = client.servers().release_turn(client.servers().last_good(), deadline).await;
+    let _turn = turn.map_err(|cause| Error::NotApplied(Causes::of("earlier releases", cause)))?;
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    client.with_timeout(timeout).revoke_lease(lease).await
+}
+
 /// Revokes a lease on all servers. Retries until at least one responds or the client's timeout
 /// expires.
 pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<DeleteOutcome, Error> {
@@ -177,6 +189,8 @@ async fn execute_at(
     action: &Action,
     deadline: Instant,
 ) -> Result<Reply<Outcome>, CommandError> {
+    let _turn =
+        client.servers().release_turn(at, deadline).await.map_err(CommandError::NotApplied)?;
     let caller = client.servers().caller(at, deadline).await.map_err(CommandError::NotApplied)?;
     let timeout = deadline.saturating_duration_since(Instant::now());
     caller

@@ -240,7 +240,8 @@ impl Lease {
     /// neither side of a partition keeps their entries. A server that hangs delays the result until
     /// the client's timeout.
     ///
-    /// If this fails or is cancelled, the client keeps trying in the background.
+    /// If this fails or is cancelled, the client keeps trying in the background. Of thousands of
+    /// concurrent calls, those that have waited for half of the timeout fail in this way.
     pub async fn close(mut self) -> Result<DeleteOutcome, Error> {
         self.revokes_on_drop = true;
         self.task.abort();
@@ -254,7 +255,7 @@ impl Lease {
             // No server has been able to create the replacement lease, so a revocation would only
             // time out.
             Mode::Cp if is_replaced && is_lost => Ok(DeleteOutcome::Before),
-            Mode::Cp => client.revoke_lease(&id).await,
+            Mode::Cp => ending::revoke_in_turn(client, &id).await,
             Mode::Ap if is_lost => {
                 ending::revoke_lost(client, &leases).await;
                 Ok(DeleteOutcome::Before)

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_api::{CodeKind, FailureReason};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::AccessToken;
@@ -32,6 +32,8 @@ const WRONG_CLUSTER_ROUNDS: usize = 3;
 pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum number of leases that are revoked in the background at the same time.
 const REVOCATIONS_MAX: usize = 16;
+/// Maximum number of releases that are in flight to one server. Each needs a connection.
+const RELEASES_MAX: usize = 64;
 
 /// The servers of one cluster, and which of them the client uses. Each address of an endpoint's
 /// name is a server.
@@ -51,6 +53,8 @@ pub(super) struct Servers {
     pub was_list_sure: AtomicBool,
     /// The turns of the revocations in the background, which must not flood a failed cluster.
     pub revocations: Semaphore,
+    /// The turns of releases. Each server has its own, so that one that hangs delays no other.
+    releases: Mutex<BTreeMap<Position, Arc<Semaphore>>>,
     events: EventHandler,
 }
 
@@ -64,7 +68,7 @@ struct NamedServers {
 
 /// The index of a server. When a host name's addresses change, the index may refer to a different
 /// server. This is harmless, because the order is only an optimisation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     endpoint: usize,
     address: usize,
@@ -84,6 +88,7 @@ impl Servers {
             without_majority: Mutex::default(),
             was_list_sure: AtomicBool::new(true),
             revocations: Semaphore::new(REVOCATIONS_MAX),
+            releases: Mutex::default(),
             events,
         }
     }
@@ -124,6 +129,22 @@ impl Servers {
 
     pub fn events(&self) -> &EventHandler {
         &self.events
+    }
+
+    /// Waits until a release may be sent to a server, so that thousands of members that leave
+    /// together do not exhaust its connections. Leaves half of the time for the request itself.
+    pub async fn release_turn(
+        &self,
+        at: Position,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit, Cause> {
+        let turns = {
+            let mut releases = self.releases.lock().unwrap_or_else(PoisonError::into_inner);
+            releases.entry(at).or_insert_with(|| Arc::new(Semaphore::new(RELEASES_MAX))).clone()
+        };
+        let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        let turn = timeout_at(halfway, turns.acquire_owned()).await.map_err(|_| Cause::TimedOut)?;
+        Ok(turn.expect("the semaphore is never closed"))
     }
 
     /// Returns a client of each endpoint, in the configured order.
