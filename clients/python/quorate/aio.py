@@ -145,17 +145,22 @@ class Block(Generic[Held]):
     async def exit(self, error: BaseException | None) -> bool:
         """Releases the resource. Returns true if `error` is this block's own cancellation."""
         self.release()
-        is_own = isinstance(error, asyncio.CancelledError) and self._cancels > 0
-        if sys.version_info >= (3, 11):
-            for _ in range(self._cancels):
-                self._task.uncancel()
-            is_own = is_own and self._task.cancelling() <= self._earlier_cancels
+        is_own = self.uncancel(error)
         # A coroutine that is being destroyed must not wait.
         if not isinstance(error, GeneratorExit):
             # Cancellation, Ctrl-C and `sys.exit` must not wait long for an unresponsive server.
             is_urgent = error is not None and not isinstance(error, Exception)
             timeout = background.EXIT_TIMEOUT if is_urgent else None
             await self._closed.wait_async(timeout)
+        return is_own
+
+    def uncancel(self, error: BaseException | None) -> bool:
+        """Withdraws this block's cancellations. Returns true if only they have caused `error`."""
+        is_own = isinstance(error, asyncio.CancelledError) and self._cancels > 0
+        if sys.version_info >= (3, 11):
+            for _ in range(self._cancels):
+                self._task.uncancel()
+            is_own = is_own and self._task.cancelling() <= self._earlier_cancels
         return is_own
 
     def release_after(self, delay: float) -> None:

@@ -80,11 +80,12 @@ class LeaseBlock(Generic[AnyLease]):
     ) -> None:
         self._is_in_use = False
         lost = self._lease._error_at_exit()
-        if not lost and _has_abandoned_thread(error):
-            self._lease._interrupt(closed())
+        if _has_abandoned_thread(error):
+            self._lease._interrupt(lost or closed())
             self._block.release_after(GRACE)
-            return
-        is_own_cancellation = await self._block.exit(error)
+            is_own_cancellation = self._block.uncancel(error)
+        else:
+            is_own_cancellation = await self._block.exit(error)
         if lost and (error is None or is_own_cancellation):
             raise lost from None
 

@@ -655,6 +655,13 @@ class DeferredLease(Lease):
         # Until the lease is created, `close` has nothing to revoke.
         self._is_revoked = True
 
+    def __repr__(self) -> str:
+        return super().__repr__() if "id" in vars(self) else "<Lease, not created yet>"
+
+    def _notice_expiry(self) -> None:
+        if "id" in vars(self):
+            super()._notice_expiry()
+
     def __getattr__(self, name: str) -> Any:
         """Creates the lease when it is used without `async with`."""
         if name in ("id", "_validity", "_valid_until"):

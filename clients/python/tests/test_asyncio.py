@@ -83,7 +83,10 @@ class AsyncioTest(ClusterTest):
 
     def test_a_lease_works_in_a_loop_without_async_with(self):
         async def main():
-            self.client().lease().close()
+            unused = self.client().lease()
+            self.assertIsNone(unused.lost)
+            self.assertIn("not created yet", repr(unused))
+            unused.close()
             with self.client().lease(LONG) as lease:
                 self.assertEqual([lease.register(self.name, "a")], self.held())
 

@@ -164,6 +164,22 @@ class IdiomsTest(ClusterTest):
         self.assertEqual(len(asyncio.run(main())), 1)
         self.until("the release", lambda: not self.held())
 
+    @mock.patch("quorate.block.GRACE", SOON)
+    def test_a_lost_name_is_not_released_while_the_bodys_thread_may_run(self):
+        finish = threading.Event()
+
+        async def main():
+            with self.assertRaises(quorate.LeaseLost):
+                async with self.client().election(self.name, "a", ttl=600) as leader:
+                    leader.abandon(quorate.LeaseLost("lease_expired", "No server has responded."))
+                    await asyncio.to_thread(finish.wait, SOON)
+            held = self.held()
+            finish.set()
+            return held
+
+        self.assertEqual(len(asyncio.run(main())), 1)
+        self.until("the release", lambda: not self.held())
+
     def test_a_forked_process_keeps_its_own_leases_and_spares_those_of_its_parent(self):
         client = self.client()
         lease = self.closing(client.lease())
