@@ -147,8 +147,8 @@ impl Connect {
             };
             if default != client.mode() {
                 STDERR.line(&format!(
-                    "mode: {} (the default for holding a lease; add --mode {default} to use the \
-                     server's default)",
+                    "mode: {} (the default for holding a lease; other commands use {default} \
+                     unless you pass --mode)",
                     client.mode()
                 ));
             }

@@ -268,8 +268,8 @@ pub(super) fn print_rejection(rejection: &Rejection, subject: &str, format: Form
         {
             eprintln!(
                 "rejected, {}: {} with the lease {lease}\nlet the process that holds the member \
-                 change it, or add --lease {lease}; to remove the member, stop that process, or \
-                 use `quorate leave`",
+                 change it, or stop that process; if you renew the lease yourself, add --lease \
+                 {lease} or use `quorate leave`",
                 row.text,
                 describe(entry)
             );
