@@ -151,7 +151,10 @@ async fn append_unreadable(log: &Path) {
 fn t6_a_log_entry_that_cannot_be_applied_stops_only_cp_also_after_a_restart() {
     let mut nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
-    let ask = |method, path: &str| http(port, method, path, r#"{"owner":"o"}"#).unwrap();
+    let ask = |method, path: &str| {
+        let body = if method == "PUT" { r#"{"owner":"o"}"# } else { "" };
+        http(port, method, path, body).unwrap()
+    };
     assert_eq!(ask("PUT", "/v1/cp/names/before").status, 201);
     assert!(nodes.end(0).success());
     append_unreadable(&nodes.data(0).join("raft"));

@@ -49,7 +49,9 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
             head.extensions.remove::<Arc<Admitted>>().expect("every route has the middleware");
         let endpoint = &admitted.endpoint;
         let mode = endpoint.mode.unwrap_or(endpoint.context.state.default_mode);
-        let has_stray_body = !endpoint.takes_body && !body.is_end_stream();
+        // A probe of the server must not fail because of a body, which cannot mislead it.
+        let is_probe = endpoint.mode.is_none() && head.method.is_safe();
+        let has_stray_body = !endpoint.takes_body && !is_probe && !body.is_end_stream();
 
         let request = Self { head, mode, admitted, body: Mutex::new(Some(body)) };
         request.reject_undeclared_conditions()?;
@@ -85,8 +87,8 @@ impl HttpRequest {
 
     /// Fails unless the body is empty, which a chunked body reveals only when it is read.
     async fn reject_body(&self) -> Result<(), RequestError> {
-        // Some HTTP libraries cannot send a POST without a body.
-        let tolerated = if self.head.method == Method::POST { "{}" } else { "" };
+        // Some HTTP libraries send an empty object instead of no body.
+        let tolerated = if self.head.method == Method::DELETE { "" } else { "{}" };
         let body = self.take_body();
         if body.size_hint().lower() <= tolerated.len() as u64
             && let Ok(Ok(sent)) =

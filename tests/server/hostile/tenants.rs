@@ -142,12 +142,11 @@ impl HonestTenant<'_> {
     /// registry.
     fn request(&mut self, method: &str, path: &str, body: Value) -> Value {
         let path = format!("/v1/{}/{path}", self.mode);
-        self.retry(&path, |tenant| {
-            match call(tenant.port, tenant.token, method, &path, &body.to_string())? {
-                (200 | 201, body) => serde_json::from_str(&body).ok(),
-                (429 | 503 | 504, _) => None,
-                (status, body) => panic!("{method} {path}: {status} {body}"),
-            }
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.retry(&path, |tenant| match call(tenant.port, tenant.token, method, &path, &body)? {
+            (200 | 201, body) => serde_json::from_str(&body).ok(),
+            (429 | 503 | 504, _) => None,
+            (status, body) => panic!("{method} {path}: {status} {body}"),
         })
     }
 
@@ -186,7 +185,7 @@ impl HonestTenant<'_> {
             self.request("POST", &format!("leases/{lease}/keepalive"), json!({}));
             self.retry("a watch", |tenant| tenant.watch_shows(&key, instance));
             assert_eq!(self.request("GET", &format!("names/{key}"), json!({}))["owner"], instance);
-            self.request("DELETE", &format!("leases/{lease}"), json!({}));
+            self.request("DELETE", &format!("leases/{lease}"), Value::Null);
         }
     }
 }

@@ -31,13 +31,14 @@ async fn every_route_rejects_a_body_or_a_condition_that_it_has_not_declared() {
         for (method, operation) in item.as_object().unwrap() {
             let uri = path.replace("{mode}", "cp").replace(['{', '}'], "");
             let request = || Request::builder().method(&*method.to_uppercase()).uri(&uri);
+            let is_probe = method == "get" && !path.contains("{mode}");
             for (body, says_something) in [
                 (Body::from(r#"{"token":"1"}"#), true),
                 (chunked(r#"{"token":"1"}"#), true),
-                (Body::from("{}"), method != "post"),
+                (Body::from("{}"), method == "delete"),
                 (chunked(""), false),
             ] {
-                let expected = says_something && operation["requestBody"].is_null();
+                let expected = says_something && !is_probe && operation["requestBody"].is_null();
                 let found = is_rejected(request().body(body).unwrap(), "takes no body").await;
                 assert_eq!(found, expected, "{method} {path}");
             }
