@@ -59,8 +59,11 @@ struct DocCommand {
 impl DocCommand {
     /// Returns true if the command continues in the next line.
     fn is_open(&self) -> bool {
+        let is_in_loop = self.command.starts_with("while ") && !self.command.contains("done");
         self.output.is_empty()
-            && (self.command.ends_with('\\') || self.command.matches('\'').count() % 2 == 1)
+            && (is_in_loop
+                || self.command.ends_with('\\')
+                || self.command.matches('\'').count() % 2 == 1)
     }
 }
 
