@@ -5,11 +5,12 @@ use std::fs::File;
 use std::io::{Write, stdin};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::{StreamExt, stream};
 use quorate_client::{Client, Election, Group, Semaphore, Shard, Shards};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// Runs the program and exits, if this process was given a role.
 pub fn run_if_asked() {
@@ -66,11 +67,16 @@ async fn lead(client: &Client, name: &str) {
 
 async fn hold_permits(client: &Client, name: &str) {
     let semaphore = Semaphore::new(client, name, "rust", number("LIMIT")).unwrap().ttl(ttl());
-    loop {
-        let permit = semaphore.acquire().await.unwrap();
+    let mut terminations = signal(SignalKind::terminate()).unwrap();
+    while let Some(permit) =
+        semaphore.acquire_until(terminations.recv().map(drop), drop).await.unwrap()
+    {
         for _ in (0..number("STEPS")).take_while(|_| permit.is_held()) {
             record(name, permit.token());
-            sleep(Duration::from_millis(20)).await;
+            if timeout(Duration::from_millis(20), terminations.recv()).await.is_ok() {
+                let _ = permit.release().await;
+                return;
+            }
         }
     }
 }
