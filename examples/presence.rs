@@ -9,18 +9,20 @@ use std::error::Error;
 use std::time::Duration;
 
 use quorate_client::{Client, Entry, Group, Mode};
+use tokio::signal::unix::{SignalKind, signal};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Stays in the room until Ctrl-C, and shows the members whenever they change.
 async fn be_there(client: Client, me: String, show: impl Fn(Vec<Entry>)) -> Result<(), Failure> {
+    let mut ctrl_c = signal(SignalKind::interrupt())?;
     let room = Group::new(&client, "room-7")?;
     let membership = room.join(me.as_str(), r#"{"typing":false}"#, Duration::from_secs(10)).await?;
     let mut members = room.local_copy();
     loop {
         tokio::select! {
             newest = members.changed() => show(newest?.to_vec()),
-            _ = tokio::signal::ctrl_c() => break,
+            _ = ctrl_c.recv() => break,
         }
     }
     membership.leave().await?;
