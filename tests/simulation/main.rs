@@ -12,6 +12,7 @@
 //! - [`run`], [`seeds`]: running and checking one seed, and a range of seeds
 //! - [`lifecycle`]: random starts and replacements, in which only one cluster may ever serve
 //! - [`gray`]: routine restarts between regions, under faults that heartbeats do not notice
+//! - [`link_fault`], [`matrix`]: every way in which links can be half broken, under one oracle
 //! - [`recipes`]: the client's semaphore, shards and configuration under random faults
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
 //! - [`clusters`]: nodes of one mode, whose registries some of those tests call directly
@@ -33,7 +34,9 @@ mod full_registry;
 mod gray;
 mod injected_bugs;
 mod lifecycle;
+mod link_fault;
 mod machines;
+mod matrix;
 mod metas;
 mod openraft_assumptions;
 mod outages;

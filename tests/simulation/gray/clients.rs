@@ -117,7 +117,8 @@ pub fn registration(name: &str, meta_len: usize) -> Action {
     Action::register(name.parse().unwrap(), "writer".parse().unwrap(), meta, None)
 }
 
-async fn hold(client: Client, token: Arc<Mutex<Option<Token>>>) -> String {
+/// Holds a lock as `quorate lock` does, and shows its fencing token while it has the lock.
+pub async fn hold(client: Client, token: Arc<Mutex<Option<Token>>>) -> String {
     let election = Election::new(&client, "the-job", "holder").unwrap().ttl(TTL);
     loop {
         let held = election.campaign().await.expect("all errors here are transient");

@@ -7,7 +7,7 @@
 //! - [`faults`]: distances, budgets, and the faults
 //! - [`clients`]: a lock holder, services, and a writer
 
-mod clients;
+pub mod clients;
 mod faults;
 
 use std::sync::Arc;

@@ -46,6 +46,10 @@ pub struct Route {
     pub drops_large_packets: bool,
     /// Only the open connections work, as behind a firewall whose rules have changed.
     pub drops_new_connections: bool,
+    /// No connection that was dialled over this route works, as when a firewall blocks a port. The
+    /// connections in the other direction do.
+    pub blocks_ports: bool,
+    pub drops_everything: bool,
 }
 
 /// The state of the name servers that a machine uses.
@@ -61,7 +65,7 @@ pub enum NameServers {
     Failing,
 }
 
-/// One end of a connection. The two ends have the numbers 2n and 2n + 1.
+/// One end of a connection. The end that has dialled has the number 2n, and the other 2n + 1.
 pub type EndId = usize;
 
 struct End {
@@ -217,6 +221,7 @@ impl Network {
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         LinkState {
             is_partitioned: link.is_partitioned
+                || self.route(from, to).drops_everything
                 || self.silent.contains(&from)
                 || self.silent.contains(&to),
             ..link
@@ -257,7 +262,9 @@ impl Network {
                 return;
             }
             let is_large = self.ends[from].sent[0].1.len() > SMALL_PACKET_LEN_MAX;
+            let dialled = self.route(self.ends[from & !1].machine, self.ends[from | 1].machine);
             if !self.passes(here, there)
+                || dialled.blocks_ports
                 || (is_large && self.route(here, there).drops_large_packets)
             {
                 self.ends[from].sent[0].0 = self.now_ms + RETRANSMIT_MS;

@@ -40,7 +40,9 @@ impl Sockets {
             let round_trip_ms = {
                 let mut network = lock(&self.network);
                 let there = to.ip();
-                let passes = !network.route(self.ip, there).drops_new_connections
+                let route = network.route(self.ip, there);
+                let passes = !route.drops_new_connections
+                    && !route.blocks_ports
                     && network.passes(self.ip, there)
                     && network.passes(there, self.ip);
                 passes.then(|| {

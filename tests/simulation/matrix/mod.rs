@@ -1,0 +1,269 @@
+//! Every combination of half-broken links, judged by one oracle that knows the true network.
+//!
+//! - If a quorum has working links among itself, a quorum resumes writes and keep-alives within
+//!   10 s, and keeps its leases.
+//! - If one voter reaches all others, every server serves within 20 s.
+//! - A newcomer with faulty links gets no vote.
+//! - The failure tolerance and a yes from `can-stop` are true. Each run then acts on one of them.
+//!
+//! [`cells`] has the dimensions, and [`clients`] measures the outages.
+
+mod cells;
+mod clients;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_api::{Mode, NodeId, Token, quorum_of};
+use rand::RngExt;
+use rand::seq::SliceRandom;
+use tokio::time::sleep;
+
+use self::cells::{Flow, MatrixCell, Place, REGIONS_MS};
+use self::clients::{PinnedClient, Served};
+use crate::cluster::client_of;
+use crate::gray::clients::hold;
+use crate::link_fault::{FaultyRoutes, Lost};
+use crate::machines::{Process, Random, Simulation, lock, simulate};
+use crate::scenarios::nodes::{Nodes, until};
+use crate::seeds::setting;
+
+const QUORUM_OUTAGE_MAX: Duration = Duration::from_secs(10);
+const ANY_OUTAGE_MAX: Duration = Duration::from_secs(20);
+/// The time within which the servers have to notice the fault of a link that no request uses.
+const NOTICED_AFTER: Duration = Duration::from_secs(36);
+const AFTER_STOP: Duration = Duration::from_secs(14);
+
+#[test]
+#[ignore = "release 0.4.0 fails this cell"]
+fn a_leader_whose_ports_are_blocked_is_replaced() {
+    check(&[MatrixCell::local(3, Place::Leader, Lost::Ports, Flow::Inbound)]);
+}
+
+#[test]
+#[ignore = "release 0.4.0 fails this cell"]
+fn a_tie_breaker_serves_two_data_centres_that_have_lost_their_link() {
+    check(&[MatrixCell::local(5, Place::DataCentres, Lost::Everything, Flow::Both)]);
+}
+
+#[test]
+#[ignore = "release 0.4.0 fails this cell"]
+fn a_leader_with_a_wrong_mtu_is_not_succeeded_by_its_neighbour() {
+    let cell = MatrixCell::local(5, Place::MinorityWithLeader, Lost::LargePackets, Flow::Outbound);
+    check(&[MatrixCell { round_trip_ms: REGIONS_MS, ..cell }]);
+}
+
+#[test]
+#[ignore = "release 0.4.0 fails this cell"]
+fn a_newcomer_that_receives_no_entries_gets_no_vote() {
+    check(&[MatrixCell::local(1, Place::Newcomer, Lost::LargePackets, Flow::Inbound)]);
+}
+
+/// `QUORATE_CELLS` selects cells by parts of their names, separated by commas.
+#[test]
+#[ignore = "long: hundreds of clusters"]
+fn every_cell_passes() {
+    let wanted = std::env::var("QUORATE_CELLS").unwrap_or_default();
+    let mut cells = MatrixCell::all();
+    cells.retain(|cell| wanted.split(',').any(|part| cell.to_string().contains(part)));
+    assert!(!cells.is_empty(), "QUORATE_CELLS matches no cell: try 3-Leader-Ports");
+    check(&cells);
+}
+
+/// Prints one line for each cell, and saves the traces of those that fail.
+fn check(cells: &[MatrixCell]) {
+    let first_seed = setting("QUORATE_FIRST_SEED").unwrap_or(1);
+    let mut failed = Vec::new();
+    for cell in cells {
+        let name = cell.to_string();
+        let seed = name.bytes().fold(first_seed, |seed, it| seed.wrapping_mul(31) ^ u64::from(it));
+        let ending = simulate(seed, async |simulation, test| run(*cell, simulation, test).await);
+        let (figures, violations) = ending.result.unwrap_or_else(|it| (String::new(), vec![it]));
+        if violations.is_empty() {
+            println!("{name}: {figures}");
+            continue;
+        }
+        let path = format!("{}/matrix-{name}.txt", env!("CARGO_TARGET_TMPDIR"));
+        std::fs::write(&path, ending.trace.join("\n")).unwrap();
+        println!("{name}: {figures} FAILS: {} (see {path})", violations.join("; "));
+        failed.push(name);
+    }
+    let failed = failed.join(",");
+    assert!(
+        failed.is_empty(),
+        "repeat with QUORATE_FIRST_SEED={first_seed} QUORATE_CELLS={failed}"
+    );
+}
+
+/// Returns the figures of a cell, and the violations.
+async fn run(cell: MatrixCell, simulation: Simulation, test: Process) -> (String, Vec<String>) {
+    let mut run = CellRun::start(cell, &simulation, &test).await;
+    let figures = run.inject_fault().await;
+    run.stop_servers().await;
+    (figures, run.violations)
+}
+
+struct CellRun {
+    cell: MatrixCell,
+    nodes: Nodes,
+    /// The initial voters by rank: the first leader, and then the others in random order.
+    voters: Vec<NodeId>,
+    fault: FaultyRoutes,
+    /// The fencing token of a lock, whose holder knows all voters.
+    held: Arc<Mutex<Option<Token>>>,
+    random: Random,
+    violations: Vec<String>,
+}
+
+impl CellRun {
+    async fn start(cell: MatrixCell, simulation: &Simulation, test: &Process) -> Self {
+        let mut random = simulation.fork();
+        let nodes = Nodes::new(simulation, test, cell.voters).await;
+        let mut voters = Vec::from_iter(nodes.nodes.keys().copied());
+        voters.shuffle(&mut random);
+        let urls = Vec::from_iter(voters.iter().map(|id| nodes.url(*id).to_owned()));
+        voters.sort_by_key(|id| Some(*id) != nodes.leader());
+        set_distances(&cell, &nodes, &voters);
+
+        let held = Arc::default();
+        tokio::spawn(hold(client_of(&urls, test), Arc::clone(&held)));
+        until("the lock is held", async || lock(&held).is_some()).await;
+        let fault = cell.fault(&voters);
+        Self { cell, nodes, voters, fault, held, random, violations: Vec::new() }
+    }
+
+    fn require(&mut self, holds: bool, violation: impl Into<String>) {
+        if !holds {
+            self.violations.push(violation.into());
+        }
+    }
+
+    fn quorum(&self) -> usize {
+        quorum_of(self.cell.voters)
+    }
+
+    fn start_clients(&self, servers: &[NodeId], phase: &str) -> Vec<PinnedClient> {
+        let start = |id| PinnedClient::start(&self.nodes.nodes[id].caller, format!("{phase}-{id}"));
+        servers.iter().map(start).collect()
+    }
+
+    async fn inject_fault(&mut self) -> String {
+        let clients = self.start_clients(&self.voters, "fault");
+        sleep(Duration::from_millis(self.random.random_range(2_000..5_300))).await;
+        match self.cell.place {
+            Place::Newcomer => self.add_newcomer().await,
+            Place::OutdatedStar => {
+                let routes = [(self.voters[0], self.voters[self.cell.voters - 1])].into();
+                FaultyRoutes { lost: Lost::Everything, routes }.set(&self.nodes, true);
+                sleep(Duration::from_secs(2)).await;
+            }
+            _ => {}
+        }
+        let token = *lock(&self.held);
+        self.fault.set(&self.nodes, true);
+        sleep(NOTICED_AFTER).await;
+
+        let served = Vec::from_iter(clients.into_iter().map(PinnedClient::finish));
+        if self.fault.largest_clique(&self.voters) >= self.quorum() {
+            self.require_quorum(&served, "during the fault");
+        }
+        if self.voters.iter().any(|id| self.fault.reaches_all(*id, &self.voters)) {
+            let all_serve = served.iter().all(|server| server.outage() <= ANY_OUTAGE_MAX);
+            self.require(all_serve, "a voter reaches all others, but not every server serves");
+        }
+
+        let seconds = |outage: fn(&Served) -> Duration| {
+            Vec::from_iter(served.iter().map(|server| outage(server).as_secs_f32()))
+        };
+        format!(
+            "no writes for {:.1?} s, no keep-alives for {:.1?} s, {} elections, the holder {}",
+            seconds(|server| server.write_outage),
+            seconds(|server| server.keep_alive_outage),
+            self.nodes.coverage().elections,
+            if *lock(&self.held) == token { "continues" } else { "stops" }
+        )
+    }
+
+    async fn add_newcomer(&mut self) {
+        let ranked = [&self.voters[..], &[self.nodes.join()]].concat();
+        set_distances(&self.cell, &self.nodes, &ranked);
+        self.fault = self.cell.fault(&ranked);
+        let membership = || self.nodes.nodes[&ranked[0]].insight().unwrap().membership_index;
+        let before = membership();
+        assert!(self.nodes.wait_for_event(|| membership() != before).await, "nobody was added");
+    }
+
+    fn require_quorum(&mut self, served: &[Served], when: &str) {
+        let resumed = served.iter().filter(|server| server.outage() <= QUORUM_OUTAGE_MAX);
+        if resumed.clone().count() < self.quorum() {
+            self.violations.push(format!("no quorum resumes in time {when}"));
+        } else if resumed.filter(|server| !server.has_lost_lease).count() < self.quorum() {
+            self.violations.push(format!("renewed leases expire {when}"));
+        }
+    }
+
+    /// Compares what the servers report with the truth, and returns the highest tolerance.
+    async fn check_statuses(&mut self) -> usize {
+        let mut reported = 0;
+        let mut voters_max = 0;
+        for id in &self.voters {
+            let status = self.nodes.status(*id).await;
+            reported = reported.max(status["failure_tolerance"].as_u64().unwrap() as usize);
+            let members = status["nodes"].as_array().unwrap();
+            voters_max =
+                voters_max.max(members.iter().filter(|it| it["role"] != "learner").count());
+        }
+        self.require(voters_max == self.cell.voters, "the newcomer has become a voter");
+        let truth = self.fault.largest_clique(&self.voters).saturating_sub(self.quorum());
+        self.require(reported == truth, format!("the tolerance is {truth}, and not {reported}"));
+        reported
+    }
+
+    /// Stops a server if `can-stop` allows it, or else kills as many as may fail.
+    async fn stop_servers(&mut self) {
+        let tolerance = self.check_statuses().await;
+        let mut servers = self.voters.clone();
+        servers.shuffle(&mut self.random);
+        if self.random.random() {
+            servers.sort_by_key(|id| Some(*id) != self.nodes.leader());
+        }
+
+        let urls = Vec::from_iter(self.voters.iter().map(|id| self.nodes.url(*id)));
+        let operator = self.nodes.client_of(&urls, Mode::Cp);
+        let verdict = operator.can_stop(Some(&servers[0].to_string())).await.unwrap();
+        self.nodes.simulation.note(&format!("CAN-STOP says {verdict:?}"));
+        let leaves_quorum = self.fault.largest_clique(&servers[1..]) >= self.quorum();
+        self.require(leaves_quorum || !verdict.can_stop, "can-stop says yes, but leaves no quorum");
+
+        let is_orderly = verdict.can_stop && (tolerance == 0 || self.random.random());
+        let (stopped, remaining) = servers.split_at(if is_orderly { 1 } else { tolerance });
+        if stopped.is_empty() {
+            return;
+        }
+        let clients = self.start_clients(remaining, "stop");
+        sleep(Duration::from_secs(1)).await;
+        let token = *lock(&self.held);
+        match is_orderly {
+            true => self.nodes.nodes[&stopped[0]].terminate().await,
+            false => stopped.iter().for_each(|id| self.nodes.kill(*id)),
+        }
+        sleep(AFTER_STOP).await;
+
+        let served = Vec::from_iter(clients.into_iter().map(PinnedClient::finish));
+        self.require_quorum(&served, "after the stop");
+        if is_orderly && token.is_some() {
+            let is_kept = *lock(&self.held) == token;
+            self.require(is_kept, "can-stop says yes, but the stop costs the lock");
+        }
+    }
+}
+
+fn set_distances(cell: &MatrixCell, nodes: &Nodes, ranked: &[NodeId]) {
+    let machines = || ranked.iter().map(|id| nodes.machine(*id)).enumerate();
+    for (from_rank, from) in machines() {
+        for (to_rank, to) in machines() {
+            let delay_ms = cell.delay_ms(from_rank, to_rank);
+            nodes.simulation.change_route(from, to, |route| route.delay_ms = delay_ms);
+        }
+    }
+}
