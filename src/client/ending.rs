@@ -55,6 +55,15 @@ pub(super) async fn revoke_eventually(client: Client, lease: LeaseId, ttl: Durat
     }
 }
 
+/// Returns the error of a release that is retried in the background, and so may still be applied.
+pub(super) fn retried_later(error: Error) -> Error {
+    let is_retried = error.is_transient();
+    match error {
+        Error::NotApplied(causes) if is_retried => Error::Unknown(causes),
+        error => error,
+    }
+}
+
 /// `cp`: revokes a lease within the client's timeout, which includes the wait for a turn.
 pub(super) async fn revoke_in_turn(
     client: &Client,

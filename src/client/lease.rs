@@ -210,7 +210,7 @@ impl Lease {
             } else {
                 renewer.bindings().forget_stray(holder, state.token);
             }
-            result
+            result.map_err(ending::retried_later)
         };
         if renewer.client.mode() == Mode::Cp {
             return end_here.await;
@@ -270,7 +270,7 @@ impl Lease {
         match result {
             // The lease is already gone, as the next keep-alive would have discovered.
             Err(error) if is_replaced && lacks_lease(&error) => Ok(DeleteOutcome::Before),
-            result => result,
+            result => result.map_err(ending::retried_later),
         }
     }
 

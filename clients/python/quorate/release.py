@@ -14,7 +14,7 @@ from .broadcast import Broadcast
 from .cleanup import Orphan, is_undecided
 from .connection import Request, segment
 from .entry import Entry, entry_path
-from .errors import Error
+from .errors import Error, OutcomeUnknown
 from .responses import LEASE_GONE
 
 if TYPE_CHECKING:
@@ -68,14 +68,15 @@ def _revoke(lease: Lease, ids: list[str], bindings: list[Binding], queued_at: fl
 
 def delete(lease: Lease, entry: Entry, binding: Binding | None = None) -> bool:
     """Deletes an entry of a lease. In `ap`, also deletes the binding's former grants. If no server
-    responds, raises the error and keeps trying in the background."""
+    responds, raises `OutcomeUnknown` and keeps trying in the background."""
     attempt = functools.partial(_delete, lease, entry, binding)
     try:
         return attempt(time.monotonic() + lease._client.timeout)
     except Error as error:
-        if is_undecided(error):
-            delete_later(lease, entry, attempt)
-        raise
+        if not is_undecided(error):
+            raise
+        delete_later(lease, entry, attempt)
+        raise OutcomeUnknown(*error.args) from error
 
 
 def _delete(lease: Lease, entry: Entry, binding: Binding | None, deadline: float) -> bool:

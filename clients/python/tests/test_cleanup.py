@@ -25,7 +25,7 @@ class CleanupTest(ClusterTest):
                 proxy.disconnect()
                 leader.close()
                 for entry in entries:
-                    self.assertRaises(quorate.Error, lease.release, entry)
+                    self.assertRaises(quorate.OutcomeUnknown, lease.release, entry)
 
                 client.timeout, proxy.accepts = SOON, True
                 again = lease.register(entries[0].name, "a")
