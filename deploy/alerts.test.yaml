@@ -19,7 +19,7 @@ tests:
       - {series: 'quorate_memory_used_bytes{instance="a",mode="cp",share="events"}', values: '100x40'}
       - {series: 'quorate_memory_limit_bytes{instance="a",mode="cp",share="events"}', values: '100x40'}
       - {series: 'quorate_table_limit_bytes{instance="a",mode="cp",server="a",resource="memory"}', values: '100x40'}
-      - {series: 'quorate_cp_replication_stalled_seconds{instance="a",peer="2"}', values: '0x10 6 0x29'}
+      - {series: 'quorate_broken_links{instance="a"}', values: '0x10 6 0x29'}
       - {series: 'quorate_cp_behind_entries{instance="a",peer="2"}', values: '5x40'}
       - {series: 'quorate_http_requests_total{instance="a",code="name_taken"}', values: '0+100x40'}
       - {series: 'quorate_http_connections_refused_total{instance="a"}', values: '3x40'}
@@ -60,7 +60,7 @@ tests:
       - {series: 'quorate_table_limit_bytes{instance="filled",mode="ap",server="node-4",resource="memory"}', values: '100x40'}
       - {series: 'quorate_memory_used_bytes{instance="small-disk",mode="cp",share="table"}', values: '33x40'}
       - {series: 'quorate_table_limit_bytes{instance="small-disk",mode="cp",server="node-1",resource="disk"}', values: '40x40'}
-      - {series: 'quorate_cp_replication_stalled_seconds{instance="mtu",peer="2"}', values: '0+30x40'}
+      - {series: 'quorate_broken_links{instance="mtu"}', values: '2x40'}
       - {series: 'process_resident_memory_bytes{instance="large"}', values: '95x40'}
       - {series: 'quorate_memory_budget_bytes{instance="large"}', values: '100x40'}
       - {series: 'quorate_cp_behind_entries{instance="leader",peer="2"}', values: '50000x40'}
@@ -86,7 +86,7 @@ tests:
           - {labels: '{alertname="QuorateDiskNearlyFull",instance="full"}', value: 1}
           - {labels: '{alertname="QuorateRegistryNearlyFull",instance="filled"}', value: 1}
           - {labels: '{alertname="QuorateRegistryNearlyFull",instance="small-disk"}', value: 1}
-          - {labels: '{alertname="QuorateReplicationStalled",instance="mtu"}', value: 1}
+          - {labels: '{alertname="QuorateLinkBroken",instance="mtu"}', value: 1}
           - {labels: '{alertname="QuorateMemoryNearlyUsed",instance="large"}', value: 1}
           - {labels: '{alertname="QuorateNodeBehind",instance="leader"}', value: 1}
           - {labels: '{alertname="QuorateOverload",instance="busy"}', value: 1}

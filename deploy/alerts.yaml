@@ -115,13 +115,14 @@ groups:
           description: Check the server's disk, CPU and network.
           runbook_url: docs/operations/runbook.md#quoratenodebehind
 
-      - alert: QuorateReplicationStalled
-        expr: quorate_cp_replication_stalled_seconds > 15
+      - alert: QuorateLinkBroken
+        expr: quorate_broken_links > 0
+        for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Server {{ $labels.peer }} responds, but has received no log entries from {{ $labels.instance }} for {{ $value | humanizeDuration }}"
-          description: Check the MTU and the firewall between the servers.
-          runbook_url: docs/operations/runbook.md#quoratereplicationstalled
+          summary: "{{ $labels.instance }} knows of {{ $value }} broken links between running servers"
+          description: Run `quorate cluster`, which shows each link and what it loses.
+          runbook_url: docs/operations/runbook.md#quoratelinkbroken
 
       - alert: QuorateSlowWrites
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(quorate_command_duration_seconds_bucket{mode="cp"}[5m]))) > 1

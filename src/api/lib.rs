@@ -78,9 +78,9 @@ pub use crate::wire::cluster::{
     MemberBody, ReadyBody, RemovedBody, SnapshotBody, TransferBody, UpgradeBody,
 };
 pub use crate::wire::cluster_status::{
-    ApStatus, ClusterStatus, CpStatus, DiskStatus, LimitedResource, MemoryShare, MemoryStatus,
-    NodeStatus, PeerState, RejectedStatus, Role, STALL_ADVICE, SelfCheckBody, ServerSettings,
-    TableLimit, quorum_of, without_reserve,
+    ApStatus, BrokenLink, ClusterStatus, CpStatus, DiskStatus, LimitedResource, LostTraffic,
+    MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus, Role, SelfCheckBody,
+    ServerSettings, TableLimit, fully_connected, quorum_of, without_reserve,
 };
 pub use crate::wire::command::{
     ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all, try_join3};
 use quorate_api::{
     ClusterStatus, Code, FailureReason, Mode, NodeId, NodeStatus, Page, Query, Revision,
-    STALL_ADVICE, quorum_of,
+    fully_connected, quorum_of,
 };
 use serde::Serialize;
 
@@ -81,6 +81,7 @@ impl Client {
 
         let candidates = target.map_or_else(|| latest.voters().collect(), |target| vec![target]);
         let revisions = responses.read_revisions(&candidates, &mut verdict).await;
+        verdict.problems.extend(candidates.iter().filter_map(|it| responses.check_reloads(it)));
         let mut has_objection = !verdict.problems.is_empty();
 
         let others = Vec::from_iter(latest.voters().filter(|voter| Some(*voter) != target));
@@ -258,6 +259,16 @@ impl Responses {
         }
     }
 
+    /// Returns a problem if the target may be unable to start again.
+    fn check_reloads(&self, target: &NodeStatus) -> Option<String> {
+        let flag = self.members.get(&target.id)?.1.failed_reloads.first()?;
+        Some(format!(
+            "{} could not reload --{flag}, so it may not start again: fix the file that its log \
+             names",
+            target.name
+        ))
+    }
+
     /// Returns a problem if clients may hold an access token that only the target accepts.
     fn compare_credentials(
         &self,
@@ -295,23 +306,19 @@ async fn read_ap(caller: &ServerClient, options: CallOptions) -> Result<Revision
     Ok(caller.call(Call::query(Mode::Ap, &query), &options).await?.revision)
 }
 
-/// Removes voters until all that are left can rely on each other. The voter with the most problems
-/// goes first, so that one bad server does not disqualify the others.
+/// Removes voters until all that are left can rely on each other.
 fn keep_connected(ready: &mut BTreeMap<NodeId, ReadyVoter<'_>>, problems: &mut Vec<String>) {
     let mut broken = Vec::new();
     for (from, voter) in ready.iter() {
         for to in ready.keys().filter(|to| *to != from) {
-            broken.extend(voter.link_problem(*to).map(|problem| ([*from, *to], problem)));
+            if let Some(problem) = voter.link_problem(*to) {
+                broken.push([*from, *to]);
+                problems.push(problem);
+            }
         }
     }
-    problems.extend(broken.iter().map(|(_, problem)| problem.clone()));
-
-    while !broken.is_empty() {
-        let count = |id: &NodeId| broken.iter().filter(|(ends, _)| ends.contains(id)).count();
-        let worst = ready.keys().copied().max_by_key(count).expect("a link has two ready ends");
-        ready.remove(&worst);
-        broken.retain(|(ends, _)| !ends.contains(&worst));
-    }
+    let connected = fully_connected(ready.keys().copied().collect(), &broken);
+    ready.retain(|id, _| connected.contains(id));
 }
 
 impl ReadyVoter<'_> {
@@ -324,7 +331,6 @@ impl ReadyVoter<'_> {
         let failure = self.unreachable.as_ref().and_then(|unreachable| unreachable.get(&peer));
         let reason = match seen.rejected.as_ref().or(failure) {
             Some(reason) => reason,
-            None if seen.replication_stalled_ms.is_some() => STALL_ADVICE,
             // Only a peer that responds directly reports whether it is sure. Two followers may
             // reach each other only through the server that is about to stop.
             None if !seen.is_healthy() || seen.sure.is_none() => {

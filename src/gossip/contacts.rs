@@ -89,8 +89,10 @@ pub struct PeerContacts {
     pub(crate) peers: BTreeMap<NodeId, Peer>,
     /// Nodes that were permanently removed from the cluster.
     pub(crate) removed: BTreeSet<NodeId>,
-    /// Members that have not finished joining. If they counted towards the majority, a few new
-    /// machines that died while joining would make all nodes unsure.
+    /// Members without a vote. They are not part of any majority, so that a quorum of `cp` is
+    /// always a majority of `ap`.
+    pub(crate) learners: BTreeSet<NodeId>,
+    /// The learners that have not finished joining. Their absence makes no response stale.
     pub(crate) joining: BTreeSet<NodeId>,
     pub(crate) heartbeats: HeartbeatTable,
     pub(crate) certainty: Certainty,
@@ -121,6 +123,7 @@ impl PeerContacts {
             me,
             peers: members.iter().map(|node| (*node, Peer::new(now))).collect(),
             removed,
+            learners: BTreeSet::new(),
             joining: BTreeSet::new(),
             heartbeats: HeartbeatTable::default(),
             certainty: Certainty::new(now),
@@ -183,18 +186,19 @@ impl PeerContacts {
         self.members().filter(|(node, _)| !self.joining.contains(node)).map(|(_, peer)| peer)
     }
 
-    /// Returns how many of the [`joined_peers`](Self::joined_peers) are alive, and their number.
+    /// Returns how many of the other voters are alive, and their number.
     pub(crate) fn alive_share(&self) -> (usize, usize) {
         let count = |(alive, all), peer: &Peer| {
             (alive + usize::from(peer.liveness == Liveness::Alive), all + 1)
         };
-        self.joined_peers().fold((0, 0), count)
+        let voters = self.members().filter(|(node, _)| !self.learners.contains(node));
+        voters.map(|(_, peer)| peer).fold((0, 0), count)
     }
 
-    /// Returns whether more than half of the members that have finished joining are alive.
+    /// Returns whether more than half of the voters are alive.
     pub(crate) fn has_majority(&self) -> bool {
         let (alive, all) = self.alive_share();
-        let own = usize::from(!self.joining.contains(&self.me.node));
+        let own = usize::from(!self.learners.contains(&self.me.node));
         2 * (alive + own) > all + own
     }
 

@@ -636,9 +636,9 @@ impl Core {
         self.update_startup(now.ms);
     }
 
-    /// Sets the members that have not finished joining, which are not part of any majority
-    /// (protocol A15).
-    pub fn set_joining(&mut self, joining: BTreeSet<NodeId>) {
+    /// Sets the members without a vote, and those among them that are waiting for one.
+    pub fn set_learners(&mut self, learners: BTreeSet<NodeId>, joining: BTreeSet<NodeId>) {
+        self.contacts.learners = learners;
         self.contacts.joining = joining;
     }
 

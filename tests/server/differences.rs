@@ -60,4 +60,11 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     nodes.wait_ready(1);
     until("the warnings are gone", || cluster(&[]).status.success());
     until("the first server may stop", || cluster(&["can-stop", "node-1"]).status.success());
+
+    // The valid line stays in effect, but the server could not start with this file.
+    fs::write(file("1"), format!("{{oops\n{}", common.line)).unwrap();
+    until("the failed reload forbids the stop", || {
+        let verdict = String::from_utf8(cluster(&["can-stop", "node-1"]).stdout).unwrap();
+        verdict.starts_with("no") && verdict.contains("could not reload --credentials")
+    });
 }

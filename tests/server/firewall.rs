@@ -1,8 +1,10 @@
 //! Nodes behind a packet filter of the kernel. Each test runs in a network namespace of its own.
 
 use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
-use test_support::nodes::{Nodes, http, stderr};
+use test_support::nodes::{Nodes, http, quorate, stderr};
 use test_support::{skipped, until};
 
 /// Set in the process that has its own network namespace.
@@ -26,11 +28,17 @@ fn enter_namespace() -> bool {
     let mut inside = Command::new("unshare");
     inside.args(UNSHARE).arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
     let done = inside
-        .args(["--exact", std::thread::current().name().unwrap(), "--nocapture"])
+        .args([
+            "--exact",
+            std::thread::current().name().unwrap(),
+            "--nocapture",
+            "--include-ignored",
+        ])
         .output()
         .unwrap();
     let out = String::from_utf8_lossy(&done.stdout);
     assert!(done.status.success() && out.contains("1 passed"), "{out}{}", stderr(&done));
+    print!("{out}");
     false
 }
 
@@ -90,4 +98,64 @@ fn peers_are_alive_again_after_all_their_packets_were_dropped() {
     until("all peers are down", || are_all(&nodes, "down"));
     filter("accept");
     until("all peers are alive again", || are_all(&nodes, "alive"));
+}
+
+/// A sample of the simulation's matrix. Each rule applies to the peer port of one server.
+#[test]
+#[ignore = "long: an idle link is probed only every 30 s"]
+fn a_quorum_keeps_working_beside_a_half_broken_server_and_names_its_links() {
+    if !enter_namespace() {
+        return;
+    }
+    run("ip", &["link", "set", "lo", "mtu", "1500"]);
+    for hits_leader in [true, false] {
+        for (rule, link) in [
+            ("tcp dport PORT drop", "GOOD → BAD loses new connections"),
+            (
+                "tcp dport PORT tcp flags syn reject with tcp reset",
+                "GOOD → BAD loses new connections",
+            ),
+            ("tcp dport PORT meta length > 1400 drop", "GOOD → BAD loses large packets"),
+            ("tcp sport PORT meta length > 1400 drop", "BAD → GOOD loses large packets"),
+        ] {
+            check_half_broken(hits_leader, rule, link);
+        }
+    }
+}
+
+fn check_half_broken(hits_leader: bool, rule: &str, link: &str) {
+    filter("accept");
+    let nodes = Nodes::start(3, &[]);
+    let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
+    let leader = status["leader"].as_u64().unwrap() as usize - 1;
+    let bad = if hits_leader { leader } else { (leader + 1) % 3 };
+    let good = (bad + 1) % 3;
+    let send = |method, path: &str, body: &str| {
+        let path = format!("/v1/cp/{path}?timeout_ms=1000");
+        http(nodes.http_port(good), method, &path, body).unwrap()
+    };
+    let lease = send("PUT", "names/lock", r#"{"owner":"o","ttl_ms":10000}"#).json();
+    let keep_alive = format!("leases/{}/keepalive", lease["lease"].as_str().unwrap());
+    let large = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "x".repeat(2_000));
+
+    filter(&rule.replace("PORT", &nodes.ports[bad].1.to_string()));
+    let began = Instant::now();
+    let mut served_at = began;
+    let mut outage = Duration::ZERO;
+    while began.elapsed() < Duration::from_secs(36) {
+        let responses = [send("PUT", "names/large", &large), send("POST", &keep_alive, "")];
+        outage = outage.max(served_at.elapsed());
+        assert!(outage < Duration::from_secs(10), "{rule}: {responses:?}");
+        if responses.iter().all(|response| response.status < 300) {
+            served_at = Instant::now();
+        }
+        sleep(Duration::from_millis(100));
+    }
+    println!("{rule}, at the leader: {hits_leader}, longest outage: {outage:.1?}");
+
+    let endpoint = format!("--endpoints=127.0.0.1:{}", nodes.http_port(good));
+    let shown = String::from_utf8(quorate(&["cluster", &endpoint]).stdout).unwrap();
+    let link = link.replace("GOOD", &(good + 1).to_string()).replace("BAD", &(bad + 1).to_string());
+    assert!(shown.contains(&link), "{rule}: {shown}");
+    assert!(shown.contains("2 of 3 voters are healthy, 0 more may fail"), "{rule}: {shown}");
 }

@@ -1,14 +1,11 @@
 //! The body of `GET /v1/cluster`: the cluster as one node sees it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::ident::{Mode, NodeId};
-
-/// The advice for a server that responds to heartbeats, but receives no log entries.
-pub const STALL_ADVICE: &str = "check that large packets pass between the servers (the MTU), and \
-    that they can open new connections to each other";
 
 /// The cluster as one server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -54,6 +51,12 @@ pub struct ClusterStatus {
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub table_limits: Vec<TableLimit>,
+    /// The links between running servers that do not work. Release 0.4.0 does not report them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub broken_links: Vec<BrokenLink>,
+    /// The flags, such as `credentials`, whose files this server could not use at its last reload.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_reloads: Vec<String>,
 }
 
 impl ClusterStatus {
@@ -67,9 +70,16 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns healthy voters among which no link is broken.
+    pub fn healthy_voters(&self) -> BTreeSet<NodeId> {
+        let healthy = self.voters().filter(|voter| voter.is_healthy()).map(|voter| voter.id);
+        let broken = self.broken_links.iter().map(|link| [link.from, link.to]);
+        fully_connected(healthy.collect(), &Vec::from_iter(broken))
+    }
+
     /// Returns how many more voters may fail before `cp` loses its quorum.
     pub fn spare_voters(&self) -> usize {
-        let healthy = self.voters().filter(|voter| self.quorum && voter.is_healthy()).count();
+        let healthy = if self.quorum { self.healthy_voters().len() } else { 0 };
         healthy.saturating_sub(quorum_of(self.voters().count()))
     }
 
@@ -115,6 +125,54 @@ impl ClusterStatus {
                 mib(*bytes)
             )
         })
+    }
+}
+
+/// Removes nodes until no broken link is left between two of them. The node with the most bad
+/// neighbours goes first, so that one bad server does not disqualify the others.
+pub fn fully_connected(mut nodes: BTreeSet<NodeId>, broken: &[[NodeId; 2]]) -> BTreeSet<NodeId> {
+    let mut pairs = BTreeSet::from_iter(broken.iter().copied().map(BTreeSet::from));
+    loop {
+        pairs.retain(|ends| ends.is_subset(&nodes));
+        let count = |id: &NodeId| pairs.iter().filter(|ends| ends.contains(id)).count();
+        match nodes.iter().copied().max_by_key(count) {
+            Some(worst) if !pairs.is_empty() => nodes.remove(&worst),
+            Some(_) | None => return nodes,
+        };
+    }
+}
+
+/// A link from one server to another that does not work. It is displayed with advice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BrokenLink {
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub from: NodeId,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub to: NodeId,
+    pub lost: LostTraffic,
+}
+
+/// What a broken link loses. TCP needs both directions, so `everything` is reported for both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum LostTraffic {
+    Everything,
+    NewConnections,
+    LargePackets,
+}
+
+impl fmt::Display for BrokenLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (arrow, problem) = match self.lost {
+            LostTraffic::Everything => ("↔", "everything: check the routes and firewalls"),
+            LostTraffic::NewConnections => {
+                ("→", "new connections: check the firewalls, DNS and certificates")
+            }
+            LostTraffic::LargePackets => ("→", "large packets: check the MTU"),
+        };
+        write!(f, "link {} {arrow} {} loses {problem}", self.from, self.to)
     }
 }
 
@@ -202,7 +260,7 @@ pub struct ApStatus {
     /// The number of live leases. Hidden ones do not count.
     pub leases: u64,
     /// False if the server's responses may omit live entries. That is the case while it can reach
-    /// at most half of all servers, and for 10 s after it regains a majority, resumes from a pause,
+    /// at most half of the voters, and for 10 s after it regains a majority, resumes from a pause,
     /// or starts without a sure peer.
     pub sure: bool,
     /// A digest of the visible state. It is equal on servers that show the same owners and members.
@@ -313,7 +371,7 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_stalled_ms: Option<u64>,
     /// How long the server has received none of the log entries that it lacks, if longer than 5 s,
-    /// although it responds and its disk is idle. Only the leader reports this.
+    /// because of a broken link, although it responds. Only the leader reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_stalled_ms: Option<u64>,
     /// True for a learner that is waiting to become a voter.

@@ -5,9 +5,8 @@ use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    ClusterStatus, Code, DiskStatus, FailureOutcome, LeaderBody, MemberBody, NodeId, NodeStatus,
-    Problem, RemovedBody, STALL_ADVICE, SnapshotBody, UpgradeBody, quorum_of, without_reserve,
-    write,
+    ClusterStatus, Code, DiskStatus, FailureOutcome, LeaderBody, LostTraffic, MemberBody, NodeId,
+    NodeStatus, Problem, RemovedBody, SnapshotBody, UpgradeBody, quorum_of, without_reserve, write,
 };
 use quorate_client::{Call, Cause, Causes, Client, Error};
 use quorate_server::node_name;
@@ -248,11 +247,8 @@ fn print_cluster(status: &ClusterStatus, all: &[ClusterStatus]) {
         // Without a leader, nothing shows that the voters can commit.
         if let Some(tolerance) = status.leader.and(status.failure_tolerance) {
             let voters = status.voters().count();
-            let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
+            let healthy = status.healthy_voters().len();
             println!("cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail");
-        }
-        for node in status.nodes.iter().filter(|node| node.replication_stalled_ms.is_some()) {
-            println!("cp: {} responds, but receives no log entries: {STALL_ADVICE}", node.name);
         }
         let log = size(cp.log_bytes);
         println!(
@@ -290,6 +286,12 @@ fn print_cluster(status: &ClusterStatus, all: &[ClusterStatus]) {
             {
                 println!("{line}");
             }
+        }
+    }
+    for link in &status.broken_links {
+        // A link that loses everything is listed in both directions.
+        if link.lost != LostTraffic::Everything || link.from < link.to {
+            println!("{link}");
         }
     }
     println!("disk: {}", disk(&status.disk));
@@ -348,9 +350,8 @@ fn explain_unsure(status: &ClusterStatus) -> Option<String> {
         [one] => format!("server {one} is"),
         several => format!("servers {} are", several.join(", ")),
     };
-    let joined = || status.nodes.iter().filter(|node| !node.joining);
-    let reached = joined().filter(|node| node.responds()).count();
-    let all = joined().count();
+    let reached = status.voters().filter(|node| node.responds()).count();
+    let all = status.voters().count();
     let reason = match 2 * reached > all {
         true => "which is normal for 10 s after a start, a pause or a network partition".to_owned(),
         false => format!("with only {reached} of {all} servers reachable"),

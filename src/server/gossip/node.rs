@@ -217,9 +217,9 @@ impl GossipNode {
         tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
     }
 
-    /// Sets the members that have not finished joining, which are not part of any majority.
-    pub fn set_joining(&self, joining: BTreeSet<NodeId>) {
-        self.runtime.step(|core, _, _| core.set_joining(joining));
+    /// Sets the members without a vote, and those among them that are waiting for one.
+    pub fn set_learners(&self, learners: BTreeSet<NodeId>, joining: BTreeSet<NodeId>) {
+        self.runtime.step(|core, _, _| core.set_learners(learners, joining));
     }
 
     /// Sets the protocol version that all members are known to support (protocol V2).

@@ -33,7 +33,7 @@ const ALLOW_UNSURE: Param = Param::query(
     Kind::Flag,
     "`ap`: return the list even if this server is unsure and may be missing live members.",
 );
-const UNSURE_DETAIL: &str = "this server reaches at most half of the servers, or was partitioned, \
+const UNSURE_DETAIL: &str = "this server reaches at most half of the voters, or was partitioned, \
     paused or started in the last 10 s; keep your current list and retry later or on another \
     server, or pass allow_unsure=true to get a possibly incomplete list";
 

@@ -142,7 +142,7 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
                 is_reply,
                 "Quorate-Sure",
                 "`ap`: `false` if the response may be missing live entries, because the server \
-                 reaches at most half of the servers, or was partitioned, paused or started in the \
+                 reaches at most half of the voters, or was partitioned, paused or started in the \
                  last 10 s. Rejections such as 404 also have this header.",
             ),
             (

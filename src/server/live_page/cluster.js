@@ -112,9 +112,11 @@ export function isSure(server) {
   return isOutOfSight(server) ? (reportsOn(server.id).find(({ sure }) => sure !== null)?.sure ?? null) : null;
 }
 
-/** Returns whether a node says that it hears at most half of all nodes, itself included. */
-export const hearsTooFew = ({ status }) =>
-  Boolean(status) && status.nodes.filter(isHeard).length * 2 <= status.nodes.length;
+/** Returns whether a node says that it hears at most half of the voters, itself included. */
+export function hearsTooFew({ status }) {
+  const voters = status?.nodes.filter(({ role }) => role !== "learner");
+  return Boolean(status) && voters.filter(isHeard).length * 2 <= voters.length;
+}
 
 /** Returns whether a node is alive according to its peers, but does not respond to this page. */
 export const isOutOfSight = (server) => !controlUrl && !server.status && stateSeenByPeers(server.id) === "alive";

@@ -72,7 +72,6 @@ function warningsOf(id) {
   const server = servers.get(id);
   const disk = server.status?.disk;
   const isStalled = server.status?.nodes.find((member) => member.id === id)?.disk_stalled_ms;
-  const leadersView = servers.get(leaderId())?.status?.nodes.find((member) => member.id === id);
   const slow = id === leaderId() ? ". This server is the leader, so every cp write waits for its disk" : "";
   // In a demonstration, the circle already shows this.
   const isSilent = !isUp(server) && !isOutOfSight(server) && !canCut();
@@ -82,14 +81,22 @@ function warningsOf(id) {
     rejectionOf(id) && `Server ${id} is rejected: ${rejectionOf(id)}`,
     disk?.sync_ms >= SLOW_DISK_MS && `The disk of server ${id} takes ${formatMillis(disk.sync_ms)} for a write${slow}.`,
     isStalled && `The disk of server ${id} does not respond.`,
-    leadersView?.replication_stalled_ms && `Server ${id} responds, but receives no log entries: check the MTU and firewall.`,
     disk && disk.free_bytes < disk.total_bytes * FREE_DISK_MIN && `The disk of server ${id} is nearly full.`,
     entriesBehind(id) > BEHIND_MAX && `Server ${id} is ${formatNumber(entriesBehind(id))} log entries behind.`,
   ];
 }
 
+function describeLink({ from, to, lost }) {
+  return {
+    everything: `Link ${Math.min(from, to)} ↔ ${Math.max(from, to)} loses everything: check the routes and firewalls.`,
+    new_connections: `Link ${from} → ${to} loses new connections: check the firewalls, DNS and certificates.`,
+    large_packets: `Link ${from} → ${to} loses large packets: check the MTU.`,
+  }[lost];
+}
+
 /** Returns a sentence for each problem. */
 export function listWarnings() {
   const stale = isPageStale && "Reload this page to see the servers that have joined in the meantime.";
-  return [...serverIds().flatMap(warningsOf), stale].filter(Boolean);
+  const links = new Set(reachableServers().flatMap(({ status }) => (status.broken_links ?? []).map(describeLink)));
+  return [...serverIds().flatMap(warningsOf), ...links, stale].filter(Boolean);
 }

@@ -115,6 +115,8 @@ impl Scrape {
         let help = "How long a server that responds has received none of the log entries that it \
             lacks, if 5 s or longer; reported only by the leader";
         page.gauges("quorate_cp_replication_stalled_seconds", help, stalls)?;
+        let help = "Links between running servers that do not work, as far as this server knows";
+        page.gauge("quorate_broken_links", help, status.broken_links.len() as u64)?;
         let peers = || status.nodes.iter().filter(|node| node.state != PeerState::Me);
         let states = [PeerState::Alive, PeerState::CatchingUp, PeerState::Down, PeerState::Unknown];
         let states = peers().flat_map(|node| {

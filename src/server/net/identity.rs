@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 /// that nodes store and send (protocol V1).
 ///
 /// Version 2 adds a follower's disk capacity to its heartbeat responses, and the two-phase commit
-/// of a bootstrap. Version 3 adds the reservations of `ap`, and the strict batch of `cp`.
+/// of a bootstrap. Version 3 adds the reservations of `ap`, the strict batch of `cp`, and the
+/// reports of links.
 pub const PROTOCOL_VERSION: u16 = 3;
 /// The oldest supported version. A cluster keeps its version until an admin raises it.
 const PROTOCOL_VERSION_MIN: u16 = 1;
@@ -102,6 +103,7 @@ pub enum Purpose {
     Sync,
     /// Messages to names and groups.
     Messages,
+    /// Tests of a link, and reports of their results.
     Probe,
     /// Bootstrap and join requests to a seed, mostly from a node with an empty data directory.
     Bootstrap,

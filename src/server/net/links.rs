@@ -23,6 +23,8 @@ use super::fault::{Direction, FaultTable};
 use super::handshake;
 use super::identity::describe;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
+use super::link_monitor;
+use super::link_table::LinkTable;
 use super::peers::{
     Admission, AdmissionRule, LinkGuard, OpenLinks, RejectedConnections, RejectedTraffic,
     RejectionLog, Rejections, RemovedNodes,
@@ -52,7 +54,7 @@ const COPIES_MAX: usize = 256;
 /// The connections of one node to its peers. Clones share them.
 #[derive(Clone)]
 pub struct Links {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 /// The state that all clones of [`Links`] share with the handshakes.
@@ -81,6 +83,7 @@ pub(super) struct Shared {
     keys: Option<Arc<ArcSwap<ClusterKeys>>>,
     pub(super) incoming: IncomingLinks,
     pub(super) rejected: RejectedConnections,
+    pub(super) table: watch::Sender<LinkTable>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -152,6 +155,7 @@ impl Links {
     ) -> Self {
         let (tls, keys) = security.map(|PeerSecurity { tls, keys }| (tls, keys)).unzip();
         let shared = Arc::new(Shared {
+            table: watch::Sender::new(LinkTable::new(identity.node)),
             identity,
             dialer: Dialer::new(transport.clone()),
             transport,
@@ -177,7 +181,7 @@ impl Links {
         let probes = links.accept(Purpose::Probe);
         let tasks = [
             tokio::spawn(handshake::accept_all(shared.clone(), bound.streams)).abort_handle(),
-            tokio::spawn(respond_to_probes(probes)).abort_handle(),
+            tokio::spawn(link_monitor::respond_to_all(probes, shared.table.clone())).abort_handle(),
         ];
         shared.tasks.lock().expect("no panic while held").extend(tasks);
         links
@@ -667,17 +671,4 @@ pub fn running_twice(node: NodeId, address: &str) -> String {
          directory is rejected: stop the copy, and leave the running server as it is. For a drill, \
          turn the copy into a separate cluster with `quorate restore --from`"
     )
-}
-
-/// Echoes every frame that arrives on a probe connection.
-async fn respond_to_probes(mut links: mpsc::Receiver<Link>) {
-    while let Some(mut link) = links.recv().await {
-        tokio::spawn(async move {
-            while let Ok(payload) = link.reader.recv().await {
-                if link.writer.send(&payload).await.is_err() {
-                    break;
-                }
-            }
-        });
-    }
 }

@@ -26,6 +26,7 @@ use crate::cluster::{
 };
 use crate::env::Env;
 use crate::gossip::GossipNode;
+use crate::metrics::FileGauges;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
 use crate::net::links::{Links, Purpose, removed_from_cluster};
@@ -54,6 +55,7 @@ pub struct NodeView {
     pub default_mode: Mode,
     pub credentials: Option<CurrentCredentials>,
     pub self_check: SelfCheck,
+    pub reload_failures: FileGauges,
 }
 
 impl NodeView {
@@ -195,6 +197,9 @@ impl Cluster for NodeView {
             rejected: rejections.of(*id).map(str::to_owned),
         });
         let nodes = nodes.collect::<Vec<_>>();
+        let running = Vec::from_iter(nodes.iter().filter(|it| it.responds()).map(|it| it.id));
+        let broken_links = self.links.table().broken_links(&running);
+        let failed_reloads = self.reload_failures.all().into_iter().filter(|(_, it)| *it != 0);
         let status = ClusterStatus {
             cluster: self.links.identity().cluster.clone(),
             node: me,
@@ -218,6 +223,8 @@ impl Cluster for NodeView {
             rejected: RejectedStatus { connections: rejected.connections, last: rejected.last },
             settings: self.settings(&raft),
             table_limits: self.table_limits(&raft),
+            broken_links,
+            failed_reloads: failed_reloads.map(|(flag, _)| flag.to_owned()).collect(),
         };
         ClusterStatus { failure_tolerance: Some(status.spare_voters() as u64), ..status }
     }
@@ -232,8 +239,8 @@ impl Cluster for NodeView {
     }
 
     fn joining(&self) -> Option<String> {
-        const CATCHING_UP: &str =
-            "this server has not joined its cluster yet: it becomes a voter once it has caught up";
+        const CATCHING_UP: &str = "this server has not joined its cluster yet: it becomes a voter \
+            once it has caught up, and `quorate cluster` at a voter shows no broken link";
         let rejection = || self.status().nodes.into_iter().find_map(|node| node.rejected);
         self.is_joining().then(|| {
             self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned())
@@ -339,7 +346,9 @@ fn rejected_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) ->
     let peers = members.filter(|id| *id != me).collect::<Vec<_>>();
     let rejections = links.rejections();
     let rejections = rejections.borrow();
-    let mut rejecting = peers.iter().filter_map(|peer| rejections.by_peers.get(peer));
+    // A server whose certificate has expired keeps working over its open connections.
+    let unconnected = peers.iter().filter(|peer| !links.table().is_connected(**peer));
+    let mut rejecting = unconnected.filter_map(|peer| rejections.by_peers.get(peer));
     let reason = rejecting.next()?.reason.clone();
     ((1 + rejecting.count()) * 2 > peers.len()).then_some(reason)
 }
@@ -484,7 +493,8 @@ impl Follower {
             self.links.notify_members_changed();
             self.gossip
                 .set_cluster_version(self.identity.current().version.max(membership.version()));
-            self.gossip.set_joining(membership.joining());
+            let learners = &BTreeSet::from_iter(members.keys().copied()) - &membership.voters();
+            self.gossip.set_learners(learners, membership.joining());
             self.gossip.set_members(members, membership.removed.clone());
         }
     }

@@ -7,7 +7,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_api::{
-    ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState, STALL_ADVICE, without_reserve,
+    BrokenLink, ClusterStatus, LostTraffic, MemoryShare, Mode, NodeId, NodeStatus, PeerState,
+    without_reserve,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -58,8 +59,7 @@ struct LastCheck {
     disk_space: SpaceLevel,
     /// The nodes whose disk hangs.
     hanging: BTreeSet<NodeId>,
-    /// The nodes that receive no log entries from this node.
-    stalled: BTreeSet<NodeId>,
+    broken_links: Vec<BrokenLink>,
     /// None before the first check.
     snapshot: Option<Option<u64>>,
     /// For `cp` and `ap`: whether the table was last logged as full.
@@ -99,7 +99,7 @@ enum Event {
     DiskSpace(SpaceLevel),
     HangingDisk { node: NodeId },
     DiskBack { node: NodeId },
-    ReplicationStalled { node: NodeId },
+    LinkBroken(BrokenLink),
     Snapshot { entry: u64, bytes: u64 },
     Overload { count: u64 },
     Full { mode: Mode, bytes: u64 },
@@ -151,7 +151,7 @@ impl Monitor {
                     | Event::DiskSpace(_)
                     | Event::HangingDisk { .. }
                     | Event::DiskBack { .. }
-                    | Event::ReplicationStalled { .. }
+                    | Event::LinkBroken(_)
                     | Event::Overload { .. }
                     | Event::Full { .. }
                     | Event::HasRoom { .. } => {}
@@ -181,7 +181,7 @@ impl LastCheck {
         self.compare_certainty(status.ap.sure, &mut events);
         events.extend(self.compare_disk_space(status));
         self.compare_disks(status, &mut events);
-        self.compare_replication(status, &mut events);
+        self.compare_links(status, &mut events);
         events.extend(self.compare_table(Mode::Cp, status.memory.cp_table));
         events.extend(self.compare_table(Mode::Ap, status.memory.ap_table));
         if let (Some(ms), Some(slowest_ms)) = (status.disk.sync_ms, status.disk.sync_ms_max) {
@@ -296,12 +296,15 @@ impl LastCheck {
         }
     }
 
-    fn compare_replication(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
-        let stalled = status.nodes.iter().filter(|node| node.replication_stalled_ms.is_some());
-        let stalled = BTreeSet::from_iter(stalled.map(|node| node.id));
-        let new = stalled.difference(&self.stalled);
-        events.extend(new.map(|node| Event::ReplicationStalled { node: *node }));
-        self.stalled = stalled;
+    fn compare_links(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
+        // A link also loses everything for a moment whenever a peer comes or goes.
+        let mut broken = status.broken_links.clone();
+        broken.retain(|it| {
+            it.lost != LostTraffic::Everything && [it.from, it.to].contains(&status.node)
+        });
+        let new = broken.iter().filter(|link| !self.broken_links.contains(link));
+        events.extend(new.copied().map(Event::LinkBroken));
+        self.broken_links = broken;
     }
 
     fn compare_leader(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
@@ -367,7 +370,7 @@ impl Event {
                 info!(seconds, "this server reaches a majority of the cluster again")
             }
             Event::Unsure => warn!(
-                "this server is unsure in ap: it reaches at most half of the servers, or was \
+                "this server is unsure in ap: it reaches at most half of the voters, or was \
                  paused. Its responses may be missing live entries, and http_sd returns 503; see \
                  which servers it reaches: quorate cluster"
             ),
@@ -409,10 +412,7 @@ impl Event {
                  quorate cluster remove {node}"
             ),
             Event::DiskBack { node } => info!("the disk of server {node} responds again"),
-            Event::ReplicationStalled { node } => warn!(
-                "server {node} responds, but receives no log entries, and does not count towards a \
-                 majority: {STALL_ADVICE}"
-            ),
+            Event::LinkBroken(link) => warn!("{link}"),
             Event::Snapshot { entry, bytes } => {
                 info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
             }

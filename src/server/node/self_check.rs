@@ -13,12 +13,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::cp_slot::CpSlot;
 use crate::env::Env;
-use crate::net::links::{DialError, Links, Purpose};
+use crate::net::link_table::Measurement;
+use crate::net::links::{DialError, Links};
 use crate::registry::{CommandOptions, Registry};
 
-/// The length of the message that is exchanged with each peer. It exceeds a jumbo frame, and fits
-/// into TCP's initial congestion window.
-const MESSAGE_LEN: usize = 12 * 1024;
 /// The time limit of a check, in election timeouts. Each of those is at least one round trip.
 const TIMEOUT_FACTOR: u32 = 10;
 
@@ -79,31 +77,17 @@ async fn exchange_message(
     if !peer.responds() {
         return Err("it is down".to_owned());
     }
-    let address = &peer.peer;
-    let mut link = match timeout_at(deadline, links.dial(peer.id, address, Purpose::Probe)).await {
-        Ok(Ok(link)) => link,
-        Ok(Err(DialError::Rejected(reason))) => return Err(reason),
-        Ok(Err(DialError::Unreachable(error))) => {
-            return Err(format!(
-                "a new connection to {address} failed ({error}): check DNS and the firewall"
-            ));
-        }
-        Err(_) => {
-            return Err(format!(
-                "a new connection to {address} timed out: check DNS, the firewall and the MTU"
-            ));
-        }
-    };
+    // A leader that stops after this check chooses its successor by the table.
+    links.suspect(peer.id);
 
-    let echo = async {
-        link.writer.send(&[0; MESSAGE_LEN]).await?;
-        link.reader.recv().await
-    };
-    match timeout_at(deadline, echo).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(_)) | Err(_) => Err(format!(
-            "{address} accepts a connection, but a message of {} KiB does not pass: check the MTU",
-            MESSAGE_LEN / 1024
-        )),
+    let address = &peer.peer;
+    let mut reached = Measurement::NoConnection;
+    match timeout_at(deadline, links.try_link(peer.id, address, &mut reached)).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(DialError::Rejected(reason))) => Err(reason),
+        _ if reached == Measurement::NoConnection => {
+            Err(format!("a new connection to {address} fails: check DNS, the firewall and the MTU"))
+        }
+        _ => Err(format!("{address} accepts a connection, but large packets fail: check the MTU")),
     }
 }

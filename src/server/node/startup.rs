@@ -332,6 +332,7 @@ impl StartingNode {
             default_mode: self.config.mode,
             credentials: self.credentials.clone(),
             self_check: SelfCheck::new(self.env.clone(), self.config.election_timeout),
+            reload_failures: self.meter.reload_failures.clone(),
         }))
     }
 

@@ -136,7 +136,7 @@ pub struct MemberStatus {
     pub behind: Option<u64>,
     /// How long the member's disk has been busy with one write, if that is unusually long.
     pub disk_stall: Option<Duration>,
-    /// How long the member has received no entries from this node, if that is unusually long.
+    /// How long a broken link has kept entries from the member, if that is unusually long.
     pub replication_stall: Option<Duration>,
     /// True for a learner that is waiting to become a voter.
     pub is_joining: bool,
@@ -265,6 +265,12 @@ impl RaftNode {
         let members = membership.nodes().map(|(id, node)| {
             let behind = leads.then(|| self.registry.lag(*id));
             let disk_stall = self.registry.disk_stall(*id);
+            let RaftRegistry { leadership, .. } = &*self.registry;
+            let responds = leadership.follower_capacity(*id).is_some();
+            let replication_stall = match responds && self.registry.is_cut_off(*id) {
+                true => leadership.replication_stall(*id),
+                false => None,
+            };
             (
                 *id,
                 MemberStatus {
@@ -273,7 +279,7 @@ impl RaftNode {
                     role: role(id),
                     behind,
                     disk_stall,
-                    replication_stall: self.registry.leadership.replication_stall(*id),
+                    replication_stall,
                     is_joining: role(id) == Role::Learner && !node.stays_learner,
                 },
             )

@@ -507,7 +507,7 @@ impl Registry for RaftRegistry {
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
         check_disk(&self.log)?;
-        if self.leadership.cannot_commit() {
+        if self.leadership.replication_stall(self.node).is_some() {
             return Err(FailureReason::NoQuorum);
         }
         self.catch_up(&QueryOptions::new(deadline, Consistency::Linearizable)).await

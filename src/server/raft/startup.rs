@@ -314,6 +314,7 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         )),
         spawn(stop_on_failure(raft.clone(), view.clone(), leadership.clone())),
         spawn(leases.run()),
+        spawn(registry.clone().measure_links()),
         spawn(registry.clone().finish_changes()),
         spawn(registry.clone().note_addresses()),
         spawn(registry.clone().run_autopilot(config.dead_members)),

@@ -107,7 +107,7 @@ impl MatrixCell {
         Self { voters, round_trip_ms: LOCAL_MS, place, lost, flow }
     }
 
-    /// Returns the delay from one rank to another. A region has two of five voters, or one of three.
+    /// Returns the delay between two ranks. A region has two of five voters, or one of three.
     pub fn delay_ms(&self, from: usize, to: usize) -> u64 {
         let region = |rank| rank / self.voters.div_ceil(3);
         // The network adds a millisecond of its own.

@@ -3,7 +3,7 @@
 //! - If a quorum has working links among itself, a quorum resumes writes and keep-alives within
 //!   10 s, and keeps its leases.
 //! - If one voter reaches all others, every server serves within 20 s.
-//! - A newcomer with faulty links gets no vote.
+//! - A newcomer with faulty links gets no vote, and no server reports a fault that is not there.
 //! - The failure tolerance and a yes from `can-stop` are true. Each run then acts on one of them.
 //!
 //! [`cells`] has the dimensions, and [`clients`] measures the outages.
@@ -14,9 +14,10 @@ mod clients;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_api::{Mode, NodeId, Token, quorum_of};
+use quorate_api::{BrokenLink, LostTraffic, Mode, NodeId, Token, quorum_of};
 use rand::RngExt;
 use rand::seq::SliceRandom;
+use serde::Deserialize;
 use tokio::time::sleep;
 
 use self::cells::{Flow, MatrixCell, Place, REGIONS_MS};
@@ -35,26 +36,22 @@ const NOTICED_AFTER: Duration = Duration::from_secs(36);
 const AFTER_STOP: Duration = Duration::from_secs(14);
 
 #[test]
-#[ignore = "release 0.4.0 fails this cell"]
 fn a_leader_whose_ports_are_blocked_is_replaced() {
     check(&[MatrixCell::local(3, Place::Leader, Lost::Ports, Flow::Inbound)]);
 }
 
 #[test]
-#[ignore = "release 0.4.0 fails this cell"]
 fn a_tie_breaker_serves_two_data_centres_that_have_lost_their_link() {
     check(&[MatrixCell::local(5, Place::DataCentres, Lost::Everything, Flow::Both)]);
 }
 
 #[test]
-#[ignore = "release 0.4.0 fails this cell"]
 fn a_leader_with_a_wrong_mtu_is_not_succeeded_by_its_neighbour() {
     let cell = MatrixCell::local(5, Place::MinorityWithLeader, Lost::LargePackets, Flow::Outbound);
     check(&[MatrixCell { round_trip_ms: REGIONS_MS, ..cell }]);
 }
 
 #[test]
-#[ignore = "release 0.4.0 fails this cell"]
 fn a_newcomer_that_receives_no_entries_gets_no_vote() {
     check(&[MatrixCell::local(1, Place::Newcomer, Lost::LargePackets, Flow::Inbound)]);
 }
@@ -209,6 +206,12 @@ impl CellRun {
         for id in &self.voters {
             let status = self.nodes.status(*id).await;
             reported = reported.max(status["failure_tolerance"].as_u64().unwrap() as usize);
+            for link in Vec::<BrokenLink>::deserialize(&status["broken_links"]).unwrap_or_default()
+            {
+                if !self.is_true(link) {
+                    self.violations.push(format!("server {id} wrongly says that {link}"));
+                }
+            }
             let members = status["nodes"].as_array().unwrap();
             voters_max =
                 voters_max.max(members.iter().filter(|it| it["role"] != "learner").count());
@@ -217,6 +220,22 @@ impl CellRun {
         let truth = self.fault.largest_clique(&self.voters).saturating_sub(self.quorum());
         self.require(reported == truth, format!("the tolerance is {truth}, and not {reported}"));
         reported
+    }
+
+    fn is_true(&self, BrokenLink { from, to, lost }: BrokenLink) -> bool {
+        let is_faulty = |from, to| self.fault.routes.contains(&(from, to));
+        match (lost, self.fault.lost) {
+            (LostTraffic::Everything, Lost::Everything) => {
+                is_faulty(from, to) || is_faulty(to, from)
+            }
+            // Two servers that have no open connection cannot tell these two faults apart.
+            (LostTraffic::Everything, Lost::NewConnections) => self.cell.place == Place::Newcomer,
+            (LostTraffic::LargePackets, Lost::LargePackets)
+            | (LostTraffic::NewConnections, Lost::NewConnections | Lost::Ports) => {
+                is_faulty(from, to)
+            }
+            _ => false,
+        }
     }
 
     /// Stops a server if `can-stop` allows it, or else kills as many as may fail.

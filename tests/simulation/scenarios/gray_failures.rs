@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::nodes::{Nodes, until};
 use super::simulated;
+use crate::link_fault::{FaultyRoutes, Lost};
 use crate::machines::Route;
 
 fn drop_large_packets(nodes: &Nodes, from: NodeId, to: impl IntoIterator<Item = NodeId>) {
@@ -31,35 +32,17 @@ async fn roles(nodes: &Nodes) -> [NodeId; 3] {
 }
 
 #[test]
-fn c18_a_leader_whose_large_packets_are_dropped_is_replaced() {
-    simulated(async |simulation, test| {
-        let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, follower, other] = roles(&nodes).await;
-        drop_large_packets(&nodes, leader, [follower, other]);
-        let began = Instant::now();
-        assert_eq!(register(&nodes, leader, "/v1/cp/names/large", 2_000).await, 504);
-        until("a write succeeds", async || {
-            register(&nodes, follower, "/v1/cp/names/small?timeout_ms=300", 1).await < 300
-        })
-        .await;
-        assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
-        assert!(nodes.machine(leader).has_logged("lets them elect another leader"));
-    });
-}
-
-#[test]
-fn c18_a_fault_that_all_servers_share_causes_few_elections() {
+fn c18_a_fault_that_all_servers_share_causes_no_election() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         (1..=3).for_each(|id| drop_large_packets(&nodes, id, 1..=3));
         let first_term = nodes.leading_term().unwrap();
         let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(120) {
+        while began.elapsed() < Duration::from_secs(40) {
             register(&nodes, nodes.leader().unwrap_or(1), "/v1/cp/names/large", 2_000).await;
             sleep(Duration::from_millis(100)).await;
         }
-        // The stalls take 5, 10, 20 and 40 s.
-        assert_eq!(nodes.leading_term(), Some(first_term + 4));
+        assert_eq!(nodes.leading_term(), Some(first_term));
     });
 }
 
@@ -73,8 +56,8 @@ fn c18_a_stalled_follower_is_not_healthy_and_a_leader_that_needs_it_is_not_ready
         assert_eq!(register(&nodes, leader, "/v1/cp/names/large", 2_000).await, 201);
         until("no voter may fail", async || nodes.status(leader).await["failure_tolerance"] == 0)
             .await;
-        until("it is logged", async || nodes.machine(leader).has_logged("receives no log entries"))
-            .await;
+        let line = format!("link {leader} → {stalled} loses large packets");
+        until("it is logged", async || nodes.machine(leader).has_logged(&line)).await;
         assert_eq!(nodes.call(leader, "GET", "/readyz", "").await.status, 200);
         assert_eq!(nodes.call(stalled, "GET", "/readyz", "").await.status, 504);
 
@@ -85,6 +68,46 @@ fn c18_a_stalled_follower_is_not_healthy_and_a_leader_that_needs_it_is_not_ready
         assert_eq!(nodes.call(leader, "GET", "/readyz", "").await.status, 503);
         assert_eq!(nodes.call(leader, "GET", "/v1/cp/names/large", "").await.status, 200);
         assert_eq!(nodes.leading_term(), term);
+    });
+}
+
+#[test]
+fn t13_a_voter_is_removed_only_when_nobody_hears_it() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.remove_dead_after = Some(Duration::from_secs(2));
+            config.min_voters = Some(2);
+        });
+        nodes.start_and_wait().await;
+        let [leader, cut_off, other] = roles(&nodes).await;
+        let members = async || nodes.status(other).await["nodes"].as_array().unwrap().len();
+        FaultyRoutes { lost: Lost::Everything, routes: [(leader, cut_off)].into() }
+            .set(&nodes, true);
+        sleep(Duration::from_secs(9)).await;
+        assert_eq!(members().await, 3);
+        assert!(nodes.machine(other).has_logged("set --min-voters 3"));
+
+        nodes.kill(cut_off);
+        until("the dead voter is removed", async || members().await == 2).await;
+    });
+}
+
+#[test]
+fn t14_a_dead_learner_does_not_make_the_voters_unsure_after_a_yes() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.is_learner = config.name.as_deref() == Some("node-4");
+        });
+        nodes.start_all().await.unwrap();
+        let learner = nodes.join();
+        nodes.wait_ready(learner).await;
+        nodes.kill(learner);
+        let client = nodes.client_of(&[nodes.url(1)], Mode::Cp);
+        assert!(client.can_stop(Some("3")).await.unwrap().can_stop);
+
+        nodes.nodes[&3].terminate().await;
+        sleep(Duration::from_secs(6)).await;
+        assert_eq!(nodes.status(1).await["ap"]["sure"], true);
     });
 }
 

@@ -234,7 +234,8 @@ fn t12_dead_voters_do_not_accumulate_when_each_successor_starts_first() {
             nodes.wait_ready(new).await;
             assert_eq!(nodes.status(1).await["nodes"].as_array().unwrap().len(), 4);
             nodes.kill(old);
-            sleep(A_WHILE).await;
+            // The period begins when all members have reported the silence.
+            sleep(Duration::from_secs(4) + A_WHILE).await;
         }
     });
 }

@@ -8,6 +8,7 @@ use crate::Versions;
 use crate::net::handshake::{Hello, HelloReply};
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::link::encode_frame;
+use crate::net::link_table::{LinkReport, Measurement};
 use crate::net::links::{NodeIdentity, NodeInfo, Purpose};
 use crate::node::identity::{BootstrapProposal, ClusterRecord};
 use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse};
@@ -91,5 +92,15 @@ fn the_handshake_has_its_golden_bytes() {
     let mut frame = BytesMut::new();
     encode_frame(b"payload", &mut frame).unwrap();
     golden.bytes("a frame", &frame);
+    golden.parts(variants!(Measurement {
+        Unknown => Measurement::Unknown,
+        Silent => Measurement::Silent,
+        NoConnection => Measurement::NoConnection,
+        MessageLost => Measurement::MessageLost,
+        EchoLost => Measurement::EchoLost,
+        Works => Measurement::Works,
+    }));
+    let links = [(2, [Measurement::Works, Measurement::MessageLost])].into();
+    golden.parts(vec![("LinkReport", LinkReport { from: 1, round: 7, is_probing: true, links })]);
     golden.check();
 }

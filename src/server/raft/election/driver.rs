@@ -5,6 +5,7 @@
 //! Only a leadership transfer bypasses the lease, so both [`Elector::vote`] and [`campaign`] pose
 //! as one. That is safe because none of our reads relies on the lease (protocol C8).
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
-use quorate_api::{NodeId, injected};
+use quorate_api::{NodeId, injected, quorum_of};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -54,6 +55,11 @@ impl Elector {
     /// Reports that the leader has closed a connection.
     pub fn leader_disconnected(&self, leader: PeerProcess) {
         self.disconnected.send_replace(Some(leader));
+    }
+
+    /// Reports that a leader is transferring the leadership.
+    pub fn note_transfer(&self) {
+        self.machine().note_transfer(Instant::now());
     }
 
     pub fn pre_vote(&self, request: Candidacy) -> VoteResponse<TypeConfig> {
@@ -98,9 +104,7 @@ impl Elector {
         let mut input = ElectionInput::Tick;
         loop {
             self.registry.refresh_quorum_capacity();
-            if !injected!(bugs, ResignOnlyAfterCommit) {
-                leadership.check_replication();
-            }
+            leadership.observe_replication();
             let view = observe(&self.registry);
             let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);
@@ -179,8 +183,11 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
     let RaftRegistry { node, raft, log, leadership, contacts, bugs, .. } = registry;
     let membership = raft.server_metrics().borrow_watched().membership_config.clone();
     let leads = leadership.leader() == KnownLeader::ThisNode;
+    let voters = membership.membership().voter_ids().collect();
     ElectionView {
-        voters: membership.membership().voter_ids().collect(),
+        preferred: registry.preferred_candidates(&voters),
+        leading: leads.then(|| observe_leader(registry, &voters)),
+        voters,
         last_leader: contacts.leader(),
         leader_silence: contacts.leader_silence(),
         stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
@@ -192,18 +199,22 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
         },
         last_log_id: log.last(),
         disk_stall: log.stall(),
-        leading: leads.then(|| observe_leader(registry)),
         now: Instant::now(),
     }
 }
 
-fn observe_leader(registry: &RaftRegistry) -> LeaderView {
+fn observe_leader(registry: &RaftRegistry, voters: &BTreeSet<NodeId>) -> LeaderView {
     let RaftRegistry { node, raft, log, leadership, bugs, .. } = registry;
-    let membership = registry.view.membership().borrow().clone();
     let committed = raft.metrics().borrow_watched().cluster_committed;
     let durable_end = *log.durable().borrow();
 
-    let others = membership.voters().into_iter().filter(|id| id != node);
+    let quorum = quorum_of(voters.len());
+    let mut reaches = registry.reaches(voters);
+    let better_leader = registry.better_leader(&reaches, quorum);
+    // An unfit successor would hand the leadership straight back.
+    reaches.retain(|_, reach| reach.possible >= quorum);
+
+    let others = reaches.keys().copied().filter(|id| id != node);
     let mut followers = others.map(|id| (id, leadership.follower_capacity(id))).collect::<Vec<_>>();
     // The key is cached because a lag can change during the sort.
     followers.sort_by_cached_key(|(id, _)| registry.lag(*id));
@@ -219,6 +230,7 @@ fn observe_leader(registry: &RaftRegistry) -> LeaderView {
         own_capacity: registry.disk.state().capacity,
         others_capacity: leadership.quorum_capacity(None),
         followers,
-        best_successor: registry.best_successor(&membership),
+        best_successor: registry.best_successor(&reaches),
+        better_leader,
     }
 }

@@ -10,12 +10,12 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
-use quorate_api::{NodeId, STALL_ADVICE};
+use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::raft::replication::message::LeaderReport;
-use crate::raft::replication::progress::{FollowerSample, ReplicationProgress};
+use crate::raft::replication::progress::ReplicationProgress;
 use crate::raft::replication::staleness::Freshness;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::disk_budget::DiskCapacity;
@@ -109,8 +109,7 @@ pub struct Leadership {
     timing: Timing,
     /// True if Raft has stopped while the node keeps running. Raft's last metrics do not show that.
     has_stopped: AtomicBool,
-    /// True while this node, as the leader, lets its followers elect another one (protocol C18).
-    gives_up: AtomicBool,
+    replication: std::sync::Mutex<ReplicationProgress>,
     /// Held by the one waiter that polls for changes on behalf of all others.
     looking: Mutex<()>,
     changed: Notify,
@@ -139,7 +138,7 @@ impl Leadership {
             contacts,
             timing,
             has_stopped,
-            gives_up: AtomicBool::new(false),
+            replication: Default::default(),
             looking,
             changed,
         }
@@ -224,11 +223,10 @@ impl Leadership {
     }
 
     /// Returns whether a majority has recently acknowledged this node as its leader. Other traffic
-    /// does not count, because it includes vote requests from peers that no longer follow. A
-    /// majority that receives no entries does not count either (protocol C18).
+    /// does not count, because it includes vote requests from peers that no longer follow.
     pub fn has_majority(&self) -> bool {
         let silence = self.majority_silence(|peer| self.contacts.follower_silence(peer));
-        silence < self.timing.election_max && !self.gives_up.load(Ordering::Relaxed)
+        silence < self.timing.election_max
     }
 
     /// Returns the time since this node last heard from a majority, counting itself.
@@ -240,7 +238,7 @@ impl Leadership {
     /// Returns the time since a quorum with working disks last acknowledged this node as its
     /// leader. `own_stall` is the time for which this node's disk has been busy with one write.
     pub fn working_quorum_silence(&self, own_stall: Duration) -> Duration {
-        if own_stall >= DISK_TIMEOUT || self.gives_up.load(Ordering::Relaxed) {
+        if own_stall >= DISK_TIMEOUT {
             return Duration::MAX;
         }
         self.majority_silence(|peer| match self.contacts.has_hanging_disk(peer) {
@@ -277,64 +275,23 @@ impl Leadership {
         membership.membership().get_joint_config().iter().filter_map(of).min()
     }
 
-    /// Decides whether this node gives up leading, because only its heartbeats reach the followers,
-    /// although they could form a quorum without it (protocol C18). Call this at short intervals.
-    pub fn check_replication(&self) {
-        let (KnownLeader::ThisNode, term) = self.current() else {
-            return self.gives_up.store(false, Ordering::Relaxed);
-        };
-        let now = Instant::now();
-        self.observe_replication(term, now);
-
-        let first_timeout = self.timing.election_limit();
-        let timeout = self.contacts.replication().stall_timeout(term, first_timeout, now);
-        let can_write = |id| id != self.node && self.can_write(id);
-        let receives = |id| self.contacts.replication().follower_stall(term, id, now) < timeout;
-        let can_commit = self.quorum_value(|id| id == self.node || (can_write(id) && receives(id)));
-        let gives_up = can_commit == Some(false) && self.quorum_value(can_write) == Some(true);
-        if gives_up {
-            self.contacts.replication().note_no_quorum(term, first_timeout, now);
-        }
-        if !self.gives_up.swap(gives_up, Ordering::Relaxed) && gives_up {
-            tracing::warn!(
-                seconds = timeout.as_secs(),
-                "the followers respond, but receive no log entries from this server, so it lets \
-                 them elect another leader: {STALL_ADVICE}"
-            );
-        }
-    }
-
-    fn observe_replication(&self, term: u64, now: Instant) {
+    /// Samples the progress of replication. Call this at short intervals.
+    pub fn observe_replication(&self) {
         let metrics = self.progress.borrow_watched().clone();
-        let index = |id: Option<LogId>| id.map(|id| id.index());
-        let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.node);
-        let samples = Vec::from_iter(followers.map(|(id, matched)| FollowerSample {
-            node: *id,
-            matched: index(*matched),
-            is_idle: self.can_write(*id)
-                && self.contacts.disk_stall(*id) < self.timing.election_max,
-        }));
-        let indexes = (metrics.last_log_index, index(metrics.cluster_committed));
-        self.contacts.replication().observe(term, indexes, &samples, now);
+        let indexes = metrics.replication.into_iter().flatten().map(|(node, matched)| {
+            let reached = if node == self.node { metrics.cluster_committed } else { matched };
+            (node, reached.map(|id| id.index()))
+        });
+        let mut replication = self.replication.lock().expect("no panic while held");
+        replication.observe(metrics.last_log_index, indexes.collect());
     }
 
-    fn can_write(&self, follower: NodeId) -> bool {
-        self.follower_capacity(follower) > Some(DiskCapacity::Full)
-    }
-
-    /// Returns how long an idle follower has received none of the entries that it lacks, if that is
-    /// unusually long. Only the leader knows.
-    pub fn replication_stall(&self, follower: NodeId) -> Option<Duration> {
-        let (KnownLeader::ThisNode, term) = self.current() else { return None };
-        let stall = self.contacts.replication().follower_stall(term, follower, Instant::now());
-        Some(stall).filter(|stall| *stall >= self.timing.election_limit())
-    }
-
-    /// Returns whether this node leads, and has long committed none of its pending entries.
-    pub fn cannot_commit(&self) -> bool {
-        let (KnownLeader::ThisNode, term) = self.current() else { return false };
-        let stall = self.contacts.replication().commit_stall(term, Instant::now());
-        stall >= self.timing.election_limit()
+    /// Returns how long a follower has stored none of the pending entries, or this leader has
+    /// committed none, if that is unusually long.
+    pub fn replication_stall(&self, node: NodeId) -> Option<Duration> {
+        let stall = self.replication.lock().expect("no panic while held").stall(node);
+        let leads = self.leader() == KnownLeader::ThisNode;
+        (leads && stall >= self.timing.election_limit()).then_some(stall)
     }
 
     /// Writes the report for the next heartbeats, if this node leads.
@@ -416,7 +373,6 @@ pub struct Contacts {
     /// The incarnation of each peer, as of the last connection that this node has opened to it.
     incarnations: watch::Sender<BTreeMap<NodeId, u64>>,
     state: std::sync::Mutex<ContactState>,
-    replication: std::sync::Mutex<ReplicationProgress>,
 }
 
 #[derive(Default)]
@@ -443,7 +399,6 @@ impl Default for Contacts {
             leader_heard_ms: Default::default(),
             incarnations: Default::default(),
             state: Default::default(),
-            replication: Default::default(),
         }
     }
 }
@@ -451,10 +406,6 @@ impl Default for Contacts {
 impl Contacts {
     fn state(&self) -> MutexGuard<'_, ContactState> {
         self.state.lock().expect("no panic while held")
-    }
-
-    pub fn replication(&self) -> MutexGuard<'_, ReplicationProgress> {
-        self.replication.lock().expect("no panic while held")
     }
 
     /// Records the incarnation of a peer that has accepted a connection.

@@ -1,4 +1,4 @@
-//! Decides when a node campaigns, votes, sends heartbeats and resigns (protocol C13 to C15).
+//! Decides when a node campaigns, votes, sends heartbeats and resigns (protocol C13 to C18).
 //!
 //! openraft keeps elections *safe*: it stores one vote for each term, compares logs and counts
 //! the quorum. This file decides their *timing*, so a mistake here costs availability and no data.
@@ -26,10 +26,9 @@
 //!    failed term doubles the time that the next one gets, up to 5 s.
 //! 4. The winner sends a heartbeat immediately, and then every 100 ms. A leader that loses its
 //!    quorum rejects writes, but does not step down, so it can resume without an election. Its
-//!    heartbeats report the loss, and a follower treats such heartbeats as silence. A leader
-//!    whose entries do not reach its followers reports the same (protocol C18).
-//! 5. A leader whose disk holds the cluster back transfers the leadership. Its heartbeats end
-//!    there, so an ordinary election follows if the transfer fails.
+//!    heartbeats report the loss, and a follower treats such heartbeats as silence.
+//! 5. A leader whose disk or links hold the cluster back transfers the leadership. Its heartbeats
+//!    end there, so an ordinary election follows if the transfer fails.
 //!
 //! The state machine has no clock, socket or disk. Each call gets an [`ElectionView`] of the node.
 
@@ -45,12 +44,19 @@ use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
+/// The time for which another voter must have reached more voters, before a fit leader hands over.
+const BETTER_FOR: Duration = Duration::from_secs(10);
+/// A fit leader stays for this long after any transfer, which may have been an operator's.
+const TRANSFER_SPACING: Duration = Duration::from_secs(60);
+
 /// The facts about a node at one instant. openraft, the log and the network own these facts, and
 /// the state machine keeps no copy that could get out of date.
 #[derive(Debug)]
 pub struct ElectionView {
     pub now: Instant,
     pub voters: BTreeSet<NodeId>,
+    /// The voters that are fit to lead, if the last leader is alive but unfit (protocol C18).
+    pub preferred: BTreeSet<NodeId>,
     /// The leader with the highest term so far, which may be this node.
     pub last_leader: Option<ElectedLeader>,
     /// The time since the last contact with a leader, or since this node started.
@@ -80,11 +86,20 @@ pub struct LeaderView {
     /// The greatest capacity that enough followers have to form a quorum. None if too few disks
     /// work.
     pub others_capacity: Option<DiskCapacity>,
-    /// The other voters, longest log first, with their capacity if they respond and their disk
-    /// works.
+    /// The other voters that are not unfit, longest log first, with their capacity if they respond
+    /// and their disk works.
     pub followers: Vec<(NodeId, Option<DiskCapacity>)>,
     /// The best voter among those that are reachable and nearly up to date.
     pub best_successor: Option<NodeId>,
+    pub better_leader: Option<BetterLeader>,
+}
+
+/// A voter whose links are better than the leader's.
+#[derive(Clone, Copy, Debug)]
+pub struct BetterLeader {
+    pub node: NodeId,
+    /// True if the leader is unfit.
+    pub is_needed: bool,
 }
 
 /// One process of a peer. Each restart has a new incarnation number.
@@ -181,6 +196,8 @@ struct LeaderTimers {
     heartbeat_due: Instant,
     disk_check_due: Instant,
     disk_lag: DiskLag,
+    /// The last time at which there was no [`BetterLeader`].
+    was_best_at: Instant,
 }
 
 /// One node's part in elections. These invariants hold:
@@ -209,6 +226,7 @@ pub struct ElectionMachine {
     leader_timers: Option<LeaderTimers>,
     /// A transfer gets until this time to produce another leader, before the node tries again.
     resign_not_before: Instant,
+    last_transfer: Option<Instant>,
 }
 
 impl ElectionMachine {
@@ -225,7 +243,13 @@ impl ElectionMachine {
             dead_leader: None,
             leader_timers: None,
             resign_not_before: view.now,
+            last_transfer: None,
         }
+    }
+
+    /// Records that some leader has begun a transfer.
+    pub fn note_transfer(&mut self, now: Instant) {
+        self.last_transfer = Some(now);
     }
 
     /// Processes one input. `random` returns a number from 0 to 1.
@@ -394,7 +418,10 @@ impl ElectionMachine {
     fn time_until_campaign(&self, view: &ElectionView) -> Option<Duration> {
         let Timing { election_min, election_max, .. } = self.timing;
         // With a stalled disk, the voters would wait for a candidate that cannot store its vote.
-        if self.probe.is_some() || view.disk_stall >= election_max {
+        if self.probe.is_some()
+            || view.disk_stall >= election_max
+            || self.is_passed_over(self.node, view)
+        {
             return None;
         }
 
@@ -415,6 +442,14 @@ impl ElectionMachine {
             }
         };
         Some(wait.max(self.campaign_not_before.saturating_duration_since(view.now)))
+    }
+
+    /// Returns whether a candidate has to let the fit voters go first. They get a limited time,
+    /// because their logs may be too short to win.
+    fn is_passed_over(&self, candidate: NodeId, view: &ElectionView) -> bool {
+        !view.preferred.is_empty()
+            && !view.preferred.contains(&candidate)
+            && view.leader_silence < self.timing.election_limit()
     }
 
     /// Sets the earliest time of the next campaign. The first retries are quick, because a rejected
@@ -442,7 +477,8 @@ impl ElectionMachine {
             Phase::Starting | Phase::Following(_) | Phase::Leading { .. } => false,
         };
         let could_win = last_log_id >= view.last_log_id && vote >= view.stored_vote;
-        if !could_win || awaits_result || self.has_live_leader(view) {
+        let is_passed_over = self.is_passed_over(vote.leader_id().voted_for, view);
+        if !could_win || awaits_result || is_passed_over || self.has_live_leader(view) {
             return PreVoteDecision::Reject;
         }
 
@@ -473,7 +509,12 @@ impl ElectionMachine {
             // The followers describe their disks in their responses to the first heartbeat.
             disk_check_due: next_due,
             disk_lag: DiskLag::default(),
+            was_best_at: view.now,
         });
+        if leading.better_leader.is_none() {
+            timers.was_best_at = view.now;
+        }
+        let outdone_for = view.now - timers.was_best_at;
 
         let mut effects = Vec::new();
         if view.now >= timers.heartbeat_due || matches!(input, ElectionInput::RaftChanged) {
@@ -489,7 +530,7 @@ impl ElectionMachine {
                 leading.durable_end,
                 view.now,
             );
-            effects.extend(self.resign_if_needed(lag, view.now, leading));
+            effects.extend(self.resign_if_needed(lag, outdone_for, view.now, leading));
         }
         effects
     }
@@ -499,22 +540,32 @@ impl ElectionMachine {
     fn resign_if_needed(
         &mut self,
         disk_lag: Duration,
+        outdone_for: Duration,
         now: Instant,
         leading: &LeaderView,
     ) -> Option<ElectionEffect> {
         if now < self.resign_not_before {
             return None;
         }
-        let (successor, problem) = if disk_lag >= self.timing.election_min * 2 {
-            (leading.best_successor, "is far behind the other servers' disks")
+        let may_improve = outdone_for >= BETTER_FOR
+            && self.last_transfer.is_none_or(|at| now >= at + TRANSFER_SPACING);
+        // The followers of a leader without a quorum are already holding an election.
+        let (successor, problem) = if let Some(better) = leading.better_leader
+            && leading.has_quorum
+            && (better.is_needed || may_improve)
+        {
+            (Some(better.node), "links reach fewer voters than another's (see `quorate cluster`)")
+        } else if disk_lag >= self.timing.election_min * 2 {
+            (leading.best_successor, "disk is far behind the other servers' disks")
         } else {
-            (Some(successor_with_better_disk(leading)?), "hangs or is short of space")
+            (Some(successor_with_better_disk(leading)?), "disk hangs or is short of space")
         };
-        tracing::warn!("this server's disk {problem}: it tries to transfer the leadership of cp");
+        tracing::warn!("this server's {problem}: it tries to transfer the leadership of cp");
 
         let successor = successor?;
         assert_ne!(successor, self.node);
         self.resign_not_before = now + self.timing.election_limit();
+        self.note_transfer(now);
         Some(ElectionEffect::ResignTo(successor))
     }
 }

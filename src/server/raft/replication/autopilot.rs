@@ -29,7 +29,7 @@ pub struct DeadMemberPolicy {
 /// talk to each other.
 #[derive(Default)]
 struct Autopilot {
-    /// The voters and the joining learners that are down.
+    /// The voters and the joining learners that nobody hears.
     down_since: BTreeMap<NodeId, Instant>,
     joining_since: BTreeMap<NodeId, Instant>,
     /// The last learner for which a voter was removed.
@@ -46,8 +46,21 @@ impl RaftRegistry {
     /// Runs until the node stops.
     pub async fn run_autopilot(self: Arc<Self>, policy: Option<DeadMemberPolicy>) {
         let mut autopilot = Autopilot::default();
+        let mut last_voters = 0;
         loop {
             sleep(PERIOD).await;
+            let voters = self.view.membership().borrow().voters().len();
+            if let Some(min_voters) = policy.and_then(|policy| policy.min_voters)
+                && voters > min_voters.max(last_voters)
+            {
+                tracing::warn!(
+                    "the cluster has {voters} voters, but --min-voters is {min_voters}, so a long \
+                     network partition can permanently remove live servers with their ap writes: \
+                     unless servers are being replaced, set --min-voters {voters}"
+                );
+            }
+            last_voters = voters;
+
             if self.working_leader() != Some(self.node) {
                 autopilot = Autopilot::default();
                 continue;
@@ -82,22 +95,29 @@ impl Autopilot {
         let membership = leader.view.membership().borrow().clone();
         let voters = membership.voters();
         let joining = membership.joining();
-        note_since(&mut self.down_since, voters.union(&joining).filter(|id| !leader.is_up(**id)));
+        // A member that only a peer hears may in turn hear any other.
+        let has_hidden_member = leader.links.table().has_hidden_member();
+        let is_down = |id: &&NodeId| {
+            let is_silent = leader.silence(**id) >= leader.timing.election_max * 2;
+            is_silent && !has_hidden_member && !leader.links.table().hears(**id)
+        };
+        note_since(&mut self.down_since, voters.union(&joining).filter(is_down));
         note_since(&mut self.joining_since, joining.iter());
 
-        let caught_up = Vec::from_iter(joining.iter().filter(|id| leader.is_caught_up(**id)));
+        let caught_up =
+            Vec::from_iter(joining.iter().filter(|id| leader.may_vote(**id, &membership)));
         let newcomer = caught_up.first().map(|id| **id);
         let may_promote = newcomer.is_some_and(|newcomer| {
             // A machine that was destroyed just before its replacement started does not count as
             // down yet, so every voter must have responded since the learner appeared.
             let waited = self.joining_since[&newcomer].elapsed();
-            let responds = |id: &NodeId| leader.is_reachable(*id) && leader.silence(*id) <= waited;
+            let responds = |id: &NodeId| leader.is_working(*id) && leader.silence(*id) <= waited;
             voters.iter().all(responds) || !one_more_raises_quorum(voters.len())
         });
 
         let mut steps = Vec::new();
         if let Some(dead) = policy.and_then(|policy| self.longest_dead(&voters, policy)) {
-            let working = voters.iter().filter(|id| leader.is_reachable(**id)).count();
+            let working = voters.iter().filter(|id| leader.is_working(**id)).count();
             let min_voters = policy.and_then(|policy| policy.min_voters);
             let has_enough = min_voters.is_some_and(|min| working + caught_up.len() >= min);
             // A newcomer replaces one dead voter even if it could be promoted without a removal.

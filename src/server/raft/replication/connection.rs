@@ -1,5 +1,6 @@
 //! One outgoing connection for Raft's RPCs.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,20 +79,20 @@ impl PeerConnection {
         // An existing connection is dead if the peer has restarted, so retry once on a new one.
         // Snapshots are not retried, because the new connection would lack their earlier pieces.
         let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
-        let running = self.running.clone();
+        let limit = self.limit(time_limit);
         let exchange = async {
             match self.exchange(request).await {
                 Err(_) if perhaps_dead => self.exchange(request).await,
                 result => result,
             }
         };
-        let response = within(time_limit, running, exchange).await?;
+        let response = limit.run(exchange).await?;
         self.check(response, vote)
     }
 
     /// Sends a request without waiting for earlier responses.
     pub async fn send(&mut self, request: &[u8], time_limit: Duration) -> Result<(), CallError> {
-        within(time_limit, self.running.clone(), self.write(request)).await
+        self.limit(time_limit).run(self.write(request)).await
     }
 
     /// Returns the response to the request that `later` others have followed. This method is cancel
@@ -102,8 +103,13 @@ impl PeerConnection {
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        let response = within(time_limit, self.running.clone(), self.response(later)).await?;
+        let response = self.limit(time_limit).run(self.response(later)).await?;
         self.check(response, vote)
+    }
+
+    fn limit(&self, time: Duration) -> ExchangeLimit {
+        let running = self.running.clone();
+        ExchangeLimit { time, running, links: self.links.clone(), peer: self.peer }
     }
 
     /// Closes the connection if a new request would wait behind several abandoned ones.
@@ -236,17 +242,28 @@ impl PeerConnection {
     }
 }
 
-/// Runs an exchange until its time limit, or until openraft stops.
-async fn within<T>(
-    time_limit: Duration,
-    mut running: watch::Receiver<()>,
-    exchange: impl Future<Output = Result<T, CallError>>,
-) -> Result<T, CallError> {
-    tokio::select! {
-        biased;
-        result = timeout(time_limit, exchange) => result.map_err(|_| timed_out(time_limit))?,
-        // A replication task holds the log open, so it would delay the end of the node.
-        _ = running.changed() => Err(failed("this server is stopping")),
+/// Ends an exchange at its time limit or when openraft stops, and reports it if it stalls.
+struct ExchangeLimit {
+    time: Duration,
+    running: watch::Receiver<()>,
+    links: Links,
+    peer: NodeId,
+}
+
+impl ExchangeLimit {
+    async fn run<T>(
+        mut self,
+        exchange: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let exchange = pin!(exchange);
+        tokio::select! {
+            biased;
+            result = timeout(self.time, self.links.observe(self.peer, exchange)) => {
+                result.map_err(|_| timed_out(self.time))?
+            }
+            // A replication task holds the log open, so it would delay the end of the node.
+            _ = self.running.changed() => Err(failed("this server is stopping")),
+        }
     }
 }
 

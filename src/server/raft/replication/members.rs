@@ -21,7 +21,7 @@ use crate::cluster::{
     MembershipChange, MembershipOutcome, MembershipRejection, one_more_raises_quorum,
     promotion_waits,
 };
-use crate::raft::election::leadership::{DISK_TIMEOUT, KnownLeader};
+use crate::raft::election::leadership::KnownLeader;
 use crate::raft::registry::RaftRegistry;
 use crate::raft::requests::forward::{ForwardReply, ForwardRequest, unexpected_reply};
 use crate::raft::state_machine::Raft;
@@ -49,6 +49,8 @@ enum Plan {
     Respond(Decision),
     Propose(Changes, MembershipOutcome),
     TransferLead(NodeId),
+    /// Plan again soon, because a measurement may be about to arrive. Reject if none does.
+    Wait(MembershipRejection),
 }
 
 impl RaftRegistry {
@@ -80,6 +82,7 @@ impl RaftRegistry {
         };
         // Once something has been proposed, a failure leaves the outcome unknown.
         let mut proposed = false;
+        let wait_until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         loop {
             match self.catch_up_membership(deadline).await {
                 Ok(()) => {}
@@ -107,6 +110,11 @@ impl RaftRegistry {
                 // First complete the change that the previous leader left unfinished.
                 _ if membership.is_joint() => (to_uniform(), None),
                 Plan::Respond(decision) => return Ok(decision),
+                Plan::Wait(_) if Instant::now() < wait_until => {
+                    tokio::time::sleep(self.timing.heartbeat).await;
+                    continue;
+                }
+                Plan::Wait(rejection) => return Ok(Err(rejection)),
                 Plan::TransferLead(to) => return self.transfer_lead(to, &change, deadline).await,
                 Plan::Propose(changes, then) => (changes, Some(then)),
             };
@@ -231,7 +239,7 @@ impl RaftRegistry {
             return;
         }
         let membership = self.view.membership().borrow().clone();
-        if let Some(successor) = self.best_successor(&membership) {
+        if let Some(successor) = self.choose_successor(&membership) {
             let change = MembershipChange::Lead { node: Some(successor) };
             let quorum_lost = async {
                 while self.leadership.has_quorum() {
@@ -326,17 +334,6 @@ impl RaftRegistry {
         if node == self.node { Duration::ZERO } else { self.contacts.silence(node) }
     }
 
-    /// Returns whether a node has responded recently, and its disk does not hang.
-    pub(super) fn is_up(&self, node: NodeId) -> bool {
-        let was_heard = self.silence(node) < self.timing.election_max * 2;
-        was_heard && self.disk_stall(node) < Some(DISK_TIMEOUT)
-    }
-
-    /// Returns whether a quorum can count on a node: it is up, and log entries reach it.
-    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        self.is_up(node) && self.leadership.replication_stall(node).is_none()
-    }
-
     /// Returns how long a node's disk has been busy with one write, if that is unusually long.
     pub(crate) fn disk_stall(&self, node: NodeId) -> Option<Duration> {
         if node == self.node {
@@ -363,23 +360,28 @@ impl RaftRegistry {
         last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
     }
 
-    pub(super) fn is_caught_up(&self, node: NodeId) -> bool {
+    pub(crate) fn is_caught_up(&self, node: NodeId) -> bool {
         let lacks_little =
             || self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX);
         // Just after this node has started, even a peer that has never responded appears reachable.
         self.contacts.was_heard(node)
-            && self.is_reachable(node)
+            && self.is_working(node)
             && self.lag(node) <= LAG_MAX
             && lacks_little()
     }
 
-    /// Returns the voter that would be the best next leader.
-    pub(crate) fn best_successor(&self, membership: &Membership) -> Option<NodeId> {
-        let others = membership
-            .voters()
-            .into_iter()
-            .filter(|voter| *voter != self.node && self.is_caught_up(*voter));
-        others.min_by_key(|voter| (self.lag(*voter), self.disk_stall(*voter)))
+    /// Returns whether a learner has shown that it can do a voter's work (protocol T10).
+    pub(super) fn may_vote(&self, learner: NodeId, membership: &Membership) -> bool {
+        let stored = self.next_of(learner);
+        let knows_members = membership.stored.log_id().is_some_and(|id| id.index() < stored);
+        let mut voters = membership.voters().into_iter().filter(|id| self.is_working(*id));
+        knows_members
+            && self.is_caught_up(learner)
+            && voters.all(|voter| self.links.table().is_proven(learner, voter))
+    }
+
+    fn choose_successor(&self, membership: &Membership) -> Option<NodeId> {
+        self.best_successor(&self.reaches(&membership.voters()))
     }
 }
 
@@ -511,11 +513,18 @@ fn plan_promotion(node: NodeId, membership: &Membership, leader: &RaftRegistry) 
         return reject(rejection);
     }
     if one_more_raises_quorum(voters.len())
-        && let Some(down) = voters.iter().find(|voter| !leader.is_reachable(**voter))
+        && let Some(down) = voters.iter().find(|voter| !leader.is_working(**voter))
     {
         return reject(MembershipRejection::Unfit {
             reason: promotion_waits(node, *down, &membership.records()[down].name),
         });
+    }
+    if !leader.may_vote(node, membership) {
+        let reason = format!(
+            "server {node} stays a learner until it has the log, and its links with all voters \
+             work: `quorate cluster` shows the links that do not"
+        );
+        return Plan::Wait(MembershipRejection::Unfit { reason });
     }
     let promoted = MembershipOutcome::Member { node, peer, role: Role::Voter, now: true };
     Plan::Propose(ChangeMembers::AddVoterIds([node].into()), promoted)
@@ -535,7 +544,7 @@ fn plan_removal(node: NodeId, membership: &Membership, leader: &RaftRegistry) ->
     }
     // Let the next leader assess the quorum risk. It may reach a voter that rejects this node (T9).
     if node == leader.node
-        && let Some(successor) = leader.best_successor(membership)
+        && let Some(successor) = leader.choose_successor(membership)
     {
         return Plan::TransferLead(successor);
     }
@@ -557,7 +566,7 @@ fn plan_transfer(to: Option<NodeId>, membership: &Membership, leader: &RaftRegis
         Some(node) => {
             to.filter(|_| membership.voters().contains(&node) && leader.is_caught_up(node))
         }
-        None => leader.best_successor(membership),
+        None => leader.choose_successor(membership),
     };
     successor
         .map_or_else(|| reject(MembershipRejection::CannotLead { node: to }), Plan::TransferLead)
@@ -611,7 +620,7 @@ fn quorum_risk(
     leader: &RaftRegistry,
 ) -> Option<MembershipRejection> {
     let voters = voters.collect::<Vec<_>>();
-    let in_reach = voters.iter().filter(|voter| leader.is_reachable(**voter)).count();
+    let in_reach = voters.iter().filter(|voter| leader.is_working(**voter)).count();
     (in_reach * 2 <= voters.len())
         .then_some(MembershipRejection::QuorumAtRisk { voters: voters.len(), in_reach })
 }

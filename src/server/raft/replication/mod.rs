@@ -5,7 +5,7 @@
 //! - [`connection`], [`pool`], [`network`]: the sending side
 //! - [`window`]: when the leader may send its next entries
 //! - [`inbox`], [`rpc`]: the receiving side
-//! - [`progress`]: whether the leader's entries reach its followers
+//! - [`progress`]: how long the leader's entries have been pending
 //! - [`staleness`]: how old this node's state may be
 //! - [`handover`]: dials ahead of a change of leader
 //! - [`members`]: adds and removes nodes

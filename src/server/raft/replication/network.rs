@@ -25,6 +25,7 @@ use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
 use super::pool::{PeerPool, SharedConnections, call_shared};
 use super::validate;
 use super::window::{SendWindow, SentAppend};
+use crate::net::fault::Direction;
 use crate::net::links::{Links, Purpose, older_copy};
 use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT};
 use crate::raft::storage::snapshot::{Snapshot, SnapshotData};
@@ -197,9 +198,6 @@ impl PeerClient {
         let result = match (response, sent.previous) {
             (AppendResponse::HigherVote(vote), _) => return Ok(Err(AppendError::HigherVote(vote))),
             (AppendResponse::Conflict, Some(log_id)) if !sent.is_previous_acknowledged => {
-                if self.connection.purpose != Purpose::Heartbeat {
-                    self.connection.contacts.replication().note_conflict(peer, Instant::now());
-                }
                 Err(AppendError::Conflict { log_id, hint: None })
             }
             (AppendResponse::Conflict, _) => {
@@ -215,6 +213,7 @@ impl PeerClient {
             }
         };
         self.connection.contacts.heard_follower(peer);
+        self.connection.links.note_message(peer, Direction::Outgoing, sent.bytes);
         Ok(result)
     }
 
@@ -227,6 +226,8 @@ impl PeerClient {
         let last = snapshot.meta.last_log_id;
         let mut next =
             message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
+        let links = self.connection.links.clone();
+        let peer = self.connection.peer;
         for at in 0..pieces {
             let sending =
                 async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
@@ -235,9 +236,7 @@ impl PeerClient {
                     "timed out sending the snapshot to the peer",
                 ))
             };
-            timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
-            let PeerConnection { contacts, peer, .. } = &self.connection;
-            contacts.replication().note_pieces(*peer, at + 1, Instant::now());
+            timeout(REPLICATION_TIMEOUT, links.observe(peer, sending)).await.map_err(late)??;
             next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
         }
         match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
@@ -425,10 +424,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<TypeConfig>,
+        mut req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, CallError> {
         let vote = *req.from_leader();
+        let successor = *req.to_node_id();
+        let links = &self.connection.links;
+        let me = links.identity().node;
+        // The successor must not wait for entries that cannot arrive. Its voters compare the logs.
+        if links.table().is_broken(me, successor) {
+            req = TransferLeaderRequest::new(vote, successor, None);
+        }
         match self.elect(&SmallRequest::Transfer(req), &vote, option).await? {
             RaftResponse::Transfer(response) => Ok(response),
             _ => Err(unexpected()),

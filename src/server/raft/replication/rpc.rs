@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use quorate_api::NodeId;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::inbox::RequestInbox;
 use super::message::{
@@ -20,6 +20,7 @@ use super::message::{
     decode_request, encode_response,
 };
 use super::validate::{LogProgress, check_request, term};
+use crate::net::fault::Direction;
 use crate::net::link::Link;
 use crate::net::links::{Links, choose_history};
 use crate::panics::contained;
@@ -85,6 +86,7 @@ impl RpcServer {
             };
             let Some(bytes) = received else { return };
             self.contacts.heard(link.peer);
+            self.links.note_message(link.peer, Direction::Incoming, bytes.len());
             let mut request = match decode_request(bytes) {
                 Ok(request) => request,
                 Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
@@ -213,11 +215,11 @@ impl RpcServer {
             RaftRequest::Other(SmallRequest::PreVote(request)) => {
                 RaftResponse::Vote(self.elector.pre_vote(request))
             }
-            RaftRequest::Other(SmallRequest::Transfer(request)) => self
-                .raft
-                .handle_transfer_leader(request)
-                .await
-                .map_or_else(|e| rejected(&e), RaftResponse::Transfer),
+            RaftRequest::Other(SmallRequest::Transfer(request)) => {
+                self.elector.note_transfer();
+                let result = self.raft.handle_transfer_leader(request).await;
+                result.map_or_else(|e| rejected(&e), RaftResponse::Transfer)
+            }
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
                 // Discard any incomplete snapshot on this connection.
                 *incoming = None;
@@ -259,11 +261,6 @@ impl RpcServer {
         // later vote is stored, this node has not helped to elect a later leader.
         if let Some(later) = self.later_vote(&request.vote) {
             return RaftResponse::Append(AppendResponse::HigherVote(later));
-        }
-        if !report.has_majority {
-            let term = request.vote.leader_id().term;
-            let first_timeout = self.timing.election_limit();
-            self.contacts.replication().note_no_quorum(term, first_timeout, Instant::now());
         }
         // Hide the heartbeats of a leader without a majority from openraft, which would abandon
         // this node's campaign at each of them.

@@ -247,8 +247,9 @@ impl Connections {
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-        let response =
-            self.client(peer).ask(encode_requests(budget_ms, requests), deadline).await?;
+        let client = self.client(peer);
+        let asking = client.ask(encode_requests(budget_ms, requests), deadline);
+        let response = self.links.observe(peer, asking).await?;
         decode_results(&response).filter(|results| results.len() == requests.len()).ok_or_else(
             || {
                 tracing::warn!(peer, "the response to a forwarded request cannot be read");

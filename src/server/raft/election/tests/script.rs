@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use crate::raft::election::leadership::{ElectedLeader, Timing};
 use crate::raft::election::machine::{
-    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
-    ProbeResult,
+    BetterLeader, ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView,
+    PeerProcess, ProbeResult,
 };
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::store::VoteProgress;
@@ -38,7 +38,7 @@ fn c13_a_node_campaigns_and_votes_without_disrupting_others() {
 }
 
 #[test]
-fn c15_a_leader_sends_heartbeats_and_resigns_with_a_bad_disk() {
+fn c15_a_leader_sends_heartbeats_and_resigns_with_a_bad_disk_or_bad_links() {
     run("leading.txt");
 }
 
@@ -82,6 +82,10 @@ enum ScriptCommand {
     Isolate,
     /// Sets the state of this node's disk: ok, hanging, full or lagging.
     Disk(String),
+    /// Lets node 4 reach more voters than this leader, which is fit or unfit.
+    Outdone(String),
+    /// Makes the leader unfit, and this the only fit voter.
+    Prefer(NodeId),
 }
 
 struct Script {
@@ -119,6 +123,7 @@ impl Script {
         let view = ElectionView {
             now,
             voters: (1..=4).collect(),
+            preferred: [].into(),
             last_leader: None,
             leader_silence: Duration::ZERO,
             stored_vote: Vote::new_committed(1, 1),
@@ -183,6 +188,11 @@ impl Script {
                 self.leading().others_capacity = None;
             }
             ScriptCommand::Disk(state) => self.set_disk(&state),
+            ScriptCommand::Outdone(state) => {
+                let is_needed = state == "unfit";
+                self.leading().better_leader = Some(BetterLeader { node: 4, is_needed });
+            }
+            ScriptCommand::Prefer(node) => self.view.preferred = [node].into(),
         }
         None
     }
@@ -247,5 +257,6 @@ fn healthy_leader() -> LeaderView {
         others_capacity: Some(DiskCapacity::UNLIMITED),
         followers: [2, 1, 4].map(|id| (id, Some(DiskCapacity::UNLIMITED))).to_vec(),
         best_successor: Some(2),
+        better_leader: None,
     }
 }

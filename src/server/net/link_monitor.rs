@@ -1,0 +1,291 @@
+//! Measures this node's links for the [`LinkTable`] (protocol T15).
+//!
+//! A node keeps one connection to each peer, over which the two exchange their reports. Those
+//! connections stay open, so that the reports still travel when new connections fail. A *probe*
+//! opens another connection, and the peer echoes a large message.
+//!
+//! The time limit of a probe is a number of exchanges, and not of seconds. Load and distance delay
+//! both alike, so a probe fails only if the network treats it worse than small messages.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::pin;
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use super::fault::Direction;
+use super::link::{Link, from_payload, to_payload};
+use super::link_table::{LinkTable, Measurement, PeerLinks, ProbeControl};
+use super::links::{DIAL_TIMEOUT, DialError, Links, Purpose};
+
+/// The length of a probe's message. It exceeds a jumbo frame, and fits into TCP's initial
+/// congestion window.
+const LARGE_LEN: usize = 12 * 1024;
+/// The first protocol version that has reports, and acknowledges a large message before the echo.
+const REPORTS_SINCE_VERSION: u16 = 3;
+
+/// The shortest pause between two exchanges, probes or attempts to connect.
+const PAUSE: Duration = Duration::from_millis(400);
+/// The pause between two exchanges while nothing changes.
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
+/// A peer is silent, and its report is stale, when no report has been exchanged for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+const PROBE_PERIOD: Duration = Duration::from_secs(30);
+/// The time after which a request without a response causes a probe.
+const STALLED_AFTER: Duration = Duration::from_millis(800);
+/// The number of exchanges after which an unfinished probe begins a new round.
+const EXCHANGES_UNTIL_ROUND: u32 = 3;
+/// The number of exchanges after which a probe has failed. A probe takes up to five round trips.
+const EXCHANGES_UNTIL_FAILURE: u32 = 6;
+
+impl Links {
+    /// Returns the table of links. Do not call another method while you hold it.
+    pub fn table(&self) -> watch::Ref<'_, LinkTable> {
+        self.shared.table.borrow()
+    }
+
+    /// Probes the link to a peer soon.
+    pub fn suspect(&self, peer: NodeId) {
+        self.shared.table.send_if_modified(|table| {
+            let peer = table.peers.get_mut(&peer);
+            peer.is_some_and(|peer| !std::mem::replace(&mut peer.is_suspected, true))
+        });
+    }
+
+    /// Awaits a request to a peer, and probes the link if the request stalls or fails.
+    pub async fn observe<T, E>(
+        &self,
+        peer: NodeId,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let mut request = pin!(request);
+        let Ok(result) = timeout(STALLED_AFTER, &mut request).await else {
+            self.suspect(peer);
+            return request.await;
+        };
+        result.inspect_err(|_| self.suspect(peer))
+    }
+
+    /// Records that a message of this length has passed to or from a peer.
+    pub fn note_message(&self, peer: NodeId, direction: Direction, len: usize) {
+        if len >= LARGE_LEN {
+            self.update_peer(peer, |peer| {
+                if let Some(control) = &mut peer.probe {
+                    control.large_messages[direction as usize] = true;
+                }
+            });
+        }
+    }
+
+    /// Tries a link once, and raises `reached` at each stage. The caller must apply a timeout.
+    pub async fn try_link(
+        &self,
+        peer: NodeId,
+        address: &str,
+        reached: &mut Measurement,
+    ) -> Result<(), DialError> {
+        let mut link = self.dial_for_probe(peer, address).await?;
+        *reached = Measurement::MessageLost.max(*reached);
+        link.writer.send(&[0; LARGE_LEN]).await?;
+        if link.reader.recv().await?.is_empty() {
+            *reached = Measurement::EchoLost;
+            link.reader.recv().await?;
+        }
+        *reached = Measurement::Works;
+        Ok(())
+    }
+
+    async fn dial_for_probe(&self, peer: NodeId, address: &str) -> Result<Link, DialError> {
+        let dialled = timeout(DIAL_TIMEOUT, self.dial(peer, address, Purpose::Probe)).await;
+        dialled.map_err(io::Error::from)?
+    }
+
+    /// Changes something for which no task waits.
+    fn update_peer(&self, peer: NodeId, update: impl FnOnce(&mut PeerLinks)) {
+        self.shared.table.send_if_modified(|table| {
+            if let Some(peer) = table.peers.get_mut(&peer) {
+                update(peer);
+            }
+            false
+        });
+    }
+}
+
+/// The tasks that measure the links to all peers. They end when it is dropped.
+pub struct LinkMonitor {
+    links: Links,
+    tasks: JoinSet<()>,
+    by_peer: BTreeMap<NodeId, AbortHandle>,
+}
+
+impl LinkMonitor {
+    pub fn new(links: Links) -> Self {
+        Self { links, tasks: JoinSet::new(), by_peer: BTreeMap::new() }
+    }
+
+    /// Measures the links to exactly these members, which have these addresses.
+    pub fn set_members(&mut self, mut addresses: BTreeMap<NodeId, String>) {
+        addresses.remove(&self.links.identity().node);
+        let removed = self.by_peer.extract_if(.., |peer, _| !addresses.contains_key(peer));
+        removed.for_each(|(_, task)| task.abort());
+        while self.tasks.try_join_next().is_some() {}
+
+        self.links.shared.table.send_modify(|table| table.set_peers(&addresses));
+        for peer in addresses.into_keys() {
+            let monitor = PeerMonitor { links: self.links.clone(), peer };
+            self.by_peer.entry(peer).or_insert_with(|| self.tasks.spawn(monitor.run()));
+        }
+    }
+}
+
+struct PeerMonitor {
+    links: Links,
+    peer: NodeId,
+}
+
+impl PeerMonitor {
+    async fn run(self) {
+        tokio::join!(self.keep_exchanging(), self.keep_probing(), self.detect_silence());
+    }
+
+    async fn detect_silence(&self) {
+        loop {
+            self.wait_for(|_, peer| peer.is_heard).await;
+            let silence = self.links.table().peers.get(&self.peer).map(|it| it.heard_at.elapsed());
+            match SILENCE_MAX.saturating_sub(silence.unwrap_or_default()) {
+                Duration::ZERO => {
+                    self.links.shared.table.send_modify(|it| it.note_silence(self.peer))
+                }
+                left => sleep(left).await,
+            }
+        }
+    }
+
+    async fn keep_exchanging(&self) {
+        loop {
+            let _ = self.exchange_reports().await;
+            self.links.update_peer(self.peer, |peer| peer.is_connected = false);
+            self.links.suspect(self.peer);
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Dials the peer, and exchanges reports until the connection fails.
+    async fn exchange_reports(&self) -> Result<(), DialError> {
+        let Self { links, peer } = self;
+        let mut link = links.dial_for_probe(*peer, &self.address()).await?;
+        loop {
+            let changes = links.table().changes;
+            let own = to_payload(&links.table().report_for(*peer));
+            let exchange = links.observe(*peer, async {
+                link.writer.send(&own).await?;
+                from_payload(&link.reader.recv().await?)
+            });
+            let report = timeout(SILENCE_MAX, exchange).await.map_err(io::Error::from)??;
+            let table = &links.shared.table;
+            table.send_if_modified(|table| table.receive(*peer, report, Direction::Outgoing));
+
+            sleep(PAUSE).await;
+            let news = self.wait_for(|table, peer| table.changes != changes || peer.is_probed());
+            let _ = timeout(IDLE_PAUSE - PAUSE, news).await;
+        }
+    }
+
+    async fn keep_probing(&self) {
+        let mut last_round = self.links.table().round;
+        loop {
+            self.wait_for(|_, peer| peer.is_heard).await;
+            last_round = self.probe(last_round).await;
+            sleep(PAUSE).await;
+            let doubt =
+                self.wait_for(|_, peer| peer.is_suspected || peer.measured != Measurement::Works);
+            let _ = timeout(PROBE_PERIOD - PAUSE, doubt).await;
+        }
+    }
+
+    /// Probes the link, given the round in which its last probe began. Returns that of this one.
+    async fn probe(&self, last_round: u64) -> u64 {
+        let table = &self.links.shared.table;
+        let round = table.borrow().round;
+        let mut may_begin_round = false;
+        table.send_modify(|table| {
+            if let Some(peer) = table.peers.get_mut(&self.peer) {
+                // Otherwise a slow or broken link would cause one round after another.
+                may_begin_round = round == last_round && !peer.measured.is_failure();
+                peer.is_suspected = false;
+                peer.probe = Some(ProbeControl::default());
+            }
+        });
+
+        let mut reached = Measurement::NoConnection;
+        let attempts = async {
+            while self.links.try_link(self.peer, &self.address(), &mut reached).await.is_err() {
+                sleep(PAUSE).await;
+                self.wait_for(|_, peer| peer.is_heard).await;
+            }
+        };
+        let time_limit = async {
+            if self.wait_for_exchanges(EXCHANGES_UNTIL_ROUND).await && may_begin_round {
+                table.send_modify(|table| table.begin_round(round.saturating_add(1)));
+            }
+            self.wait_for_exchanges(EXCHANGES_UNTIL_FAILURE).await;
+        };
+        tokio::select! {
+            biased;
+            () = attempts => {}
+            () = time_limit => {}
+        }
+        table.send_modify(|table| table.end_probe(self.peer, round, reached));
+        round
+    }
+
+    /// Waits until a connection has had this many exchanges since the probe began. Returns false if
+    /// the table has discarded the probe.
+    async fn wait_for_exchanges(&self, count: u32) -> bool {
+        let is_due = |control: ProbeControl| control.exchanges.iter().any(|done| *done >= count);
+        self.wait_for(|_, peer| peer.probe.is_none_or(is_due)).await;
+        self.links.table().peers.get(&self.peer).is_some_and(|peer| peer.probe.is_some())
+    }
+
+    async fn wait_for(&self, condition: impl Fn(&LinkTable, &PeerLinks) -> bool) {
+        let holds =
+            |table: &LinkTable| table.peers.get(&self.peer).is_some_and(|it| condition(table, it));
+        let _ = self.links.shared.table.subscribe().wait_for(holds).await;
+    }
+
+    fn address(&self) -> String {
+        self.links.table().peers.get(&self.peer).map(|it| it.address.clone()).unwrap_or_default()
+    }
+}
+
+/// Serves the connections of the peers' monitors.
+pub(super) async fn respond_to_all(
+    mut links: mpsc::Receiver<Link>,
+    table: watch::Sender<LinkTable>,
+) {
+    let mut open = JoinSet::new();
+    while let Some(link) = links.recv().await {
+        open.spawn(respond(link, table.clone()));
+        while open.try_join_next().is_some() {}
+    }
+}
+
+/// Responds to a report with this node's own, and echoes everything else.
+async fn respond(mut link: Link, table: watch::Sender<LinkTable>) -> io::Result<()> {
+    let is_current = link.version >= REPORTS_SINCE_VERSION;
+    loop {
+        let mut payload = link.reader.recv().await?;
+        if is_current && payload.len() >= LARGE_LEN {
+            // A packet of its own tells the peer that its message has arrived.
+            link.writer.send(&[]).await?;
+        } else if is_current && let Ok(report) = from_payload(&payload) {
+            table.send_if_modified(|table| table.receive(link.peer, report, Direction::Incoming));
+            payload = to_payload(&table.borrow().report_for(link.peer)).into();
+        }
+        link.writer.send(&payload).await?;
+    }
+}

@@ -1,0 +1,304 @@
+//! The table of links: which members can work with each other (protocol T15).
+//!
+//! The link from A to B *works* if A can open a new connection to B, and a message of several
+//! packets gets through. [`super::link_monitor`] takes the measurements.
+
+use std::collections::BTreeMap;
+
+use quorate_api::{BrokenLink, LostTraffic, NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::fault::Direction;
+
+/// The state of the link from one node to another. The last four are the stages of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Measurement {
+    /// The link has not been measured in the present round.
+    Unknown,
+    /// Not even small messages pass, whichever node dials.
+    Silent,
+    NoConnection,
+    MessageLost,
+    /// The large message has arrived, so it is the opposite direction that loses large packets.
+    EchoLost,
+    Works,
+}
+
+impl Measurement {
+    pub(super) fn is_failure(self) -> bool {
+        !matches!(self, Self::Unknown | Self::Works)
+    }
+
+    fn expire(&mut self) {
+        if *self == Self::Works {
+            *self = Self::Unknown;
+        }
+    }
+}
+
+/// One node's row and column of the table. It takes about three bytes for each member, so it passes
+/// a link that drops large packets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkReport {
+    pub from: NodeId,
+    pub round: u64,
+    /// True if the sender is probing the receiver, and so needs frequent exchanges.
+    pub is_probing: bool,
+    /// The link to each peer, and the link from that peer.
+    pub links: BTreeMap<NodeId, [Measurement; 2]>,
+}
+
+impl LinkReport {
+    fn expire(&mut self) {
+        self.links.values_mut().flatten().for_each(Measurement::expire);
+    }
+}
+
+/// What has passed over other connections since a probe began, by [`Direction`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ProbeControl {
+    /// The exchanges of reports, on the connection that this node has dialled and on the peer's.
+    pub exchanges: [u32; 2],
+    pub large_messages: [bool; 2],
+}
+
+#[derive(Debug)]
+pub(super) struct PeerLinks {
+    pub address: String,
+    pub measured: Measurement,
+    /// True if a request has stalled since the last probe began.
+    pub is_suspected: bool,
+    /// True while the connection that this node has dialled for the reports is open.
+    pub is_connected: bool,
+    pub probe: Option<ProbeControl>,
+    /// The time of the last exchange, or else the time at which the peer was added.
+    pub heard_at: Instant,
+    pub is_heard: bool,
+    report: Option<LinkReport>,
+    /// True for a release before protocol version 3, which echoes reports and has none of its own.
+    only_echoes: bool,
+}
+
+impl PeerLinks {
+    /// Returns whether either end is probing the other.
+    pub fn is_probed(&self) -> bool {
+        self.probe.is_some() || self.report.as_ref().is_some_and(|report| report.is_probing)
+    }
+}
+
+/// One node's copy of the table.
+///
+/// - Every success belongs to the present *round*. A node that finds trouble on one link begins a
+///   new round, because the same fault may have hit idle links, whose last success would mislead.
+/// - A failure stays until a probe succeeds, or until the peer has been silent.
+/// - Reports are not relayed, and count only while their sender is heard. The table therefore knows
+///   every link of which this node hears at least one end.
+#[derive(Debug)]
+pub struct LinkTable {
+    me: NodeId,
+    pub(super) round: u64,
+    pub(super) peers: BTreeMap<NodeId, PeerLinks>,
+    /// The number of changes so far that the peers should learn soon.
+    pub(super) changes: u64,
+}
+
+/// Reading the table.
+impl LinkTable {
+    /// Returns whether a link between two nodes is known to fail, in either direction.
+    pub fn is_broken(&self, one: NodeId, other: NodeId) -> bool {
+        self.link(one, other).is_failure() || self.link(other, one).is_failure()
+    }
+
+    /// Returns whether both links between two nodes have worked in the present round.
+    pub fn is_proven(&self, one: NodeId, other: NodeId) -> bool {
+        [self.link(one, other), self.link(other, one)] == [Measurement::Works; 2]
+    }
+
+    /// Returns whether the link from one node to another works, whatever the opposite one does.
+    pub fn delivers(&self, from: NodeId, to: NodeId) -> bool {
+        self.link(from, to) >= Measurement::EchoLost
+    }
+
+    /// Returns whether this node receives at least small messages from a member.
+    pub fn hears(&self, node: NodeId) -> bool {
+        node == self.me || self.heard(node).is_some()
+    }
+
+    /// Returns whether a peer hears a member that this node does not.
+    pub fn has_hidden_member(&self) -> bool {
+        let heard = self.peers.values().filter(|peer| peer.is_heard);
+        let mut links = heard.flat_map(|peer| &peer.report).flat_map(|report| &report.links);
+        links.any(|(node, [outgoing, _])| {
+            *outgoing != Measurement::Silent && self.peers.contains_key(node) && !self.hears(*node)
+        })
+    }
+
+    /// Returns whether a connection that this node has dialled earlier still works.
+    pub fn is_connected(&self, peer: NodeId) -> bool {
+        self.heard(peer).is_some_and(|peer| peer.is_connected)
+    }
+
+    /// Returns the failures among these nodes.
+    pub fn broken_links(&self, nodes: &[NodeId]) -> Vec<BrokenLink> {
+        let broken = |from, to| {
+            let lost = match (self.link(from, to), self.link(to, from)) {
+                (Measurement::Silent, _) => LostTraffic::Everything,
+                (Measurement::NoConnection, _) => LostTraffic::NewConnections,
+                (Measurement::MessageLost, _) | (_, Measurement::EchoLost) => {
+                    LostTraffic::LargePackets
+                }
+                (Measurement::Unknown | Measurement::EchoLost | Measurement::Works, _) => {
+                    return None;
+                }
+            };
+            Some(BrokenLink { from, to, lost })
+        };
+        nodes
+            .iter()
+            .flat_map(|from| nodes.iter().filter_map(move |to| broken(*from, *to)))
+            .collect()
+    }
+
+    fn heard(&self, node: NodeId) -> Option<&PeerLinks> {
+        self.peers.get(&node).filter(|peer| peer.is_heard)
+    }
+
+    fn link(&self, from: NodeId, to: NodeId) -> Measurement {
+        let only_echoes = |node| self.heard(node).is_some_and(|peer| peer.only_echoes);
+        // Nobody measures the link between two older nodes, which must not block an upgrade.
+        if from == to || (only_echoes(from) && only_echoes(to)) {
+            return Measurement::Works;
+        }
+        let by_sender = self.links_of(from, to).map(|[outgoing, _]| outgoing);
+        let by_receiver = self.links_of(to, from).map(|[_, incoming]| incoming);
+        match (by_sender, by_receiver) {
+            // Both ends take part in an exchange, so one of them is a moment ahead.
+            (Some(Measurement::Silent), Some(other)) if other != Measurement::Silent => {
+                Measurement::Unknown
+            }
+            _ => by_sender.or(by_receiver).unwrap_or(Measurement::Unknown),
+        }
+    }
+
+    /// Returns what a node says about its links to and from another.
+    fn links_of(&self, node: NodeId, other: NodeId) -> Option<[Measurement; 2]> {
+        if node != self.me {
+            return self.heard(node)?.report.as_ref()?.links.get(&other).copied();
+        }
+        let peer = self.peers.get(&other)?;
+        if !peer.is_heard {
+            return Some([Measurement::Silent; 2]);
+        }
+        let incoming = match self.links_of(other, self.me) {
+            None if peer.only_echoes && peer.measured == Measurement::Works => Measurement::Works,
+            None | Some([Measurement::Silent, _]) => Measurement::Unknown,
+            Some([reported, _]) => reported,
+        };
+        Some([peer.measured, incoming])
+    }
+}
+
+/// Writing the table.
+impl LinkTable {
+    pub(super) fn new(me: NodeId) -> Self {
+        Self { me, round: 0, peers: BTreeMap::new(), changes: 0 }
+    }
+
+    pub(super) fn set_peers(&mut self, addresses: &BTreeMap<NodeId, String>) {
+        self.peers.retain(|node, _| addresses.contains_key(node));
+        for (node, address) in addresses {
+            let peer = self.peers.entry(*node).or_insert_with(|| PeerLinks {
+                address: String::new(),
+                measured: Measurement::Unknown,
+                is_suspected: false,
+                is_connected: false,
+                probe: None,
+                heard_at: Instant::now(),
+                is_heard: true,
+                report: None,
+                only_echoes: false,
+            });
+            peer.address.clone_from(address);
+        }
+    }
+
+    pub(super) fn report_for(&self, receiver: NodeId) -> LinkReport {
+        let links_with = |node: &NodeId| Some((*node, self.links_of(self.me, *node)?));
+        LinkReport {
+            from: self.me,
+            round: self.round,
+            is_probing: self.peers.get(&receiver).is_some_and(|peer| peer.probe.is_some()),
+            links: self.peers.keys().filter_map(links_with).collect(),
+        }
+    }
+
+    /// Records a report that has arrived on a connection that was dialled in this direction.
+    /// Returns whether the monitor has to react.
+    pub(super) fn receive(&mut self, node: NodeId, mut report: LinkReport, on: Direction) -> bool {
+        let changes = self.changes;
+        if self.peers.contains_key(&node) {
+            self.begin_round(report.round);
+        }
+        if report.round < self.round {
+            report.expire();
+        }
+        report.links.retain(|other, _| *other == self.me || self.peers.contains_key(other));
+
+        let Some(peer) = self.peers.get_mut(&node) else { return false };
+        if !peer.is_heard {
+            // The peer may have been restarted or moved, and the network may have been repaired.
+            peer.measured = Measurement::Unknown;
+            peer.probe = None;
+            peer.is_heard = true;
+            self.changes += 1;
+        }
+        peer.heard_at = Instant::now();
+        peer.is_connected |= on == Direction::Outgoing;
+        peer.only_echoes = report.from == self.me;
+        peer.report = if peer.only_echoes { None } else { Some(report) };
+        if let Some(control) = &mut peer.probe {
+            control.exchanges[on as usize] += 1;
+        }
+        peer.is_probed() || self.changes != changes
+    }
+
+    /// Records that a peer has gone silent. If it is dead, its other links must not stay proven.
+    pub(super) fn note_silence(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.is_heard = false;
+            self.begin_round(self.round.saturating_add(1));
+        }
+    }
+
+    /// Forgets all successes, if this round is new.
+    pub(super) fn begin_round(&mut self, round: u64) {
+        if round <= self.round {
+            return;
+        }
+        self.round = round;
+        self.changes += 1;
+        for peer in self.peers.values_mut() {
+            peer.measured.expire();
+            peer.report.iter_mut().for_each(LinkReport::expire);
+        }
+    }
+
+    /// Records the stage that a probe has reached, unless the peer has been silent meanwhile.
+    pub(super) fn end_probe(&mut self, node: NodeId, began_in: u64, reached: Measurement) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(control) = peer.probe.take() else { return };
+        let has_passed = |direction: Direction| control.large_messages[direction as usize];
+        let mut measured = match reached {
+            // A saturated link can starve a new connection.
+            Measurement::MessageLost if has_passed(Direction::Outgoing) => Measurement::Works,
+            Measurement::EchoLost if has_passed(Direction::Incoming) => Measurement::Works,
+            reached => reached,
+        };
+        if began_in < self.round {
+            measured.expire();
+        }
+        self.changes += u64::from(measured != peer.measured);
+        peer.measured = measured;
+    }
+}
