@@ -72,7 +72,10 @@ impl ClusterStatus {
 
     /// Returns healthy voters among which no link is broken.
     pub fn healthy_voters(&self) -> BTreeSet<NodeId> {
-        let healthy = self.voters().filter(|voter| voter.is_healthy()).map(|voter| voter.id);
+        // A server knows nothing about a link of which it hears neither end.
+        let silent = |to| BrokenLink { from: self.node, to, lost: LostTraffic::Everything };
+        let heard = self.voters().filter(|voter| !self.broken_links.contains(&silent(voter.id)));
+        let healthy = heard.filter(|voter| voter.is_healthy()).map(|voter| voter.id);
         let broken = self.broken_links.iter().map(|link| [link.from, link.to]);
         fully_connected(healthy.collect(), &Vec::from_iter(broken))
     }
