@@ -406,8 +406,19 @@ impl Follower {
         self.removed.send_replace(Some(reason));
     }
 
-    /// Returns when a majority of the voters in this node's log rejects the node as removed
-    /// (protocol T3).
+    /// Returns the sets of voters in this node's log. A newcomer that is removed before it has
+    /// received any entry knows only the members that the leader listed when it added the node.
+    fn known_voters(&self) -> Vec<BTreeSet<NodeId>> {
+        let in_log = self.cp.get().map(|cp| cp.voters()).unwrap_or_default();
+        if !self.identity.is_joining() || in_log.iter().any(|voters| !voters.is_empty()) {
+            return in_log;
+        }
+        let mut members = self.identity.current().members;
+        members.retain(|id, member| *id != self.id && !member.stays_learner);
+        vec![members.into_keys().collect()]
+    }
+
+    /// Returns when a majority of the known voters rejects this node as removed (protocol T3).
     async fn rejected_as_removed(&self) -> String {
         let mut rejections = self.links.rejections();
         let mut had_leader = None;
@@ -421,7 +432,7 @@ impl Follower {
                 voters.iter().filter(|voter| by.contains_key(voter)).count() * 2 > voters.len()
             };
             if let Some(rejection) = by.values().next()
-                && self.cp.get().is_some_and(|cp| cp.voters().iter().any(is_majority))
+                && self.known_voters().iter().any(is_majority)
             {
                 return rejection.reason.clone();
             }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::nodes::{Nodes, until};
 use super::simulated;
+use crate::link_fault::{FaultyRoutes, Lost};
 
 /// Clients that operate on a few contended names, and record their history.
 struct Load {
@@ -148,5 +149,25 @@ fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
         // A member that no node can reach does not block a join, but does block promotion (T12).
         nodes.kill(follower);
         nodes.wait_unready(four, "stays a learner").await;
+    });
+}
+
+#[test]
+fn t3_a_newcomer_that_is_removed_before_it_has_any_log_entry_exits() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        let leader = nodes.leader_known_to(1).await;
+        let four = nodes.join();
+        let membership = || nodes.nodes[&leader].insight().unwrap().membership_index;
+        let before = membership();
+        assert!(nodes.wait_for_event(|| membership() != before).await);
+        let fault = FaultyRoutes { lost: Lost::Ports, routes: [(leader, four)].into() };
+        fault.set(&nodes, true);
+        until("the newcomer has started", async || nodes.nodes[&four].insight().is_some()).await;
+        assert_eq!(nodes.nodes[&four].insight().unwrap().last, None);
+
+        remove(&nodes, leader, four).await;
+        until("the newcomer has exited", async || !nodes.machine(four).is_alive()).await;
+        assert!(nodes.machine(four).exit_message().contains("was removed from"));
     });
 }
