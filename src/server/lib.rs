@@ -134,7 +134,8 @@ pub mod internals {
         pub use crate::raft::storage::snapshot_format::SNAPSHOT_VERSION;
         pub use crate::raft::table::Table;
         pub use crate::raft::types::{
-            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
+            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, StoredMembership, TypeConfig,
+            Vote,
         };
         pub use crate::raft::{RaftConfig, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 

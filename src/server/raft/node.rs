@@ -29,7 +29,7 @@ use super::storage::log::store::{CloseSignal, LogLimits};
 use super::storage::snapshot::SnapshotStore;
 use super::storage::trim::SlowFollowers;
 use super::table::Table;
-use super::types::{ClusterMember, LogId, Membership};
+use super::types::{ClusterMember, LogId, Membership, StoredMembership};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::env::Env;
@@ -161,6 +161,12 @@ pub struct RaftInsight {
     /// The last entry that was applied to the table.
     pub applied: Option<LogId>,
     pub table: Table,
+    /// The members and the removed nodes as of `applied`.
+    pub membership: Arc<Membership>,
+    /// The last membership in the log, committed or not.
+    pub last_membership: Arc<StoredMembership>,
+    /// The term of this node's vote.
+    pub term: u64,
     /// The index of the last membership in the log, committed or not.
     pub membership_index: Option<u64>,
     /// The number of snapshots that this process has sent to followers.
@@ -303,6 +309,9 @@ impl RaftNode {
             last: self.registry.log.last(),
             applied: state.applied,
             table: state.table.clone(),
+            membership: self.membership().borrow().clone(),
+            last_membership: metrics.membership_config.clone(),
+            term: metrics.vote.leader_id().term,
             membership_index: metrics.membership_config.log_id().map(|id| id.index()),
             snapshots_sent: self.slow_followers.snapshots(),
             log_bytes: self.registry.log.cached_bytes(),
