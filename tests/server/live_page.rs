@@ -465,8 +465,7 @@ async fn the_page_shows_the_dashboard_only_with_an_access_token() {
 #[tokio::test(flavor = "multi_thread")]
 async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead_ones() {
     let _turn = BROWSERS.read().await;
-    let mut nodes =
-        Nodes::start(3, &["--advertise-http", "http://127.0.0.{id}:1", "--enable-faults"]);
+    let mut nodes = Nodes::start(3, &["--advertise-http", "http://127.0.0.{id}:1"]);
     let Some(browser) =
         Browser::visit(&format!("http://127.0.0.1:{}/", nodes.http_port(0)), &[]).await
     else {
@@ -476,10 +475,19 @@ async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead
     wait_for_text(&browser, "hint", "Your browser cannot reach servers 2 and 3").await;
     browser.wait_until("byId('hint').checkVisibility()").await;
     assert!(!text(&browser, "warnings").await.contains("does not respond"));
-    nodes.partition_from(2, 1..2);
-    wait_for_text(&browser, "warnings", "Link 2 ↔ 3 loses everything").await;
     nodes.kill(2);
     wait_for_text(&browser, "status", "1 of 3 servers cannot be reached").await;
     wait_for_text(&browser, "warnings", "Server 3 does not respond").await;
+    browser.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_names_a_broken_link() {
+    let _turn = BROWSERS.read().await;
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    nodes.partition_from(2, 1..2);
+    let url = format!("http://127.0.0.1:{}/", nodes.http_port(0));
+    let Some(browser) = Browser::visit(&url, &[]).await else { return };
+    wait_for_text(&browser, "warnings", "Link 2 ↔ 3 loses everything").await;
     browser.close().await;
 }

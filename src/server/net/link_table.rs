@@ -224,12 +224,16 @@ impl LinkTable {
     }
 
     pub(super) fn report_for(&self, receiver: NodeId) -> LinkReport {
-        let links_with = |node: &NodeId| Some((*node, self.links_of(self.me, *node)?));
+        // A node that has just started presumes that all peers are alive, which is no evidence.
+        let is_presumed =
+            |peer: &PeerLinks| peer.is_heard && peer.report.is_none() && !peer.only_echoes;
+        let known = self.peers.iter().filter(|(_, peer)| !is_presumed(peer)).map(|(node, _)| *node);
+        let links_with = |node| Some((node, self.links_of(self.me, node)?));
         LinkReport {
             from: self.me,
             round: self.round,
             is_probing: self.peers.get(&receiver).is_some_and(|peer| peer.probe.is_some()),
-            links: self.peers.keys().filter_map(links_with).collect(),
+            links: known.filter_map(links_with).collect(),
         }
     }
 
@@ -300,5 +304,64 @@ impl LinkTable {
         }
         self.changes += u64::from(measured != peer.measured);
         peer.measured = measured;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the table of node 1, while it probes node 2.
+    fn probing() -> LinkTable {
+        let mut table = LinkTable::new(1);
+        table.set_peers(&[(2, String::new())].into());
+        table.peers.get_mut(&2).unwrap().probe = Some(ProbeControl::default());
+        table
+    }
+
+    fn report(round: u64) -> LinkReport {
+        let links = [(1, [Measurement::Works; 2])].into();
+        LinkReport { from: 2, round, is_probing: false, links }
+    }
+
+    #[test]
+    fn a_success_of_an_earlier_round_proves_nothing() {
+        for (probed_in, reported_in, is_proven) in [(0, 1, false), (1, 0, false), (1, 1, true)] {
+            let mut table = probing();
+            table.begin_round(1);
+            table.end_probe(2, probed_in, Measurement::Works);
+            table.receive(2, report(reported_in), Direction::Incoming);
+            assert_eq!((table.is_proven(1, 2), table.is_broken(1, 2)), (is_proven, false));
+        }
+    }
+
+    #[test]
+    fn a_probe_that_a_pause_has_interrupted_fails_no_link() {
+        let mut table = probing();
+        table.note_silence(2);
+        assert!(table.is_broken(1, 2));
+        table.receive(2, report(0), Direction::Incoming);
+        table.end_probe(2, 0, Measurement::NoConnection);
+        assert!(!table.is_broken(1, 2));
+    }
+
+    #[test]
+    fn real_traffic_is_evidence_for_large_messages_but_not_for_new_connections() {
+        let are_broken = [Measurement::MessageLost, Measurement::NoConnection].map(|reached| {
+            let mut table = probing();
+            table.peers.get_mut(&2).unwrap().probe.as_mut().unwrap().large_messages = [true; 2];
+            table.end_probe(2, 0, reached);
+            table.is_broken(1, 2)
+        });
+        assert_eq!(are_broken, [false, true]);
+    }
+
+    #[test]
+    fn the_link_from_an_older_release_is_assumed_to_work() {
+        let mut table = probing();
+        table.receive(2, table.report_for(2), Direction::Outgoing);
+        assert!(!table.is_proven(1, 2));
+        table.end_probe(2, 0, Measurement::Works);
+        assert!(table.is_proven(1, 2));
     }
 }
