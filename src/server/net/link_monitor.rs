@@ -13,20 +13,15 @@ use std::pin::pin;
 use std::time::Duration;
 
 use quorate_api::NodeId;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::fault::Direction;
 use super::link::{Link, from_payload, to_payload};
+use super::link_responder::LARGE_LEN;
 use super::link_table::{LinkTable, Measurement, PeerLinks, ProbeControl};
 use super::links::{DIAL_TIMEOUT, DialError, Links, Purpose};
-
-/// The length of a probe's message. It exceeds a jumbo frame, and fits into TCP's initial
-/// congestion window.
-const LARGE_LEN: usize = 12 * 1024;
-/// The first protocol version that has reports, and acknowledges a large message before the echo.
-const REPORTS_SINCE_VERSION: u16 = 3;
 
 /// The shortest pause between two exchanges, probes or attempts to connect.
 const PAUSE: Duration = Duration::from_millis(400);
@@ -259,33 +254,5 @@ impl PeerMonitor {
 
     fn address(&self) -> String {
         self.links.table().peers.get(&self.peer).map(|it| it.address.clone()).unwrap_or_default()
-    }
-}
-
-/// Serves the connections of the peers' monitors.
-pub(super) async fn respond_to_all(
-    mut links: mpsc::Receiver<Link>,
-    table: watch::Sender<LinkTable>,
-) {
-    let mut open = JoinSet::new();
-    while let Some(link) = links.recv().await {
-        open.spawn(respond(link, table.clone()));
-        while open.try_join_next().is_some() {}
-    }
-}
-
-/// Responds to a report with this node's own, and echoes everything else.
-async fn respond(mut link: Link, table: watch::Sender<LinkTable>) -> io::Result<()> {
-    let is_current = link.version >= REPORTS_SINCE_VERSION;
-    loop {
-        let mut payload = link.reader.recv().await?;
-        if is_current && payload.len() >= LARGE_LEN {
-            // A packet of its own tells the peer that its message has arrived.
-            link.writer.send(&[]).await?;
-        } else if is_current && let Ok(report) = from_payload(&payload) {
-            table.send_if_modified(|table| table.receive(link.peer, report, Direction::Incoming));
-            payload = to_payload(&table.borrow().report_for(link.peer)).into();
-        }
-        link.writer.send(&payload).await?;
     }
 }

@@ -1,7 +1,7 @@
 //! The table of links: which members can work with each other (protocol T15).
 //!
 //! The link from A to B *works* if A can open a new connection to B, and a message of several
-//! packets gets through. [`super::link_monitor`] takes the measurements.
+//! packets gets through. `link_monitor.rs` takes the measurements.
 
 use std::collections::BTreeMap;
 

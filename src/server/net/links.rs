@@ -23,7 +23,7 @@ use super::fault::{Direction, FaultTable};
 use super::handshake;
 use super::identity::describe;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
-use super::link_monitor;
+use super::link_responder;
 use super::link_table::LinkTable;
 use super::peers::{
     Admission, AdmissionRule, LinkGuard, OpenLinks, RejectedConnections, RejectedTraffic,
@@ -181,7 +181,8 @@ impl Links {
         let probes = links.accept(Purpose::Probe);
         let tasks = [
             tokio::spawn(handshake::accept_all(shared.clone(), bound.streams)).abort_handle(),
-            tokio::spawn(link_monitor::respond_to_all(probes, shared.table.clone())).abort_handle(),
+            tokio::spawn(link_responder::respond_to_all(probes, shared.table.clone()))
+                .abort_handle(),
         ];
         shared.tasks.lock().expect("no panic while held").extend(tasks);
         links

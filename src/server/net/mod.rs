@@ -12,7 +12,7 @@
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
 //! - [`tls`]: certificates, and mutual TLS between nodes
 //! - [`cluster_key`]: the key that all nodes share
-//! - [`link_table`], [`link_monitor`]: which links work, and how that is measured
+//! - [`link_table`], [`link_monitor`], [`link_responder`]: which links work, and how to tell
 //! - [`rpc`]: requests and responses, multiplexed over one connection
 //! - [`batch_timer`]: when pending requests are sent as one batch
 
@@ -24,6 +24,7 @@ pub mod handshake;
 pub mod identity;
 pub mod link;
 pub mod link_monitor;
+mod link_responder;
 pub mod link_table;
 pub mod links;
 pub mod peers;
