@@ -10,11 +10,12 @@ use clap::Parser;
 use quorate_api::{Mode, NodeId};
 use quorate_client::{Access, Call, CallOptions, Client, ServerClient};
 use quorate_referee::BrokenLinks;
-use quorate_server::internals::raft::RaftInsight;
+use quorate_server::internals::raft::{RaftInsight, Table};
 use quorate_server::{Config, RunningNode, ServeArgs};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use crate::decisions::Decisions;
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::safety::{Coverage, RaftSafety};
 
@@ -36,6 +37,7 @@ pub struct Cluster {
     /// The number of initial nodes, which are also the seed nodes.
     initial_members: NodeId,
     safety: Arc<Mutex<RaftSafety>>,
+    pub decisions: Arc<Mutex<Decisions>>,
 }
 
 /// A slot in the cluster. It keeps its machine when its member is replaced.
@@ -43,6 +45,7 @@ pub struct Node {
     pub machine: Machine,
     pub caller: Arc<ServerClient>,
     state: Arc<Mutex<NodeState>>,
+    config: Mutex<Option<Config>>,
 }
 
 #[derive(Default)]
@@ -64,6 +67,7 @@ impl Node {
         test: &Process,
         id: NodeId,
         safety: &Arc<Mutex<RaftSafety>>,
+        decisions: &Arc<Mutex<Decisions>>,
     ) -> Self {
         let machine = simulation.add_machine(&format!("server {id}"));
         let access = Access::in_env(Some(test.client_env()));
@@ -71,11 +75,15 @@ impl Node {
             ServerClient::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap(),
         );
         let state = Arc::new(Mutex::new(NodeState { member: id, ..NodeState::default() }));
-        let node = Self { machine: machine.clone(), caller, state: state.clone() };
+        let config = Mutex::default();
+        let node = Self { machine: machine.clone(), caller, state: state.clone(), config };
+        let decisions = decisions.clone();
         let safety = safety.clone();
         simulation.always(move || {
             let member = lock(&state).member;
-            lock(&safety).observe(member, insight(&machine, &state))
+            let Some(insight) = insight(&machine, &state) else { return Ok(()) };
+            lock(&decisions).observe(id, member, &insight);
+            lock(&safety).observe(member, insight)
         });
         node
     }
@@ -83,6 +91,11 @@ impl Node {
     /// Returns the node id of the member that currently occupies this slot.
     pub fn member(&self) -> NodeId {
         lock(&self.state).member
+    }
+
+    /// Returns the settings of the last start.
+    pub fn config(&self) -> Config {
+        lock(&self.config).clone().expect("the node has been started")
     }
 
     pub fn peer_address(&self) -> SocketAddr {
@@ -145,9 +158,10 @@ impl Cluster {
         configure: impl Fn(&mut Config) + Send + Sync + 'static,
     ) -> Self {
         let safety = Arc::default();
+        let decisions = Arc::default();
         let initial_members = count as NodeId;
         let nodes = (1..=initial_members)
-            .map(|id| (id, Node::new(simulation, test, id, &safety)))
+            .map(|id| (id, Node::new(simulation, test, id, &safety, &decisions)))
             .collect::<BTreeMap<_, _>>();
         let client = client_of(
             &nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(),
@@ -160,6 +174,7 @@ impl Cluster {
             configure: Arc::new(configure),
             initial_members,
             safety,
+            decisions,
         }
     }
 
@@ -167,7 +182,7 @@ impl Cluster {
     /// id unless a member has been replaced before.
     pub fn grow(&mut self, test: &Process) -> NodeId {
         let id = self.nodes.len() as NodeId + 1;
-        self.nodes.insert(id, Node::new(&self.simulation, test, id, &self.safety));
+        self.nodes.insert(id, Node::new(&self.simulation, test, id, &self.safety, &self.decisions));
         self.start(id);
         id
     }
@@ -201,6 +216,13 @@ impl Cluster {
         self.start_with(id, |_| {});
     }
 
+    /// Starts a node with the settings of its last start, unless it has a process.
+    pub fn restart(&self, id: NodeId) {
+        if !self.nodes[&id].machine.is_alive() {
+            self.start_with(id, |config| *config = self.nodes[&id].config());
+        }
+    }
+
     /// Like `start`, with other settings for this one start.
     pub fn start_with(&self, id: NodeId, configure: impl FnOnce(&mut Config)) {
         let node = &self.nodes[&id];
@@ -221,6 +243,7 @@ impl Cluster {
         let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
         (self.configure)(&mut config);
         configure(&mut config);
+        *lock(&node.config) = Some(config.clone());
         let member = node.member();
         *lock(&node.state) = NodeState { member, ..NodeState::default() };
         lock(&self.safety).note_start(member);
@@ -298,6 +321,16 @@ impl Cluster {
     /// Allows several clusters and copies of nodes, whose logs cannot be compared by their ids.
     pub fn disable_raft_checks(&self) {
         lock(&self.safety).is_disabled = true;
+    }
+
+    /// Returns the highest revision of `cp` that any node has applied.
+    pub fn committed_revision(&self) -> u64 {
+        lock(&self.safety).tables.last_key_value().map_or(0, |(revision, _)| *revision)
+    }
+
+    /// Returns the table of `cp` at a revision, if a node has had it at the end of a step.
+    pub fn table_at(&self, revision: u64) -> Option<Table> {
+        lock(&self.safety).tables.get(&revision).cloned()
     }
 
     pub fn coverage(&self) -> Coverage {

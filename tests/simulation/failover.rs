@@ -15,6 +15,7 @@ use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, POLL_PERIOD};
+use crate::faults::{ActiveFaults, Disruption, Fault, Target};
 use crate::machines::Random;
 
 /// The time that a failover may take with fast disks.
@@ -25,17 +26,10 @@ const SYNCS_MAX: u64 = 20;
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 const TTL_MS: u64 = 60_000;
 
-#[derive(Clone, Copy, Debug)]
-pub enum LeaderFault {
-    Kill,
-    Pause,
-    HangDisk,
-}
-
 /// A leader failure in a cluster whose only other faults are slow disks.
 #[derive(Clone, Copy, Debug)]
 pub struct Failover {
-    pub fault: LeaderFault,
+    pub fault: Disruption,
     /// The sync latency of each follower during the failover, in node order.
     pub sync_delays_ms: [u64; 4],
 }
@@ -43,7 +37,7 @@ pub struct Failover {
 impl Failover {
     pub fn draw(random: &mut Random) -> Self {
         let fault =
-            *[LeaderFault::Kill, LeaderFault::Pause, LeaderFault::HangDisk].choose(random).unwrap();
+            *[Disruption::Kill, Disruption::Pause, Disruption::HangDisk].choose(random).unwrap();
         let delays = [0..=0, 400..=500, 0..=600].choose(random).unwrap().clone();
         Self { fault, sync_delays_ms: std::array::from_fn(|_| random.random_range(delays.clone())) }
     }
@@ -68,12 +62,7 @@ impl Failover {
             cluster.nodes[id].machine.change_disk(|disk| disk.sync_delay_ms = delay_ms);
             slowest_ms = slowest_ms.max(delay_ms);
         }
-        let machine = &cluster.nodes[&leader].machine;
-        match self.fault {
-            LeaderFault::Kill => machine.kill(),
-            LeaderFault::Pause => machine.set_paused(true),
-            LeaderFault::HangDisk => machine.change_disk(|disk| disk.hangs = true),
-        }
+        ActiveFaults::new(cluster).begin(Fault::new(self.fault, Target::Server(leader))).await;
         let bound = FAILOVER_TIMEOUT + Duration::from_millis(SYNCS_MAX * slowest_ms);
         try_join_all(followers.iter().map(|id| serves_within(bound, cluster, *id, &lease))).await?;
         Ok(leadership(cluster).await.1 - term)

@@ -13,7 +13,8 @@ use tokio::time::sleep;
 
 use self::Trial::{BulkOutages, Failing, Lifecycle, Outages, Referee, Script};
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
-use crate::failover::{Failover, LeaderFault};
+use crate::failover::Failover;
+use crate::faults::Disruption;
 use crate::machines::simulate;
 use crate::run::Run;
 use crate::scenario::{Scenario, plan};
@@ -32,7 +33,7 @@ enum Trial {
     /// Whole runs with these kinds of fault.
     Referee(Mode, &'static str),
     /// Only the final failover of a seed, with this sync latency in milliseconds.
-    Failing(LeaderFault, u64),
+    Failing(Disruption, u64),
     /// Only the outage phase of ordinary seeds.
     Outages,
     /// The same, but always with a bulk writer, and with disks that are too large to limit it.
@@ -66,11 +67,11 @@ macro_rules! bugs {
 
 bugs! {
     a_leader_that_stays_with_a_hanging_disk_is_found:
-        "never-resign", Failing(LeaderFault::HangDisk, 0), "no write";
+        "never-resign", Failing(Disruption::HangDisk, 0), "no write";
     elections_that_outrun_slow_disks_are_found:
-        "fixed-election-time", Failing(LeaderFault::Kill, 450), "no write";
+        "fixed-election-time", Failing(Disruption::Kill, 450), "no write";
     a_keep_alive_that_waits_for_a_frozen_leader_is_found:
-        "wait-for-old-leader", Failing(LeaderFault::Pause, 0), "no keep-alive";
+        "wait-for-old-leader", Failing(Disruption::Pause, 0), "no keep-alive";
     a_voter_that_campaigns_against_its_candidate_is_found:
         "forget-unsaved-vote", Script(ScriptName::ElectionWithUnevenDisks), "terms";
     two_owners_after_a_heal_are_found:
@@ -168,6 +169,7 @@ impl Trial {
             // The referee does not check leases under clock drift.
             drift_ppm_max: 0,
             has_resets: false,
+            has_api_workload: false,
             outages: None,
             last_table_bytes: None,
             failover: None,
@@ -226,7 +228,7 @@ fn play(
 /// The first candidate has a fast disk. The other nodes' turns to campaign come while they are
 /// still persisting their votes.
 async fn election_with_uneven_disks(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
-    let terms = Failover { fault: LeaderFault::Kill, sync_delays_ms: [0, 200, 600, 600] }
+    let terms = Failover { fault: Disruption::Kill, sync_delays_ms: [0, 200, 600, 600] }
         .check(cluster)
         .await?;
     ensure!(terms == 1, "one election took {terms} terms");

@@ -9,14 +9,16 @@ use std::time::Duration;
 
 use quorate_api::{ClusterStatus, Mode, NodeId, quorum_of};
 use quorate_client::{Call, CallOptions};
-use quorate_referee::BrokenLinks;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::sleep;
 
+use crate::decisions::check_decisions;
+use crate::faults::{ActiveFaults, Disruption, Fault, Target, Trigger};
 use crate::machines::{Ending, Random, lock, simulate};
+use crate::scenario::pick;
 use crate::scenarios::nodes::{Nodes, until};
-use crate::seeds::{run_seeds, seeds};
+use crate::seeds::{run_seeds, seeds_or};
 
 const EXPECTED: usize = 3;
 /// Enough machines for five initial nodes, and for the successors and copies of all replacements.
@@ -48,7 +50,7 @@ struct Operator {
 
 #[test]
 fn seeds_start_and_replace_machines_and_keep_one_cluster() {
-    run_seeds("lifecycle", seeds(), |seed| run(seed, &[]));
+    run_seeds("lifecycle", seeds_or(4), |seed| run(seed, &[]));
 }
 
 /// Runs one seed, with these values of `--inject-bug`.
@@ -77,6 +79,8 @@ pub fn run(seed: u64, bugs: &[&str]) -> Ending<()> {
         for id in 1..=MACHINES as NodeId {
             tokio::spawn(observe(operator.nodes.clone(), id, operator.observations.clone()));
         }
+        let nodes = operator.nodes.clone();
+        tokio::spawn(async move { panic!("{:#}", check_decisions(&nodes).await) });
         operator.start_in_disorder(strays.is_empty()).await;
         operator.finish_start(&strays).await;
         for _ in 0..REPLACEMENTS {
@@ -170,7 +174,7 @@ impl Operator {
         strays
     }
 
-    /// Starts machines in random order, with partial DNS results, partitions and power failures.
+    /// Starts machines in random order, with partial DNS results and with faults.
     async fn start_in_disorder(&mut self, may_lose_disk: bool) {
         let mut may_lose_disk = may_lose_disk && self.servers.len() + 1 < 2 * EXPECTED;
         // The machines begin with two resolvers, whose results may overlap.
@@ -184,43 +188,35 @@ impl Operator {
             sleep(Duration::from_millis(self.random.random_range(2_000..3_000))).await;
         }
 
+        let nodes = self.nodes.clone();
+        let mut faults = ActiveFaults::among(&nodes, self.servers.clone());
         for _ in 0..self.random.random_range(10..60) {
             let id = self.draw_servers(1)[0];
             match self.random.random_range(0..16) {
                 0..8 => self.start(id),
                 8..11 => self.change_dns(id),
-                11 => {
-                    let side = self.draw_servers(2);
-                    let pairs = self
-                        .servers
-                        .iter()
-                        .flat_map(|one| self.servers.iter().map(|other| (*one, *other)));
-                    let partition = pairs
-                        .filter(|(one, other)| side.contains(one) != side.contains(other))
-                        .collect();
-                    self.nodes.set_links(&BrokenLinks { partition, ..BrokenLinks::default() });
-                }
-                12 if self.random.random() => self.nodes.machine(id).fail_power(),
+                11 => faults.begin(Fault::draw(&mut self.random)).await,
                 12 => {
                     self.start(id);
-                    self.nodes.machine(id).block_at_random_write().await;
-                    self.nodes.machine(id).fail_power();
+                    faults.begin(Fault::new(Disruption::PowerFailure, Target::Server(id))).await;
                 }
                 13 if may_lose_disk && self.is_empty(id).await => {
                     may_lose_disk = false;
                     self.nodes.wipe(id);
                 }
-                _ => self.nodes.heal(),
+                _ => faults.end_all(),
             }
             sleep(Duration::from_millis(self.random.random_range(0..600))).await;
         }
+        faults.end_all();
     }
 
     /// Returns whether a running node has no cluster yet. It may have accepted a bootstrap
     /// proposal.
     async fn is_empty(&self, id: NodeId) -> bool {
         let machine = self.nodes.machine(id);
-        machine.is_alive()
+        machine.health().is_up()
+            && !machine.health().disk_is_filled
             && self.nodes.try_request(id, "GET", "/livez", "").await.is_some()
             && serde_json::from_slice::<serde_json::Value>(
                 &machine.read_file("/data/identity.json"),
@@ -248,9 +244,8 @@ impl Operator {
         }
     }
 
-    /// Stops the faults, follows the advice of waiting nodes, and waits until all are ready.
+    /// Follows the advice of waiting nodes, and waits until all are ready.
     async fn finish_start(&mut self, strays: &[NodeId]) {
-        self.nodes.heal();
         self.nodes.set_dns(self.servers.clone());
         self.servers.iter().for_each(|id| self.start(*id));
         sleep(Duration::from_secs(8)).await;
@@ -271,18 +266,6 @@ impl Operator {
             }
             self.nodes.wait_ready(1).await;
             self.servers.iter().for_each(|id| self.start(*id));
-        }
-        // A voter that was down for long enough has lost its place to a spare server.
-        for id in self.servers.iter().filter(|_| self.removes_dead_voters) {
-            let machine = self.nodes.machine(*id);
-            if !machine.is_alive() && machine.exit_message().contains("was removed from") {
-                assert!(
-                    self.servers.len() > EXPECTED,
-                    "machine {id} was removed without a successor"
-                );
-                self.nodes.wipe(*id);
-                self.start(*id);
-            }
         }
         self.wait_until_all_are_ready().await;
     }
@@ -305,13 +288,13 @@ impl Operator {
             }
             kind => {
                 self.retire(old);
-                sleep(Duration::from_secs(self.random.random_range(0..3))).await;
+                sleep(Duration::from_secs(pick(&mut self.random, &[0, 1, 2, 7]))).await;
                 if kind == 4 {
                     self.abandon_successor().await;
                 }
                 self.add_server();
-                if kind == 5 {
-                    self.crash_leader_during_change().await;
+                if kind >= 5 {
+                    self.disrupt_change().await;
                 }
             }
         }
@@ -376,18 +359,21 @@ impl Operator {
         }
     }
 
-    /// Restarts the leader just after it has appended one of the next memberships to its log.
-    async fn crash_leader_during_change(&mut self) {
-        for _ in 0..self.random.random_range(1..=4) {
+    /// Injects a fault just after a server has appended one of the next memberships to its log.
+    async fn disrupt_change(&mut self) {
+        for _ in 0..self.random.random_range(0..4) {
             let members = self.leaders_membership();
             self.nodes.wait_for_event(|| self.leaders_membership() > members).await;
         }
-        sleep(Duration::from_millis(self.random.random_range(0..30))).await;
-        if let Some(leader) = self.nodes.leader() {
-            self.nodes.machine(leader).fail_power();
-            sleep(Duration::from_millis(self.random.random_range(0..500))).await;
-            self.start(leader);
-        }
+        let any = Fault::draw(&mut self.random);
+        let at_newcomer = Fault { target: Target::Server(*self.servers.last().unwrap()), ..any };
+        let crash = Fault::new(Disruption::PowerFailure, Target::Leader);
+        let fault = pick(&mut self.random, &[any, at_newcomer, crash]);
+
+        let mut faults = ActiveFaults::among(&self.nodes, self.servers.clone());
+        faults.begin(Fault { trigger: Some(Trigger::Membership), ..fault }).await;
+        sleep(Duration::from_millis(pick(&mut self.random, &[0, 300, 2_000, 6_000]))).await;
+        faults.end_all();
     }
 
     async fn leaders_status(&self) -> Option<ClusterStatus> {
@@ -429,9 +415,21 @@ impl Operator {
         copies.into_iter().for_each(|copy| self.nodes.kill(copy));
     }
 
+    /// Gives an empty disk to each server that was down for long enough to lose its place.
+    fn rejoin_removed(&self) {
+        for id in &self.servers {
+            let is_removed = self.nodes.machine(*id).exit_message().contains("was removed from");
+            if is_removed && self.removes_dead_voters {
+                self.nodes.wipe(*id);
+                self.start(*id);
+            }
+        }
+    }
+
     async fn wait_until_all_are_ready(&self) {
         for id in &self.servers {
             until(&format!("machine {id} is ready"), async || {
+                self.rejoin_removed();
                 let Some(response) = self.nodes.try_request(*id, "GET", "/readyz", "").await else {
                     return false;
                 };

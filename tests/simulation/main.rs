@@ -4,8 +4,10 @@
 //! - [`machines`]: the simulated environment
 //! - [`cluster`], [`safety`]: real nodes in that environment, and the invariants checked after each
 //!   step
+//! - [`faults`], [`truth`]: the faults that all families of seeds draw, and what still works
+//! - [`decisions`]: the changes of membership, compared with that truth
 //! - [`scenario`]: the settings and faults that are derived from a seed
-//! - [`system`], [`candidates`], [`metas`]: the cluster under the referee, and under real clients
+//! - [`system`], [`candidates`], [`api`]: the cluster under the referee, and under real clients
 //! - [`outages`]: overlapping faults, with checks of progress and limits while they last
 //! - [`full_registry`]: the check that locks and members fit into a full registry
 //! - [`failover`]: the liveness check at the end of some runs
@@ -26,9 +28,12 @@ compile_error!(
      rustflags in the environment or in your Cargo configuration, add that flag there"
 );
 
+mod api;
 mod candidates;
 mod cluster;
+mod decisions;
 mod failover;
+mod faults;
 mod feed;
 mod full_registry;
 mod gray;
@@ -37,7 +42,6 @@ mod lifecycle;
 mod link_fault;
 mod machines;
 mod matrix;
-mod metas;
 mod openraft_assumptions;
 mod outages;
 mod recipes;
@@ -47,3 +51,4 @@ mod scenario;
 mod scenarios;
 mod seeds;
 mod system;
+mod truth;

@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::candidates::{DRIFT_PPM_MAX, TTL, disturb, set_links};
 use crate::cluster::client_of;
+use crate::faults::{ActiveFaults, Fault};
 use crate::machines::{Ending, LinkState, Machine, Process, Random, Simulation, lock, simulate};
 use crate::scenarios::nodes::{Nodes, until};
-use crate::seeds::{few_seeds, run_seeds};
+use crate::seeds::{run_seeds, seeds_or};
 
 const WORKERS: usize = 4;
 const SHARDS: usize = 6;
@@ -185,29 +186,26 @@ async fn update_config(client: Client, observed: Shared) {
     }
 }
 
-/// Repeatedly kills a worker, kills a server or partitions a server.
-async fn kill_and_partition(
-    nodes: &Nodes,
+/// Repeatedly kills a worker, or replaces the fault of the servers.
+async fn inject_faults(
+    mut faults: ActiveFaults<'_>,
     workers: &[Machine],
     start: impl Fn(usize),
     mut random: Random,
 ) {
-    loop {
-        sleep(TTL.mul_f64(random.random_range(0.5..2.0))).await;
-        let server = random.random_range(1..=3);
-        let worker = random.random_range(0..WORKERS);
-        match random.random_range(0..3) {
-            0 => {
-                workers[worker].kill();
-                start(worker);
-            }
-            1 => {
-                nodes.kill(server);
-                nodes.start(server);
-            }
-            _ => nodes.isolate(server),
+    let end = Instant::now() + FAULTS_DURATION;
+    while Instant::now() < end {
+        if random.random_ratio(1, 3) {
+            let worker = random.random_range(0..WORKERS);
+            workers[worker].kill();
+            start(worker);
+        } else {
+            faults.end_all();
+            faults.begin(Fault::draw(&mut random)).await;
         }
+        sleep(TTL.mul_f64(random.random_range(0.5..2.0))).await;
     }
+    faults.end_all();
 }
 
 async fn run_workload(simulation: Simulation, test: Process, bug: Option<InjectedBug>) {
@@ -248,10 +246,8 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
         _ = join_all(
             workers.iter().map(|worker| disturb(&*nodes, worker.clone(), simulation.fork())),
         ) => {}
-        () = kill_and_partition(&nodes, &workers, start, random) => {}
-        () = sleep(FAULTS_DURATION) => {}
+        () = inject_faults(ActiveFaults::new(&nodes), &workers, start, random) => {}
     }
-    nodes.heal();
     for worker in &workers {
         worker.set_paused(false);
         set_links(&nodes, worker, LinkState::default());
@@ -290,7 +286,7 @@ fn run(seed: u64, bug: Option<InjectedBug>) -> Ending<()> {
 
 #[test]
 fn seeds_share_permits_shards_and_a_configuration() {
-    run_seeds("recipes", few_seeds(), |seed| run(seed, None));
+    run_seeds("recipes", seeds_or(2), |seed| run(seed, None));
 }
 
 #[test]

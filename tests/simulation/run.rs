@@ -1,9 +1,11 @@
 //! Runs and checks one scenario, and shrinks and reports it if it fails.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use quorate_api::Mode;
 use quorate_referee::{
     CheckedRuns, Comparison, Entrant, RunSet, Settings, Verdict, check_runs, compare, write_report,
@@ -12,10 +14,13 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::api::ApiWorkload;
 use crate::candidates::Candidates;
+use crate::cluster::Cluster;
+use crate::decisions::check_decisions;
+use crate::faults::{ActiveFaults, Disruption, Fault, Target};
 use crate::full_registry;
-use crate::machines::{Ending, Process, Simulation, simulate};
-use crate::metas::MetaWriter;
+use crate::machines::{Dialler, Ending, Process, Simulation, simulate};
 use crate::safety::Coverage;
 use crate::scenario::Scenario;
 use crate::system::SimulatedSystem;
@@ -32,6 +37,8 @@ pub struct Run {
     /// The referee's verdicts, or `None` if the run was aborted.
     pub checked: Option<CheckedRuns>,
     pub coverage: Coverage,
+    /// The routes and options of the API that the run has sent.
+    pub sent: BTreeSet<String>,
     pub simulated: Duration,
     pub trace: Vec<String>,
     pub digest: u64,
@@ -42,9 +49,10 @@ pub struct Run {
 impl Run {
     pub fn of(scenario: &Scenario) -> Self {
         let files = tempfile::tempdir().unwrap();
+        let mut sent = BTreeSet::new();
         let Ending { result, simulated, trace, digest } =
             simulate(scenario.seed, async |simulation, test| {
-                run_workload(scenario, &simulation, &test, files.path()).await
+                run_workload(scenario, &simulation, &test, files.path(), &mut sent).await
             });
         let (failure, checked, coverage) =
             match result.and_then(|result| result.map_err(|error| format!("{error:#}"))) {
@@ -54,7 +62,7 @@ impl Run {
                 }
                 Err(error) => (Some(error), None, Coverage::default()),
             };
-        Self { failure, checked, coverage, simulated, trace, digest, files }
+        Self { failure, checked, coverage, sent, simulated, trace, digest, files }
     }
 
     /// Returns the first check that the referee could not decide, for example for lack of cases.
@@ -105,6 +113,7 @@ async fn run_workload(
     simulation: &Simulation,
     test: &Process,
     out: &Path,
+    sent: &mut BTreeSet<String>,
 ) -> anyhow::Result<(RunSet, Coverage)> {
     let system = SimulatedSystem::new(simulation, test, scenario).await?;
     let cluster = system.cluster.clone();
@@ -112,7 +121,9 @@ async fn run_workload(
     let other_mode = if scenario.mode == Mode::Cp { Mode::Ap } else { Mode::Cp };
     let candidates = Candidates::start(&cluster, other_mode);
     let heals = scenario.plan.faults.iter().all(|fault| fault.until_ms.is_some());
-    let metas = heals.then(|| MetaWriter::start(&cluster, test, other_mode));
+    let has_workload = heals && scenario.has_api_workload;
+    let start_workload = |mode| has_workload.then(|| ApiWorkload::start(&cluster, test, mode));
+    let mut workloads = Vec::from_iter(start_workload(other_mode));
     let comparison = Comparison {
         entrants: vec![Entrant { system: Box::new(system), decides: true }],
         skipped: Vec::new(),
@@ -135,18 +146,19 @@ async fn run_workload(
     let set = tokio::select! {
         biased;
         set = compare(comparison, stopped, &|_, _| {}) => set?,
-        never = reset_connections(simulation), if scenario.has_resets => never,
+        error = check_decisions(&cluster) => return Err(error),
+        never = reset_connections(&cluster), if scenario.has_resets => never,
     };
     if let Some(outages) = &scenario.outages {
+        workloads.extend(start_workload(scenario.mode));
         outages.check(&cluster, scenario.memory).await?;
     }
     // In `ap`, each side of a permanent partition has its own holder.
     if other_mode == Mode::Cp || heals {
         candidates.check_one_holder(&cluster).await?;
     }
-    if let Some(metas) = metas {
-        metas.check_agreement().await?;
-    }
+    let accepted = try_join_all(workloads.into_iter().map(ApiWorkload::finish)).await?;
+    sent.extend(accepted.into_iter().flatten());
     if let Some(table_bytes) = scenario.last_table_bytes {
         full_registry::check(&cluster, table_bytes).await?;
     }
@@ -158,11 +170,12 @@ async fn run_workload(
     Ok((set, coverage))
 }
 
-async fn reset_connections(simulation: &Simulation) -> RunSet {
-    let mut random = simulation.fork();
+async fn reset_connections(cluster: &Cluster) -> RunSet {
+    let reset = Fault::new(Disruption::ResetConnection(Dialler::Peer), Target::Any);
+    let mut random = cluster.simulation.fork();
     loop {
         sleep(Duration::from_millis(random.random_range(1..1_000))).await;
-        simulation.reset_connection();
+        ActiveFaults::new(cluster).begin(reset).await;
     }
 }
 

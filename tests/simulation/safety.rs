@@ -13,8 +13,10 @@ pub struct RaftSafety {
     pub is_disabled: bool,
     /// The leader of each term.
     leaders: BTreeMap<u64, NodeId>,
-    /// For each observed applied index: the log entry, the resulting table, and the observed node.
-    applied: BTreeMap<u64, (LogId, Table, NodeId)>,
+    /// For each observed applied index: the first node that was seen there, and its state.
+    applied: BTreeMap<u64, (NodeId, RaftInsight)>,
+    /// The same tables by their revision.
+    pub tables: BTreeMap<u64, Table>,
     /// The last entry that each member has applied, in any of its processes.
     last_applied: BTreeMap<NodeId, LogId>,
     /// The last observed state of each member's current process.
@@ -37,11 +39,11 @@ impl RaftSafety {
         self.seen.remove(&member);
     }
 
-    pub fn observe(&mut self, member: NodeId, insight: Option<RaftInsight>) -> Result<(), String> {
-        let insight = insight.filter(|_| !self.is_disabled);
-        let Some(RaftInsight { leads, last, applied, table, snapshots_sent, .. }) = insight else {
+    pub fn observe(&mut self, member: NodeId, insight: RaftInsight) -> Result<(), String> {
+        if self.is_disabled {
             return Ok(());
-        };
+        }
+        let RaftInsight { leads, last, applied, snapshots_sent, .. } = insight;
         let (applied_before, sent_before) =
             self.seen.insert(member, (applied, snapshots_sent)).unwrap_or_default();
         self.snapshots_sent += snapshots_sent - sent_before;
@@ -53,8 +55,10 @@ impl RaftSafety {
                 "server {member} has gone back from {applied_before:?} to {applied:?}"
             ));
         }
-        if let Some(applied) = applied.filter(|_| applied != applied_before) {
-            self.check_table(member, applied, table)?;
+        if applied != applied_before
+            && let Some(applied) = applied
+        {
+            self.check_state(member, applied, insight)?;
             // A snapshot is in the table a moment before the log is purged up to it.
             if Some(applied) <= last {
                 self.last_applied
@@ -92,7 +96,7 @@ impl RaftSafety {
             Entry::Vacant(new) => new.insert(member),
         };
         // A node that learns late that it has won may lack entries that a later leader committed.
-        let committed = self.applied.values().next_back().map(|(id, ..)| *id);
+        let committed = self.applied.values().next_back().and_then(|(_, state)| state.applied);
         let is_latest = self.leaders.last_key_value().is_some_and(|(latest, _)| *latest == term);
         if is_latest && last.map(|last| last.index()) < committed.map(|committed| committed.index())
         {
@@ -103,24 +107,21 @@ impl RaftSafety {
         Ok(())
     }
 
-    fn check_table(&mut self, member: NodeId, applied: LogId, table: Table) -> Result<(), String> {
-        match self.applied.entry(applied.index()) {
-            Entry::Vacant(new) => drop(new.insert((applied, table, member))),
-            Entry::Occupied(known) => {
-                let (other_id, other_table, other) = known.get();
-                if *other_id != applied {
-                    return Err(format!(
-                        "server {member} has applied {applied}, and server {other} {other_id}"
-                    ));
-                }
-                if *other_table != table {
-                    return Err(format!(
-                        "nodes {other} and {member} have different tables at {applied}"
-                    ));
-                }
-            }
+    fn check_state(&mut self, member: NodeId, at: LogId, state: RaftInsight) -> Result<(), String> {
+        let Some((other, known)) = self.applied.get(&at.index()) else {
+            self.tables.insert(state.table.revision(), state.table.clone());
+            self.applied.insert(at.index(), (member, state));
+            return Ok(());
+        };
+        let parts = [
+            ("log entries", known.applied == state.applied),
+            ("tables", known.table == state.table),
+            ("members or removed nodes", known.membership == state.membership),
+        ];
+        match parts.into_iter().find(|(_, is_equal)| !is_equal) {
+            Some((part, _)) => Err(format!("nodes {other} and {member} have other {part} at {at}")),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     pub fn coverage(&self) -> Coverage {

@@ -36,6 +36,8 @@ pub struct Scenario {
     pub drift_ppm_max: i64,
     /// True if connections between nodes are occasionally reset.
     pub has_resets: bool,
+    /// True if a client uses the whole API, provided that no fault is permanent.
+    pub has_api_workload: bool,
     /// The memory budget of each node in bytes, and the size of each disk if it is small.
     pub memory: usize,
     pub disk_size: Option<u64>,
@@ -83,6 +85,7 @@ impl Scenario {
             watch_history: pick(random, &[20, 200, 100_000]),
             drift_ppm_max: pick(random, &[0, 0, 0, 20_000]),
             has_resets: random.random_ratio(1, 4),
+            has_api_workload: true,
             failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),
             memory: pick(random, &[192 << 20, 1 << 30]),
             disk_size: pick(random, &[None, Some(64 << 20), Some(100 << 20)]),
@@ -118,6 +121,7 @@ impl Scenario {
         add(self.disk_size.is_some(), &|it| it.disk_size = None);
         add(self.failover.is_some(), &|it| it.failover = None);
         add(self.last_table_bytes.is_some(), &|it| it.last_table_bytes = None);
+        add(self.has_api_workload, &|it| it.has_api_workload = false);
         add(self.has_resets, &|it| it.has_resets = false);
         add(self.drift_ppm_max > 0, &|it| it.drift_ppm_max = 0);
         add(self.thresholds.is_some(), &|it| it.thresholds = None);

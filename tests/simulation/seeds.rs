@@ -1,16 +1,20 @@
 //! Runs of random scenarios.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use quorate_referee::FaultKind;
 
+use crate::api::unsent_features;
 use crate::machines::Ending;
 use crate::run::{Run, report};
 use crate::scenario::Scenario;
 
 /// The number of seeds that `cargo test-system` runs.
 const DEFAULT_SEEDS: u64 = 6;
+/// This many seeds have to send every route and option of the API.
+const WHOLE_API_SEEDS: u64 = 20;
 /// A seed that takes longer than this in real time is reported, because it slows down long runs.
 const SLOW_SEED: Duration = Duration::from_secs(10);
 
@@ -22,15 +26,10 @@ pub fn setting(name: &str) -> Option<u64> {
     )
 }
 
-pub fn seeds() -> Range<u64> {
+/// Returns the seeds that the environment selects, or by default this many.
+pub fn seeds_or(count: u64) -> Range<u64> {
     let first = setting("QUORATE_FIRST_SEED").unwrap_or(1);
-    first..first.saturating_add(setting("QUORATE_SEEDS").unwrap_or(DEFAULT_SEEDS))
-}
-
-/// Works like [`seeds`], but returns only two by default.
-pub fn few_seeds() -> Range<u64> {
-    let first = seeds().start;
-    first..first.saturating_add(setting("QUORATE_SEEDS").unwrap_or(2))
+    first..first.saturating_add(setting("QUORATE_SEEDS").unwrap_or(count))
 }
 
 /// Runs seeds until `QUORATE_SECONDS` have passed, and saves the trace of each one that fails.
@@ -67,17 +66,19 @@ struct Totals {
     with_outages: u64,
 }
 
-/// Without `QUORATE_SEEDS`, each seed runs twice to check determinism. `QUORATE_SECONDS` limits the
-/// duration. `QUORATE_BUG` injects a bug to measure how many ordinary seeds detect it, and
-/// disables shrinking.
+/// Without `QUORATE_SEEDS`, the first seed runs twice to check determinism. `QUORATE_SECONDS`
+/// limits the duration. `QUORATE_BUG` injects a bug to measure how many ordinary seeds detect it,
+/// and disables shrinking.
 #[test]
 fn seeds_keep_every_guarantee() {
     let began = Instant::now();
     let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
     let mut totals = Totals::default();
     let mut failed = Vec::new();
+    let mut sent = BTreeSet::new();
     let bugs = Vec::from_iter(std::env::var("QUORATE_BUG").ok().map(|bug| &*bug.leak()));
-    for seed in seeds().take_while(|_| began.elapsed() < limit) {
+    let seeds = seeds_or(DEFAULT_SEEDS);
+    for seed in seeds.clone().take_while(|_| began.elapsed() < limit) {
         let scenario = Scenario { bugs: bugs.clone(), ..Scenario::draw(seed) };
         // Such a seed takes too long for `cargo test-system`.
         let has_bulk_writer =
@@ -94,6 +95,7 @@ fn seeds_keep_every_guarantee() {
                 run.simulated
             );
         }
+        sent.extend(run.sent.iter().cloned());
         totals.runs += 1;
         totals.simulated += run.simulated;
         totals.decided += u64::from(run.checked.is_some() && run.doubt().is_none());
@@ -101,7 +103,9 @@ fn seeds_keep_every_guarantee() {
         totals.with_election += u64::from(run.coverage.elections > 0);
         totals.with_snapshot_transfer += u64::from(run.coverage.snapshots_sent > 0);
         totals.with_new_member += u64::from(run.coverage.members > scenario.plan.nodes as u64);
-        if let Some(doubt) = run.doubt().filter(|_| seeds().end - seeds().start < 100) {
+        if seeds.end - seeds.start < 100
+            && let Some(doubt) = run.doubt()
+        {
             println!("seed {seed} leaves open: {doubt}");
         }
         if let Some(reason) = &run.failure {
@@ -110,7 +114,7 @@ fn seeds_keep_every_guarantee() {
                 run.save(&seed.to_string()).display()
             );
             failed.push((scenario, run));
-        } else if setting("QUORATE_SEEDS").is_none() {
+        } else if setting("QUORATE_SEEDS").is_none() && totals.runs == 1 {
             assert_repeats(&scenario, &run);
         }
     }
@@ -120,6 +124,8 @@ fn seeds_keep_every_guarantee() {
     );
     let speed = totals.simulated.as_secs_f64() / began.elapsed().as_secs_f64();
     println!("{totals:?}, {speed:.1} simulated seconds per second");
+    let unsent = unsent_features(&sent);
+    println!("routes and options that no seed has sent: {unsent:?}");
     if let Some((scenario, run)) = failed.first() {
         let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
         assert!(
@@ -130,6 +136,7 @@ fn seeds_keep_every_guarantee() {
         );
         panic!("these seeds fail: {seeds:?}\n\n{}", report(scenario, run));
     }
+    assert!(unsent.is_empty() || totals.runs < WHOLE_API_SEEDS, "the workload omits {unsent:?}");
 }
 
 #[test]

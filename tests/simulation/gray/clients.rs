@@ -10,7 +10,7 @@ use quorate_client::{Call, CallOptions, Client, Election, Group};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::faults::Deployment;
+use super::deployment::Deployment;
 use crate::cluster::client_of;
 use crate::machines::lock;
 use crate::scenarios::nodes::Nodes;

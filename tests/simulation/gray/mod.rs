@@ -4,11 +4,11 @@
 //! or service may be lost then (protocol T14), and a healthy cluster must get a yes. The referee
 //! cannot run these seeds, because its time limits assume short round trips.
 //!
-//! - [`faults`]: distances, budgets, and the faults
+//! - [`deployment`]: distances and budgets
 //! - [`clients`]: a lock holder, services, and a writer
 
 pub mod clients;
-mod faults;
+mod deployment;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,22 +21,23 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::clients::{Clients, LARGE_LEN, TTL, registration};
-use self::faults::{Deployment, GrayFault, MIB};
+use self::deployment::{Deployment, MIB};
+use crate::faults::{ActiveFaults, Disruption, Fault, Target};
+use crate::link_fault::Lost;
 use crate::machines::{NameServers, Process, Random, Simulation, simulate};
 use crate::scenarios::nodes::{Nodes, until};
-use crate::seeds::{few_seeds, run_seeds};
+use crate::seeds::{run_seeds, seeds_or};
+use crate::truth::Truth;
 
 const EPISODES: usize = 4;
 /// The time within which a healthy cluster gets a yes, and accepts a write.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for a write that waits for the longest stall of a leader (protocol C18).
-const STALL_TIMEOUT: Duration = Duration::from_secs(100);
 /// The time within which a write reaches all servers of a healthy cluster.
 const REPLICATED_AFTER: Duration = Duration::from_secs(5);
 
 #[test]
 fn seeds_survive_gray_failures_and_routine_restarts() {
-    run_seeds("gray", few_seeds(), |seed| simulate(seed, run));
+    run_seeds("gray", seeds_or(2), |seed| simulate(seed, run));
 }
 
 async fn run(simulation: Simulation, test: Process) {
@@ -77,13 +78,26 @@ fn start(nodes: &Nodes, deployment: &Deployment, id: NodeId) {
     });
 }
 
+/// Draws a fault that leaves the heartbeats intact, and so costs the clients nothing by itself.
+fn draw_gray_fault(random: &mut Random) -> Fault {
+    loop {
+        let fault = Fault::draw(random);
+        match (fault.disruption, fault.target) {
+            (Disruption::Drop(Lost::LargePackets | Lost::NewConnections, _), _)
+            | (Disruption::NameServers(_), _)
+            | (Disruption::HangDisk, Target::Follower | Target::Minority) => return fault,
+            _ => {}
+        }
+    }
+}
+
 struct Operator {
     nodes: Arc<Nodes>,
     deployment: Deployment,
     client: Client,
     clients: Clients,
     random: Random,
-    fault: Option<GrayFault>,
+    fault: Option<Disruption>,
 }
 
 impl Operator {
@@ -93,17 +107,22 @@ impl Operator {
         let mut servers = Vec::from_iter(self.deployment.voters());
         servers.shuffle(&mut self.random);
         servers.sort_by_key(|id| Some(*id) != self.nodes.leader());
-        self.fault =
-            self.random.random_ratio(3, 4).then(|| GrayFault::draw(&servers, &mut self.random));
-        self.fault.inspect(|fault| fault.set(&self.nodes, true));
+        let nodes = self.nodes.clone();
+        let mut faults = ActiveFaults::among(&nodes, servers.clone());
+        if self.random.random_ratio(3, 4) {
+            let fault = draw_gray_fault(&mut self.random);
+            self.fault = Some(fault.disruption);
+            faults.begin(fault).await;
+        }
+        let has_quorum = Truth::of(&nodes).healthy_quorum(&servers).is_some();
         sleep(Duration::from_millis(self.random.random_range(0..3_000))).await;
 
         match self.fault {
-            Some(GrayFault::NameServers(_)) if self.random.random() => {
+            Some(Disruption::NameServers(_)) if self.random.random() => {
                 self.kill_leader(servers[0]).await
             }
-            Some(GrayFault::LargePackets(_)) if self.random.random() => {
-                self.write_in_time(STALL_TIMEOUT).await
+            Some(Disruption::Drop(..)) if has_quorum && self.random.random() => {
+                self.write_in_time().await
             }
             Some(_) | None => {}
         }
@@ -111,7 +130,8 @@ impl Operator {
         for id in &servers[..2] {
             self.restart_if_allowed(*id).await;
         }
-        self.fault.take().inspect(|fault| fault.set(&self.nodes, false));
+        faults.end_all();
+        self.fault = None;
     }
 
     async fn wait_until_healthy(&self) {
@@ -156,6 +176,10 @@ impl Operator {
             Some(_) if self.ask(Some(id)).await => {}
             Some(_) => return,
         }
+        let voters = Vec::from_iter(self.deployment.voters());
+        let leaves_quorum = Truth::of(&self.nodes).allows_stop(&voters, id);
+        assert!(leaves_quorum, "can-stop says yes, but leaves no quorum: server {id}");
+
         let lock_token = self.clients.lock_token();
         let mut listed = Vec::new();
         for mode in Mode::ALL {
@@ -170,15 +194,11 @@ impl Operator {
             sleep(downtime).await;
             self.restart(id).await;
         };
-        tokio::join!(
-            restarting,
-            self.watch_services(&listed, id),
-            self.write_in_time(STALL_TIMEOUT)
-        );
+        tokio::join!(restarting, self.watch_services(&listed, id), self.write_in_time());
         if lock_token.is_some() {
             assert_eq!(self.clients.lock_token(), lock_token, "the stop of {id} has cost the lock");
         }
-        let lost = self.clients.lost_writes(&Vec::from_iter(self.deployment.voters()), asked).await;
+        let lost = self.clients.lost_writes(&voters, asked).await;
         assert!(lost.is_empty(), "the stop of {id} has lost writes: {lost:?}");
     }
 
@@ -187,7 +207,7 @@ impl Operator {
     async fn restart(&self, id: NodeId) {
         let began = Instant::now();
         start(&self.nodes, &self.deployment, id);
-        if self.fault.is_none_or(|it| it == GrayFault::NameServers(NameServers::FirstIsSilent)) {
+        if self.fault.is_none_or(|it| it == Disruption::NameServers(NameServers::FirstIsSilent)) {
             let node = &self.nodes.nodes[&id];
             let ready = timeout(2 * PROGRESS_TIMEOUT, node.wait_until_ready(Some(Mode::Ap))).await;
             ready.expect("no progress: a restarted server is not ready").unwrap();
@@ -225,12 +245,12 @@ impl Operator {
     async fn kill_leader(&self, leader: NodeId) {
         self.nodes.kill(leader);
         self.clients.forget_writes(leader, Instant::now() - REPLICATED_AFTER);
-        self.write_in_time(PROGRESS_TIMEOUT).await;
+        self.write_in_time().await;
         self.restart(leader).await;
     }
 
     /// Sends a large write to the leader, until one is acknowledged.
-    async fn write_in_time(&self, limit: Duration) {
+    async fn write_in_time(&self) {
         let action = registration("large", LARGE_LEN);
         let writing = async {
             loop {
@@ -244,7 +264,9 @@ impl Operator {
                 sleep(Duration::from_millis(200)).await;
             }
         };
-        timeout(limit, writing).await.expect("no progress: a healthy quorum accepts no write");
+        timeout(PROGRESS_TIMEOUT, writing)
+            .await
+            .expect("no progress: a healthy quorum accepts no write");
     }
 
     /// Starts a learner with the smallest budget, and then destroys it. It must never make the

@@ -132,6 +132,8 @@ pub struct Drive {
     pub changes_left: Mutex<Option<u32>>,
     /// True if the current process has used up one of these numbers, and is blocked permanently.
     pub is_blocked: AtomicBool,
+    /// The files and directories that have been synced since this was last cleared.
+    pub synced: Mutex<BTreeSet<PathBuf>>,
     random: Mutex<Random>,
     trace: Trace,
 }
@@ -144,6 +146,7 @@ impl Drive {
             syncs_left: Mutex::default(),
             changes_left: Mutex::default(),
             is_blocked: AtomicBool::new(false),
+            synced: Mutex::default(),
             random: Random::seed_from_u64(seed).into(),
             trace,
         }
@@ -259,7 +262,8 @@ impl ProcessDisk {
         }
         let waits_for_room =
             path.parent().is_some_and(|directory| lock(&self.waiting).contains(directory));
-        Ok(SimulatedFile { disk: self.clone(), inode: files.inode(path)?, waits_for_room })
+        let inode = files.inode(path)?;
+        Ok(SimulatedFile { disk: self.clone(), path: path.to_owned(), inode, waits_for_room })
     }
 }
 
@@ -280,6 +284,7 @@ impl Disk for ProcessDisk {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.wait_for_sync()?;
+        lock(&self.drive.synced).insert(path.to_owned());
         let files = &mut *lock(&self.drive.files);
         for change in files.renames.extract_if(.., |change| change[0].0.parent() == Some(path)) {
             apply(&mut files.durable_names, &change);
@@ -349,6 +354,7 @@ impl Disk for ProcessDisk {
 /// An open file.
 pub struct SimulatedFile {
     pub disk: ProcessDisk,
+    path: PathBuf,
     inode: usize,
     waits_for_room: bool,
 }
@@ -407,6 +413,7 @@ impl DiskFile for SimulatedFile {
 
     fn sync(&self) -> io::Result<()> {
         self.disk.wait_for_sync()?;
+        lock(&self.disk.drive.synced).insert(self.path.clone());
         lock(&self.disk.drive.files).inodes[self.inode].write_back(|| true);
         Ok(())
     }

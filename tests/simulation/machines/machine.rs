@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::disk::{DiskState, Drive, Files, ProcessDisk};
-use super::network::Network;
+use super::network::{Dialler, Network, Passage};
 use super::sockets::Sockets;
 use super::threads::SimulatedThreads;
 use super::trace::Trace;
@@ -70,6 +70,26 @@ pub(super) struct Status {
     is_alive: Arc<AtomicBool>,
     pub is_paused: bool,
     exit_message: String,
+    has_exited: bool,
+    incarnation: u32,
+}
+
+/// The true state of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Health {
+    pub runs: bool,
+    /// True if the last process has ended by itself.
+    pub has_exited: bool,
+    /// The number of processes that the machine has had.
+    pub incarnation: u32,
+    pub disk_hangs: bool,
+    pub disk_is_filled: bool,
+}
+
+impl Health {
+    pub fn is_up(&self) -> bool {
+        self.runs && !self.disk_hangs
+    }
 }
 
 /// A process, as its program sees it.
@@ -124,7 +144,9 @@ impl Machine {
         *lock(&self.0.drive.changes_left) = None;
         self.0.drive.is_blocked.store(false, Ordering::Relaxed);
         let is_alive = Arc::new(AtomicBool::new(true));
-        *lock(&self.0.status) = Status { is_alive: is_alive.clone(), ..Status::default() };
+        let incarnation = self.health().incarnation + 1;
+        *lock(&self.0.status) =
+            Status { is_alive: is_alive.clone(), incarnation, ..Status::default() };
         Process { machine: self.clone(), is_alive }
     }
 
@@ -135,6 +157,18 @@ impl Machine {
 
     pub fn is_running(&self) -> bool {
         self.is_alive() && !lock(&self.0.status).is_paused
+    }
+
+    pub fn health(&self) -> Health {
+        let Status { has_exited, incarnation, .. } = *lock(&self.0.status);
+        let disk = *self.0.drive.state.borrow();
+        Health {
+            runs: self.is_running(),
+            has_exited,
+            incarnation,
+            disk_hangs: disk.hangs || self.0.drive.is_blocked.load(Ordering::Relaxed),
+            disk_is_filled: disk.taken > 0,
+        }
     }
 
     /// Returns the exit message of the last process.
@@ -173,8 +207,31 @@ impl Machine {
     }
 }
 
-/// Clock and disk faults.
+/// Network, clock and disk faults.
 impl Machine {
+    pub fn passage_to(&self, other: &Self) -> Passage {
+        lock(&self.0.network).passage(self.ip(), other.ip())
+    }
+
+    pub fn reset_connection(&self, dialler: Dialler) {
+        let mut network = lock(&self.0.network);
+        if let Some(end) = network.choose_end(self.ip(), dialler) {
+            network.reset(end);
+        }
+    }
+
+    /// Drops all packets of a random connection, unless one is blocked already.
+    pub fn block_connection(&self, dialler: Dialler) {
+        let mut network = lock(&self.0.network);
+        if let Some(end) = network.choose_end(self.ip(), dialler) {
+            network.blocked.entry(self.ip()).or_insert(end);
+        }
+    }
+
+    pub fn unblock_connection(&self) {
+        lock(&self.0.network).blocked.remove(&self.ip());
+    }
+
     /// Makes timers and the boot clock run fast by `ppm` parts per million, or slow if negative.
     pub fn set_drift(&self, ppm: i64) {
         self.note(&format!("CLOCKS DRIFT by {ppm} ppm"));
@@ -190,6 +247,15 @@ impl Machine {
     pub fn change_disk(&self, change: impl FnOnce(&mut DiskState)) {
         self.0.drive.state.send_modify(change);
         self.note(&format!("DISK is {:?}", *self.0.drive.state.borrow()));
+    }
+
+    /// Returns the number of different files and directories that have been synced.
+    pub fn synced_files(&self) -> u64 {
+        lock(&self.0.drive.synced).len() as u64
+    }
+
+    pub fn forget_synced_files(&self) {
+        lock(&self.0.drive.synced).clear();
     }
 
     pub fn write_back_disk(&self) {
@@ -327,6 +393,7 @@ impl Process {
     pub(super) fn exit(&self, reason: &str) {
         if self.is_alive.load(Ordering::Relaxed) {
             self.machine.end(reason);
+            lock(&self.machine.0.status).has_exited = true;
         }
     }
 

@@ -19,8 +19,8 @@ mod trace;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use self::disk::Files;
-pub use self::machine::{Machine, Process};
-pub use self::network::{LinkState, NameServers, Route};
+pub use self::machine::{Health, Machine, Process};
+pub use self::network::{Dialler, LinkState, NameServers, Passage, Route};
 pub use self::stepper::{Ending, Simulation, simulate};
 pub use self::threads::wait_for;
 

@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes, BytesMut};
+use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::io::ReadBuf;
 
@@ -50,6 +51,21 @@ pub struct Route {
     /// connections in the other direction do.
     pub blocks_ports: bool,
     pub drops_everything: bool,
+}
+
+/// The traffic that gets from one machine to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Passage {
+    All,
+    Part,
+    Nothing,
+}
+
+/// The kind of program that has opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialler {
+    Peer,
+    Client,
 }
 
 /// The state of the name servers that a machine uses.
@@ -130,6 +146,8 @@ pub struct Network {
     pub name_servers: NameServers,
     /// Machines that neither send nor receive packets.
     pub silent: BTreeSet<IpAddr>,
+    /// The connection of each machine whose packets are all dropped, if any.
+    pub blocked: BTreeMap<IpAddr, EndId>,
     /// Something has arrived since this was last cleared.
     pub was_busy: bool,
     ends: Vec<End>,
@@ -154,6 +172,7 @@ impl Network {
             hosts: BTreeMap::new(),
             name_servers: NameServers::default(),
             silent: Default::default(),
+            blocked: BTreeMap::new(),
             was_busy: false,
             ends: Default::default(),
             listeners: Default::default(),
@@ -196,13 +215,25 @@ impl Network {
         }
     }
 
-    /// Resets one of the connections between peers, as a firewall might.
-    pub fn reset_any(&mut self) {
-        let is_open = |end: &EndId| self.ends[*end].is_between_peers && !self.ends[*end].is_closed;
-        let open = (0..self.ends.len()).filter(is_open).collect::<Vec<_>>();
-        if !open.is_empty() {
-            let end = open[self.random.random_range(0..open.len())];
-            self.reset(end);
+    /// Returns a machine's end of a random one of its open connections.
+    pub fn choose_end(&mut self, machine: IpAddr, dialler: Dialler) -> Option<EndId> {
+        let is_peer = dialler == Dialler::Peer;
+        let open = self.ends.iter().enumerate().filter(|(_, end)| {
+            end.machine == machine && end.is_between_peers == is_peer && !end.is_closed
+        });
+        open.map(|(id, _)| id).choose(&mut self.random)
+    }
+
+    pub fn passage(&self, from: IpAddr, to: IpAddr) -> Passage {
+        let link = self.link(from, to);
+        let route = self.route(from, to);
+        let has_firewall = route.drops_new_connections || route.blocks_ports;
+        if link.is_partitioned {
+            Passage::Nothing
+        } else if has_firewall || route.drops_large_packets || link.loss_percent > 0 {
+            Passage::Part
+        } else {
+            Passage::All
         }
     }
 
@@ -265,6 +296,7 @@ impl Network {
             let dialled = self.route(self.ends[from & !1].machine, self.ends[from | 1].machine);
             if !self.passes(here, there)
                 || dialled.blocks_ports
+                || self.blocked.values().any(|end| [from, to].contains(end))
                 || (is_large && self.route(here, there).drops_large_packets)
             {
                 self.ends[from].sent[0].0 = self.now_ms + RETRANSMIT_MS;

@@ -119,12 +119,6 @@ impl Simulation {
         lock(&self.0.network).disconnect(machine.ip(), from.ip());
     }
 
-    /// Resets one of the connections between peers.
-    pub fn reset_connection(&self) {
-        self.note("RESETS A CONNECTION");
-        lock(&self.0.network).reset_any();
-    }
-
     pub fn note(&self, text: &str) {
         self.0.trace.note("test", text);
     }

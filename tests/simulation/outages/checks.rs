@@ -4,16 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
-use quorate_api::{Action, FailureReason, Meta, Mode, Name, NodeId};
+use anyhow::{Context, anyhow, ensure};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use quorate_api::{Action, FailureReason, Meta, Mode, Name, NodeId, quorum_of};
 use quorate_client::{Call, CallOptions, Cause, CommandError};
 use quorate_server::internals::Budget;
 use quorate_server::internals::raft::BACKLOG_BYTES_MAX;
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::faults::ClusterHealth;
 use crate::cluster::{Cluster, POLL_PERIOD, REQUEST_TIMEOUT};
+use crate::scenario::pick;
+use crate::truth::Truth;
 
 /// The time within which a healthy quorum must accept a `cp` write, and any running node an `ap`
 /// write.
@@ -26,6 +29,33 @@ const UNSURE_FOR: Duration = Duration::from_secs(10);
 
 fn registration(name: &Name) -> Action {
     Action::register(name.clone(), "probe".parse().unwrap(), Meta::empty(), None)
+}
+
+/// If there is a healthy quorum, checks that each of its nodes accepts a write in time. Beside a
+/// half-broken link, the leader may have another quorum, so any quorum will do.
+pub async fn write_at_quorum(cluster: &Cluster, may_be_full: bool) -> anyhow::Result<()> {
+    let truth = Truth::of(cluster);
+    let voters = Vec::from_iter(cluster.nodes.keys().copied());
+    let Some(quorum) = truth.healthy_quorum(&voters) else { return Ok(()) };
+    let (needed, servers) = match truth.has_intact_side(quorum[0]) {
+        true => (quorum.len(), quorum),
+        false => (quorum_of(voters.len()), voters),
+    };
+    let write = |id| write_in_time(cluster, id, may_be_full);
+    let writes = FuturesUnordered::from_iter(servers.into_iter().map(write));
+    writes.take(needed).collect::<Vec<_>>().await.into_iter().collect()
+}
+
+/// Checks that `can-stop` says no for a random server, if its stop would leave no quorum.
+pub async fn ask_can_stop(cluster: &Cluster) -> anyhow::Result<()> {
+    let voters = Vec::from_iter(cluster.nodes.keys().copied());
+    let id = pick(&mut cluster.simulation.fork(), &voters);
+    if !Truth::of(cluster).allows_stop(&voters, id)
+        && let Ok(verdict) = cluster.client.can_stop(Some(&format!("node-{id}"))).await
+    {
+        ensure!(!verdict.can_stop, "can-stop says yes, but leaves no quorum: {verdict:?}");
+    }
+    Ok(())
 }
 
 /// Checks that a node accepts a new `cp` name in time. If `may_be_full`, a delete is enough.
@@ -53,23 +83,25 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
 
 /// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space,
 /// and that it stays unsure for long enough after being in a minority. Returns the first failure.
-pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) -> anyhow::Error {
+pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId) -> anyhow::Error {
     let action = registration(&format!("probe-{id}").parse().unwrap());
     let caller = &cluster.nodes[&id].caller;
     let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
+    let first_incarnation = cluster.nodes[&id].machine.health().incarnation;
     let mut served = Instant::now();
     let mut had_majority = Instant::now();
     // The last process that was seen to serve in a minority, and when.
     let mut in_minority = None;
     loop {
         sleep(WATCH_PERIOD).await;
-        let before = health.borrow()[&id].clone();
+        let before = Truth::of(&cluster);
         let sent = Instant::now();
         let reply = caller.call(Call::execute(Mode::Ap, &action), &options).await;
-        let now = health.borrow()[&id].clone();
+        let truth = Truth::of(&cluster);
+        let now = truth.servers[&id];
 
         // A restarted node cannot serve until its disk responds.
-        if reply.is_ok() || !now.runs() || (now.disk_hangs && now.incarnation > 0) {
+        if reply.is_ok() || !now.runs || (now.disk_hangs && now.incarnation > first_incarnation) {
             served = Instant::now();
         }
         if served.elapsed() > PROGRESS_TIMEOUT {
@@ -77,7 +109,7 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) 
         }
 
         let lacks_majority =
-            before == now && now.runs() && now.reaches.len() * 2 <= cluster.nodes.len();
+            before == truth && now.runs && truth.side_of(id).len() * 2 <= cluster.nodes.len();
         if !lacks_majority {
             had_majority = Instant::now();
         }
@@ -97,12 +129,7 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) 
 
 /// Continuously checks that a node's process is alive and within its memory and disk budgets.
 /// Returns the first failure.
-pub async fn watch_limits(
-    cluster: Arc<Cluster>,
-    id: NodeId,
-    health: ClusterHealth,
-    memory: usize,
-) -> anyhow::Error {
+pub async fn watch_limits(cluster: Arc<Cluster>, id: NodeId, memory: usize) -> anyhow::Error {
     let node = &cluster.nodes[&id];
     let budget = Budget::new(memory);
     // A follower may hold the backlogs of both a former leader and the current leader.
@@ -110,8 +137,8 @@ pub async fn watch_limits(
     let table_max = budget.table() + 2 * BACKLOG_BYTES_MAX;
     loop {
         sleep(POLL_PERIOD).await;
-        let health = health.borrow()[&id].clone();
-        if !health.is_down && !node.machine.is_alive() {
+        let health = node.machine.health();
+        if health.has_exited {
             return anyhow!("a node has exited: server {id}: {}", node.machine.exit_message());
         }
         if !health.disk_is_filled && node.machine.disk_space().free < 1 << 20 {

@@ -14,9 +14,9 @@ use rand::seq::IteratorRandom;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::faults::ClusterHealth;
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::machines::Random;
+use crate::truth::Truth;
 
 const TTL: Duration = Duration::from_secs(3);
 const KEEP_ALIVE_PERIOD: Duration = Duration::from_millis(500);
@@ -105,21 +105,17 @@ pub async fn check_expiry(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Holds an `ap` name, and switches to a random node whenever a fault begins or ends. Returns an
 /// error if the name is lost although every keep-alive was acknowledged in time.
-pub async fn hold_in_ap(
-    cluster: Arc<Cluster>,
-    first: NodeId,
-    mut health: ClusterHealth,
-    mut random: Random,
-) -> anyhow::Error {
+pub async fn hold_in_ap(cluster: Arc<Cluster>, first: NodeId, mut random: Random) -> anyhow::Error {
     let mut node = first;
+    let mut truth = Truth::of(&cluster);
     let options = CallOptions::with_timeout(KEEP_ALIVE_PERIOD);
     let mut held: Option<(LeaseId, Token, Instant)> = None;
     for round in 0.. {
         sleep(KEEP_ALIVE_PERIOD).await;
-        if health.has_changed().unwrap_or(false) {
-            let running =
-                health.borrow_and_update().clone().into_iter().filter(|(_, health)| health.runs());
-            node = running.map(|(id, _)| id).choose(&mut random).unwrap_or(node);
+        let before = std::mem::replace(&mut truth, Truth::of(&cluster));
+        if truth != before {
+            let running = truth.servers.iter().filter(|(_, health)| health.runs);
+            node = running.map(|(id, _)| *id).choose(&mut random).unwrap_or(node);
         }
         let sent = Instant::now();
         let Some((lease, token, renewed)) =

@@ -3,14 +3,12 @@
 //! The referee injects one fault at a time, and checks the history afterwards. These tests always
 //! know which nodes are healthy, and therefore which guarantees apply at each instant.
 //!
-//! - [`faults`]: the active faults, and the resulting health of each node
 //! - [`checks`]: each node's progress, resource limits and unsure state
 //! - [`holders`]: programs that never stop renewing their leases, and programs that never start
 //! - [`bulk`]: a client that writes megabytes and ignores backpressure
 
 mod bulk;
 mod checks;
-mod faults;
 mod holders;
 
 use std::fmt;
@@ -24,8 +22,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::bulk::BulkWriter;
-use self::faults::{ActiveFaults, Disruption, Outage, Target};
 use crate::cluster::Cluster;
+use crate::faults::{ActiveFaults, Disruption, Fault, Target, Trigger};
 use crate::machines::Random;
 use crate::scenario::pick;
 
@@ -34,6 +32,8 @@ const AFTERMATH: Duration = Duration::from_secs(3);
 /// Threads are delayed only for this part of a progress check. Each piece of a snapshot needs a
 /// thread, so the delays alone could make a large transfer miss the deadline.
 const DELAYS_END_AFTER: Duration = Duration::from_secs(7);
+/// About as many files and directories as a server syncs after a start.
+const SYNCED_FILES_MAX: u64 = 10;
 
 /// A part of a run, which begins and ends with a healthy cluster.
 #[derive(Clone, Debug)]
@@ -46,16 +46,15 @@ pub struct Outages {
     thread_delay_ms_max: u64,
 }
 
-/// Two overlapping faults.
+/// The beginnings and the ends of two faults, each with the minimum pause after it in milliseconds.
 #[derive(Clone, Copy, Debug)]
-struct Episode {
-    faults: [Outage; 2],
-    /// True if the second fault begins in the first moments of the next leadership.
-    hits_new_leader: bool,
-    /// The index of the fault that ends first.
-    ends_first: usize,
-    /// The minimum pause after each of the four events (two starts and two ends), in order.
-    pauses_ms: [u64; 4],
+struct Episode([(EpisodeStep, u64); 4]);
+
+#[derive(Clone, Copy, Debug)]
+enum EpisodeStep {
+    Begin(Fault),
+    /// Ends the active fault with this index.
+    End(usize),
 }
 
 impl Outages {
@@ -83,21 +82,15 @@ impl Outages {
     pub async fn check(&self, cluster: &Arc<Cluster>, memory: usize) -> anyhow::Result<()> {
         cluster.simulation.note("THE OUTAGES BEGIN");
         delay_threads(cluster, self.thread_delay_ms_max);
-        let mut faults = ActiveFaults::new(cluster);
-        self.check_progress(cluster, &faults).await?;
+        self.check_progress(cluster).await?;
 
         // These tasks return only when a check fails.
         let mut tasks = JoinSet::new();
         tasks.spawn(holders::hold_in_cp(cluster.clone(), holders::create_in_cp(cluster).await?));
         for id in cluster.nodes.keys() {
-            tasks.spawn(holders::hold_in_ap(
-                cluster.clone(),
-                *id,
-                faults.subscribe(),
-                cluster.simulation.fork(),
-            ));
-            tasks.spawn(checks::watch_ap(cluster.clone(), *id, faults.subscribe()));
-            tasks.spawn(checks::watch_limits(cluster.clone(), *id, faults.subscribe(), memory));
+            tasks.spawn(holders::hold_in_ap(cluster.clone(), *id, cluster.simulation.fork()));
+            tasks.spawn(checks::watch_ap(cluster.clone(), *id));
+            tasks.spawn(checks::watch_limits(cluster.clone(), *id, memory));
         }
         let playing = async {
             let bulk = self.has_bulk_writer.then(|| BulkWriter::start(cluster));
@@ -106,7 +99,7 @@ impl Outages {
                 abandoning.spawn(holders::abandon_leases(cluster.clone()));
             }
             for episode in &self.episodes {
-                self.play(cluster, &mut faults, episode).await?;
+                self.play(cluster, episode).await?;
                 // A new leader would give every lease a timer again.
                 if self.abandons_leases {
                     holders::check_expiry(cluster).await?;
@@ -130,40 +123,35 @@ impl Outages {
         }
     }
 
-    async fn play(
-        &self,
-        cluster: &Cluster,
-        faults: &mut ActiveFaults,
-        episode: &Episode,
-    ) -> anyhow::Result<()> {
-        for (step, pause_ms) in episode.pauses_ms.into_iter().enumerate() {
-            let term = cluster.leading_term();
-            match step {
-                0 | 1 => faults.begin(episode.faults[step]).await,
-                2 => faults.end(episode.ends_first),
-                _ => faults.end(0),
+    async fn play(&self, cluster: &Cluster, Episode(steps): &Episode) -> anyhow::Result<()> {
+        let mut faults = ActiveFaults::new(cluster);
+        for (at, (step, pause_ms)) in steps.iter().enumerate() {
+            match *step {
+                EpisodeStep::Begin(fault) => faults.begin(fault).await,
+                EpisodeStep::End(index) => faults.end(index),
             }
-            if step == 0 && episode.hits_new_leader {
-                cluster.wait_for_event(|| cluster.leading_term() > term).await;
-                sleep(Duration::from_millis(pause_ms / 100)).await;
+            // The next fault waits for an event that this step may cause.
+            if let Some((EpisodeStep::Begin(next), _)) = steps.get(at + 1)
+                && next.trigger.is_some()
+            {
                 continue;
             }
-            let (progress, ()) = tokio::join!(
-                self.check_progress(cluster, faults),
-                sleep(Duration::from_millis(pause_ms))
+            let pause = Duration::from_millis(*pause_ms);
+            let (progress, verdict, ()) = tokio::join!(
+                self.check_progress(cluster),
+                timeout(pause, checks::ask_can_stop(cluster)),
+                sleep(pause)
             );
             progress?;
+            verdict.unwrap_or(Ok(()))?;
         }
         Ok(())
     }
 
-    /// If there is a healthy quorum, checks that each of its nodes accepts a write in time.
-    async fn check_progress(&self, cluster: &Cluster, faults: &ActiveFaults) -> anyhow::Result<()> {
-        let quorum = faults.healthy_quorum();
-        let write = |id| checks::write_in_time(cluster, id, self.has_bulk_writer);
-        let mut writes = pin!(try_join_all(quorum.into_iter().map(write)));
+    async fn check_progress(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let mut writes = pin!(checks::write_at_quorum(cluster, self.has_bulk_writer));
         if let Ok(written) = timeout(DELAYS_END_AFTER, &mut writes).await {
-            return written.map(drop);
+            return written;
         }
 
         delay_threads(cluster, 0);
@@ -180,24 +168,32 @@ fn delay_threads(cluster: &Cluster, ms_max: u64) {
 }
 
 impl Episode {
-    /// Most first faults leave the cluster working, so that some nodes lag when the second one hits
-    /// the leader.
     fn draw(random: &mut Random) -> Self {
-        use Target::{All, Followers, Leader, Minority};
-        let first = pick(
-            random,
-            &[Minority, Minority, Minority, Minority, Followers, Followers, Leader, All],
-        );
-        let second =
-            pick(random, &[Leader, Leader, Leader, Leader, Leader, Minority, Followers, All]);
-        let hits_new_leader = random.random_ratio(1, 5);
-        let targets = if hits_new_leader { [Leader, Leader] } else { [first, second] };
-        Self {
-            hits_new_leader,
-            faults: targets.map(|target| Outage { disruption: Disruption::draw(random), target }),
-            ends_first: pick(random, &[0, 0, 0, 1]),
-            pauses_ms: std::array::from_fn(|_| pick(random, &[200, 1_000, 3_000, 8_000])),
-        }
+        use EpisodeStep::{Begin, End};
+        let at = |target, random: &mut Random| Fault::new(Disruption::draw(random), target);
+        let on = |trigger, random: &mut Random| Fault {
+            trigger: Some(trigger),
+            ..at(Target::Any, random)
+        };
+        let any = Begin(Fault::draw(random));
+        let leader = Begin(at(Target::Leader, random));
+        let end = End(pick(random, &[0, 0, 0, 1]));
+        let steps = match random.random_range(0..10) {
+            // Some followers lag when the leader fails.
+            0..3 => [Begin(at(Target::Minority, random)), leader, end, End(0)],
+            3..6 => [any, Begin(Fault::draw(random)), end, End(0)],
+            6..8 => {
+                let election = pick(random, &[Trigger::Leadership, Trigger::Vote]);
+                [leader, Begin(on(election, random)), end, End(0)]
+            }
+            // The rare kinds of write happen while a server starts and catches up.
+            _ => {
+                let syncs = Trigger::Syncs(random.random_range(1..=SYNCED_FILES_MAX));
+                let crash = Begin(Fault::new(Disruption::Kill, Target::Any));
+                [pick(random, &[crash, any]), End(0), Begin(on(syncs, random)), End(0)]
+            }
+        };
+        Self(steps.map(|step| (step, pick(random, &[200, 1_000, 3_000, 8_000]))))
     }
 }
 

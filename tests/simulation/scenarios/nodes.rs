@@ -40,6 +40,10 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
+
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
     }
@@ -161,25 +165,7 @@ impl Nodes {
         path: &str,
         body: &str,
     ) -> Option<HttpResponse> {
-        let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
-        let mut stream = self.test.client_env().connect(address).await.ok()?;
-        let headers =
-            format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
-        stream
-            .write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())
-            .await
-            .ok()?;
-        let mut response = String::new();
-        timeout(Duration::from_secs(10), stream.read_to_string(&mut response))
-            .await
-            .expect("a response in time")
-            .ok()?;
-        let (head, body) = response.split_once("\r\n\r\n")?;
-        Some(HttpResponse {
-            status: head[9..12].parse().unwrap(),
-            head: head.to_owned(),
-            body: body.to_owned(),
-        })
+        send_request(&self.test, self.machine(id), &format!("{method} {path}"), "", body).await
     }
 
     pub async fn call(&self, id: NodeId, method: &str, path: &str, body: &str) -> HttpResponse {
@@ -294,6 +280,34 @@ impl Nodes {
         proxy.set_partitioned(true);
         proxy
     }
+}
+
+/// Sends a request, whose `line` has the method and the URL. Of a stream of events, the response
+/// has only the beginning.
+pub async fn send_request(
+    test: &Process,
+    server: &Machine,
+    line: &str,
+    headers: &str,
+    body: &str,
+) -> Option<HttpResponse> {
+    let address = SocketAddr::new(server.ip(), HTTP_PORT);
+    let mut stream = test.client_env().connect(address).await.ok()?;
+    let common = format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
+    let request = format!("{line} HTTP/1.1\r\n{headers}{common}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).await.ok()?;
+
+    let mut bytes = Vec::with_capacity(1_024);
+    let reading = async {
+        stream.read_buf(&mut bytes).await?;
+        let is_endless = String::from_utf8_lossy(&bytes).contains("type: text/event-stream");
+        if is_endless { Ok(0) } else { stream.read_to_end(&mut bytes).await }
+    };
+    timeout(Duration::from_secs(10), reading).await.expect("a response in time").ok()?;
+    let response = String::from_utf8_lossy(&bytes);
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    let status = head[9..12].parse().unwrap();
+    Some(HttpResponse { status, head: head.to_owned(), body: body.to_owned() })
 }
 
 /// A proxy between a client and a node. While blocked, it buffers all traffic for later delivery.
