@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, LimitedResource, LinkFault, MemoryShare,
-    MemoryStatus, Mode, NodeId, NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage,
-    RejectedStatus, Role, SelfCheckBody, ServerSettings, TableLimit,
+    BrokenLink, ClusterStatus, ConflictRecord, FailureReason, Faults, LimitedResource, LinkFault,
+    LostTraffic, MemoryShare, MemoryStatus, Mode, NodeId, NodeStatus, PeerFaults, PeerState,
+    RecordId, RegistryUsage, RejectedStatus, Role, SelfCheckBody, ServerSettings, TableLimit,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -136,6 +136,17 @@ impl NodeView {
         vec![cp, limit(Mode::Ap, LimitedResource::Memory, memory)]
     }
 
+    /// Returns the broken links, without those that only show that a server is down.
+    fn broken_links(&self, nodes: &[NodeStatus]) -> Vec<BrokenLink> {
+        let ids = Vec::from_iter(nodes.iter().map(|node| node.id));
+        let responds = |id| nodes.iter().any(|node| node.id == id && node.responds());
+        let mut links = self.links.table().broken_links(&ids);
+        links.retain(|link| {
+            link.lost != LostTraffic::Everything || (responds(link.from) && responds(link.to))
+        });
+        links
+    }
+
     fn settings(&self, raft: &RaftStatus) -> Option<ServerSettings> {
         // All members know each other's disk ids, and no client does.
         let secret = self.identity.current().members.get(raft.members.keys().next()?)?.disk;
@@ -197,8 +208,7 @@ impl Cluster for NodeView {
             rejected: rejections.of(*id).map(str::to_owned),
         });
         let nodes = nodes.collect::<Vec<_>>();
-        let running = Vec::from_iter(nodes.iter().filter(|it| it.responds()).map(|it| it.id));
-        let broken_links = self.links.table().broken_links(&running);
+        let broken_links = self.broken_links(&nodes);
         let failed_reloads = self.reload_failures.all().into_iter().filter(|(_, it)| *it != 0);
         let status = ClusterStatus {
             cluster: self.links.identity().cluster.clone(),

@@ -3,7 +3,7 @@
 //! - If a quorum has working links among itself, a quorum resumes writes and keep-alives within
 //!   10 s, and keeps its leases.
 //! - If one voter reaches all others, every server serves within 20 s.
-//! - A newcomer with faulty links gets no vote, and no server reports a fault that is not there.
+//! - A newcomer with faulty links gets no vote, and the servers report exactly the faulty links.
 //! - The failure tolerance and a yes from `can-stop` are true. Each run then acts on one of them.
 //!
 //! [`cells`] has the dimensions, and [`clients`] measures the outages.
@@ -203,11 +203,13 @@ impl CellRun {
     async fn check_statuses(&mut self) -> usize {
         let mut reported = 0;
         let mut voters_max = 0;
+        let mut unreported = self.cell.fault(&self.voters).routes;
         for id in &self.voters {
             let status = self.nodes.status(*id).await;
             reported = reported.max(status["failure_tolerance"].as_u64().unwrap() as usize);
             for link in Vec::<BrokenLink>::deserialize(&status["broken_links"]).unwrap_or_default()
             {
+                unreported.remove(&(link.from, link.to));
                 if !self.is_true(link) {
                     self.violations.push(format!("server {id} wrongly says that {link}"));
                 }
@@ -216,6 +218,9 @@ impl CellRun {
             voters_max =
                 voters_max.max(members.iter().filter(|it| it["role"] != "learner").count());
         }
+        // A server that loses everything on all its links is reported as down instead.
+        let is_complete = unreported.is_empty() || self.fault.lost == Lost::Everything;
+        self.require(is_complete, format!("no server reports the links {unreported:?}"));
         self.require(voters_max == self.cell.voters, "the newcomer has become a voter");
         let truth = self.fault.largest_clique(&self.voters).saturating_sub(self.quorum());
         self.require(reported == truth, format!("the tolerance is {truth}, and not {reported}"));

@@ -140,6 +140,8 @@ impl Cluster for Broken {
             leader: None,
             quorum: true,
             failure_tolerance: None,
+            broken_links: Vec::new(),
+            failed_reloads: Vec::new(),
             suspended: None,
             term: 0,
             applied: 0,

@@ -262,6 +262,8 @@ impl Cluster for FixedCluster {
             leader: Some(2),
             quorum: true,
             failure_tolerance: None,
+            broken_links: Vec::new(),
+            failed_reloads: Vec::new(),
             suspended: None,
             term: 3,
             applied: 4,
