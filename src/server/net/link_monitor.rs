@@ -51,6 +51,11 @@ impl Links {
         });
     }
 
+    /// Makes all members prove their links again.
+    pub fn begin_round(&self) {
+        self.shared.table.send_modify(|table| table.begin_round(table.round.saturating_add(1)));
+    }
+
     /// Awaits a request to a peer, and probes the link if the request stalls or fails.
     pub async fn observe<T, E>(
         &self,

@@ -72,6 +72,23 @@ fn c18_a_stalled_follower_is_not_healthy_and_a_leader_that_needs_it_is_not_ready
 }
 
 #[test]
+fn c18_a_new_leader_does_not_hand_over_to_a_voter_that_reaches_only_the_dead_one() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, winner, other] = roles(&nodes).await;
+        sleep(Duration::from_secs(2)).await;
+        let routes = [(leader, winner), (other, winner)].into();
+        FaultyRoutes { lost: Lost::NewConnections, routes }.set(&nodes, true);
+        sleep(Duration::from_secs(36)).await;
+
+        nodes.kill(leader);
+        sleep(Duration::from_secs(5)).await;
+        assert!(!nodes.machine(winner).has_logged("tries to transfer"));
+        assert_eq!(register(&nodes, winner, "/v1/cp/names/small", 1).await, 201);
+    });
+}
+
+#[test]
 fn t13_a_voter_is_removed_only_when_nobody_hears_it() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {

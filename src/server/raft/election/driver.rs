@@ -102,10 +102,18 @@ impl Elector {
         let mut disconnected = self.disconnected.subscribe();
         let mut probes = FuturesUnordered::new();
         let mut input = ElectionInput::Tick;
+        let mut was_leading = false;
         loop {
             self.registry.refresh_quorum_capacity();
             leadership.observe_replication();
             let view = observe(&self.registry);
+            // A dead predecessor's links stay proven for a moment, and could make a voter look fit.
+            let is_new_leader = view.leading.is_some() && !was_leading;
+            if is_new_leader && view.voters.iter().any(|id| self.registry.is_cut_off(*id)) {
+                self.registry.links.begin_round();
+            }
+            was_leading = view.leading.is_some();
+
             let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);
 

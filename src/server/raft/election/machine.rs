@@ -383,6 +383,8 @@ impl ElectionMachine {
             return;
         }
         tracing::info!(leader = leader.node, "the leader does not respond: an election begins");
+        // The leader that the last transfer chose is gone.
+        self.last_transfer = None;
 
         // All followers notice a crash at the same time, and would split the vote.
         let earlier_voters =
