@@ -79,8 +79,8 @@ pub use crate::wire::cluster::{
 };
 pub use crate::wire::cluster_status::{
     ApStatus, BrokenLink, ClusterStatus, CpStatus, DiskStatus, LimitedResource, LostTraffic,
-    MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus, Role, SelfCheckBody,
-    ServerSettings, TableLimit, fully_connected, quorum_of, without_reserve,
+    MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus, RelayedBody, Role,
+    SelfCheckBody, ServerSettings, TableLimit, fully_connected, quorum_of, without_reserve,
 };
 pub use crate::wire::command::{
     ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody,

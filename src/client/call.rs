@@ -98,7 +98,7 @@ pub(crate) enum Target {
 }
 
 impl<'a, T, E> Call<'a, T, E> {
-    fn new(
+    pub(crate) fn new(
         resend: Resend,
         request: impl Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a,
         read: impl Fn(&Response) -> Result<T, E> + Send + Sync + 'a,

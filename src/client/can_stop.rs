@@ -1,6 +1,6 @@
 //! Decides whether a server may be stopped (protocol T14).
 //!
-//! Every server is asked directly. One server's view of its peers is a second or two old, and a
+//! Every server is asked afresh. One server's view of its peers is a second or two old, and a
 //! script may have stopped the previous machine more recently than that.
 
 use std::collections::BTreeMap;
@@ -8,19 +8,25 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all, try_join3};
 use quorate_api::{
-    ClusterStatus, Code, FailureReason, Mode, NodeId, NodeStatus, Page, Query, Revision,
+    ClusterStatus, Code, FailureReason, Mode, NodeId, NodeStatus, Page, Query, ReadyBody, Revision,
     fully_connected, quorum_of,
 };
 use serde::Serialize;
 
+use super::access::AccessToken;
 use super::call::Call;
 use super::client::Client;
 use super::error::{Cause, Causes, Error, IoError};
 use super::options::CallOptions;
+use super::relay::MemberRoute;
 use super::server_client::ServerClient;
+use super::survey::ServerReport;
 
 /// The shortest timeout for the checks of one server, whose self-check may take 4 s.
 const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(6);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The advice for a server that may be running, but has not responded to this client.
+const ASK_DIRECTLY: &str = "see its log, and add its URL to --endpoints if it is not there";
 
 /// The result of [`Client::can_stop`], and the JSON of `quorate cluster can-stop`.
 #[derive(Clone, Debug, Serialize)]
@@ -38,10 +44,10 @@ pub struct StopVerdict {
     pub notes: Vec<String>,
 }
 
-/// The members that have reported their status, and the failures at all other URLs.
-struct Responses {
-    members: BTreeMap<NodeId, (ServerClient, ClusterStatus)>,
-    failures: BTreeMap<String, Cause>,
+/// The members that have reported their status, and the reasons why the others have not.
+struct Responses<'a> {
+    members: BTreeMap<NodeId, (MemberRoute<'a>, ClusterStatus)>,
+    failures: BTreeMap<NodeId, Cause>,
     options: CallOptions,
 }
 
@@ -65,7 +71,8 @@ impl Client {
     /// Fails if no endpoint responds, or with the code `node_unknown` if there is no such server.
     pub async fn can_stop(&self, server: Option<&str>) -> Result<StopVerdict, Error> {
         let first = self.call(Call::cluster()).await?;
-        let responses = self.ask_members(&first).await;
+        let reports = self.run_survey(self.options().timeout).await;
+        let responses = self.ask_members(&first, &reports).await;
         // The first server may be partitioned, and know only former members.
         let statuses = responses.members.values().map(|(_, status)| status);
         let latest = statuses.max_by_key(|status| status.applied).unwrap_or(&first);
@@ -99,26 +106,35 @@ impl Client {
         Ok(verdict)
     }
 
-    async fn ask_members(&self, first: &ClusterStatus) -> Responses {
-        let timeout = self.options().timeout;
-        let advertised = self.advertised(&first.nodes);
-        let endpoints = Vec::from_iter(self.servers().endpoints().chain(&advertised));
-        let mut responses = Responses {
-            members: BTreeMap::new(),
-            failures: BTreeMap::new(),
-            options: CallOptions::with_timeout(timeout.max(CHECK_TIMEOUT_MIN)),
-        };
-        for (caller, report) in self.run_survey(endpoints, timeout).await {
-            match (caller, report.status) {
-                // An advertised URL comes last, and replaces one that may be a load balancer.
-                (Some(caller), Ok(status)) if status.cluster == first.cluster => {
-                    responses.members.insert(status.node, (caller, status));
-                }
-                (_, Err(cause)) => _ = responses.failures.insert(report.endpoint, cause),
-                (_, Ok(_)) => {}
+    /// Completes the reports of the endpoints with those of the other members.
+    async fn ask_members<'a>(
+        &self,
+        first: &ClusterStatus,
+        reports: &'a [(Option<ServerClient>, ServerReport)],
+    ) -> Responses<'a> {
+        let options = CallOptions::with_timeout(self.options().timeout.max(CHECK_TIMEOUT_MIN));
+        let mut members = BTreeMap::new();
+        for (server, report) in reports {
+            if let (Some(server), Ok(status)) = (server, &report.status)
+                && status.cluster == first.cluster
+            {
+                let route = MemberRoute::at_endpoint(server, status);
+                members.insert(status.node, (route, status.clone()));
             }
         }
-        responses
+
+        let relays = Vec::from_iter(members.values().map(|(route, _)| route.server));
+        let missing = Vec::from_iter(first.nodes.iter().filter(|it| !members.contains_key(&it.id)));
+        let finds =
+            Vec::from_iter(missing.iter().map(|it| MemberRoute::find(&relays, it, &options)));
+        let mut failures = BTreeMap::new();
+        for (member, result) in missing.iter().zip(join_all(finds).await) {
+            match result {
+                Ok(found) => _ = members.insert(member.id, found),
+                Err(cause) => _ = failures.insert(member.id, cause),
+            }
+        }
+        Responses { members, failures, options }
     }
 }
 
@@ -131,7 +147,7 @@ fn find_member<'a>(status: &'a ClusterStatus, server: &str) -> Result<&'a NodeSt
     })
 }
 
-impl Responses {
+impl<'a> Responses<'a> {
     /// Returns the `ap` revisions of the servers that may be stopped. A server whose writes are
     /// unknown is a problem if it may still be running.
     async fn read_revisions(
@@ -143,17 +159,14 @@ impl Responses {
         let mut revisions = Vec::new();
         for (member, result) in candidates.iter().zip(join_all(reads).await) {
             let name = &member.name;
-            let is_seen = |(_, status): &(_, ClusterStatus)| {
-                status.member(member.id).is_some_and(NodeStatus::responds)
-            };
             match result {
                 Ok(revision) => revisions.push(revision),
                 // A server that is starting has not acknowledged any write.
                 Err(Cause::Server(FailureReason::Starting)) => {}
-                Err(cause) if self.members.values().any(is_seen) => {
-                    let advice = advice_for_running(&cause);
+                Err(cause) if self.may_be_running(member).await => {
                     verdict.problems.push(format!(
-                        "{name} may be running, and its ap writes are unknown ({cause}): {advice}"
+                        "{name} may be running, and its ap writes are unknown ({cause}): \
+                         {ASK_DIRECTLY}"
                     ));
                 }
                 Err(_) if verdict.server.is_some() => verdict.notes.push(format!(
@@ -166,8 +179,28 @@ impl Responses {
         revisions
     }
 
+    /// Returns whether some server hears this member, if only over a broken link.
+    fn is_seen(&self, member: NodeId) -> bool {
+        self.members.values().any(|(_, status)| status.hears(member))
+    }
+
+    /// Returns whether a peer hears this member, or its advertised URL responds. A server that is
+    /// partitioned from all peers still accepts `ap` writes.
+    async fn may_be_running(&self, member: &NodeStatus) -> bool {
+        if self.is_seen(member.id) {
+            return true;
+        }
+        let mut servers = self.members.values().map(|(route, _)| route.server);
+        let Some(advertised) = servers.find_map(|it| it.at_url(member.http.as_deref()?)) else {
+            return false;
+        };
+        let anonymous = advertised.with_access_token(&AccessToken::default());
+        let Ok((_, body)) = anonymous.get("/livez", LIVENESS_TIMEOUT).await else { return false };
+        serde_json::from_slice::<ReadyBody>(&body).is_ok_and(|body| body.node == member.id)
+    }
+
     async fn read_revision(&self, member: &NodeStatus) -> Result<Revision, Cause> {
-        read_ap(&self.find(member)?.0, self.options.clone()).await
+        read_ap(self.find(member)?.0, self.options.clone()).await
     }
 
     /// Returns the voters that pass their own checks.
@@ -201,7 +234,7 @@ impl Responses {
                     .problems
                     .push(format!("{name} is not ready: its /readyz and its log say why")),
                 Err(cause) => {
-                    let advice = self.advice_for(voter, &cause);
+                    let advice = self.advice_for(voter);
                     verdict.problems.push(format!("{name} is not ready ({cause}): {advice}"));
                 }
             }
@@ -218,7 +251,7 @@ impl Responses {
         let mut reads = Vec::new();
         for revision in revisions {
             let min_revision = Some(revision.clone());
-            reads.push(read_ap(caller, CallOptions { min_revision, ..self.options.clone() }));
+            reads.push(read_ap(*caller, CallOptions { min_revision, ..self.options.clone() }));
         }
         let self_check = async {
             match caller.call(Call::self_check(), &self.options).await {
@@ -235,27 +268,27 @@ impl Responses {
         Ok(ReadyVoter { status, unreachable: check.map(|check| check.unreachable) })
     }
 
-    /// Returns a member's client and status, or the reason why it has not responded.
-    fn find(&self, member: &NodeStatus) -> Result<&(ServerClient, ClusterStatus), Cause> {
+    /// Returns a member's route and status, or the reason why it has not responded.
+    fn find(&self, member: &NodeStatus) -> Result<&(MemberRoute<'a>, ClusterStatus), Cause> {
         self.members.get(&member.id).ok_or_else(|| {
-            let failure = member.http.as_ref().and_then(|url| self.failures.get(url)).cloned();
-            let unknown = || IoError::other("it responds at none of the known URLs");
+            let failure = self.failures.get(&member.id).cloned();
+            let unknown = || IoError::other("the first endpoint does not know it yet");
             failure.unwrap_or_else(|| Cause::Unreachable(unknown()))
         })
     }
 
-    fn advice_for(&self, voter: &NodeStatus, cause: &Cause) -> String {
+    fn advice_for(&self, voter: &NodeStatus) -> String {
         // Without a quorum, no member can be removed.
         let has_quorum = self.members.values().any(|(_, status)| status.leader.is_some());
         if self.members.contains_key(&voter.id) {
             "see its log, and the leader's".to_owned()
-        } else if has_quorum && !voter.responds() {
+        } else if has_quorum && !self.is_seen(voter.id) {
             let id = voter.id;
             format!(
                 "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
             )
         } else {
-            advice_for_running(cause).to_owned()
+            ASK_DIRECTLY.to_owned()
         }
     }
 
@@ -288,20 +321,8 @@ impl Responses {
     }
 }
 
-/// Returns the advice for a server that its peers see, but that has not responded to this client.
-fn advice_for_running(cause: &Cause) -> &'static str {
-    match cause {
-        Cause::Rejected { code: Code::Unauthorized, .. } => {
-            "give all servers the same --credentials file"
-        }
-        _ => {
-            "see its log or, if this machine reaches it at another URL, add that URL to --endpoints"
-        }
-    }
-}
-
 /// Returns the revision of a read that any access token may make.
-async fn read_ap(caller: &ServerClient, options: CallOptions) -> Result<Revision, Cause> {
+async fn read_ap(caller: MemberRoute<'_>, options: CallOptions) -> Result<Revision, Cause> {
     let query = Query::Groups { page: Page { limit: 1, ..Page::default() } };
     Ok(caller.call(Call::query(Mode::Ap, &query), &options).await?.revision)
 }

@@ -77,6 +77,7 @@ mod access;
 mod call;
 mod connection;
 mod env;
+mod relay;
 mod reload;
 mod request;
 mod response;

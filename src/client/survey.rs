@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{ClusterStatus, NodeStatus};
+use quorate_api::ClusterStatus;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep_until};
 
@@ -35,34 +35,13 @@ impl Client {
     /// After the first server has named its cluster, the others have only `grace` left to respond,
     /// so that a server that is down does not cost the client's whole timeout.
     pub async fn survey(&self, grace: Duration) -> Vec<ServerReport> {
-        let reports = self.run_survey(self.servers().endpoints(), grace).await;
+        let reports = self.run_survey(grace).await;
         reports.into_iter().map(|(_, report)| report).collect()
-    }
-
-    /// Works like [`Client::survey`], but asks these members at the URLs that they advertise. A URL
-    /// is skipped if the client's access token would be sent there without its usual TLS.
-    pub async fn survey_members<'a>(
-        &self,
-        members: impl IntoIterator<Item = &'a NodeStatus>,
-        grace: Duration,
-    ) -> Vec<ServerReport> {
-        let reports = self.run_survey(&self.advertised(members), grace).await;
-        reports.into_iter().map(|(_, report)| report).collect()
-    }
-
-    /// Returns a client of each of these members, at the URL that it advertises.
-    pub(super) fn advertised<'a>(
-        &self,
-        members: impl IntoIterator<Item = &'a NodeStatus>,
-    ) -> Vec<ServerClient> {
-        let at_url = |url| self.servers().endpoints().find_map(|endpoint| endpoint.at_url(url));
-        members.into_iter().filter_map(|member| at_url(member.http.as_deref()?)).collect()
     }
 
     /// Returns the report of each server, together with a client of that very address.
-    pub(super) async fn run_survey<'a>(
+    pub(super) async fn run_survey(
         &self,
-        endpoints: impl IntoIterator<Item = &'a ServerClient>,
         grace: Duration,
     ) -> Vec<(Option<ServerClient>, ServerReport)> {
         let options = self.options();
@@ -73,7 +52,7 @@ impl Client {
             first_response: SetOnce::new(),
         };
         let mut requests = Vec::new();
-        for endpoint in endpoints {
+        for endpoint in self.servers().endpoints() {
             requests.push(survey.ask_endpoint(endpoint));
         }
         join_all(requests).await.into_iter().flatten().collect()

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use quorate_api::{
     ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, RegistryUsage,
-    Role, SelfCheckBody, quorum_of,
+    RelayedBody, Role, SelfCheckBody, quorum_of,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -39,6 +39,14 @@ pub trait Cluster: Send + Sync + 'static {
     /// Tests whether this node can write to `cp` and open new connections to its peers (protocol
     /// T14). Fails if the write does.
     async fn check_self(&self) -> Result<SelfCheckBody, FailureReason>;
+
+    /// Sends a `GET` to another member over the peer port.
+    async fn relay(
+        &self,
+        to: NodeId,
+        path: &str,
+        deadline: Instant,
+    ) -> Result<RelayedBody, FailureReason>;
 
     /// Applies a change to the cluster. Any node can transfer leadership, but only the leader can
     /// change the membership. Every change is idempotent.

@@ -60,7 +60,9 @@ class Upgrade(unittest.TestCase):
         return run(PROGRAM, "cluster", *command, "--endpoints", URLS[node], check=check)
 
     def status(self, node=1):
-        return json.loads(self.cluster("--json", node=node))
+        # Standard error names the servers of the previous release that are not among the endpoints.
+        command = [PROGRAM, "cluster", "--json", "--endpoints", URLS[node]]
+        return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
 
     def check(self):
         self.load.check()

@@ -1,6 +1,7 @@
 //! Servers of one cluster whose settings differ.
 
 use std::fs;
+use std::net::TcpListener;
 
 use quorate_server::{Rights, create_credential};
 use test_support::nodes::{Nodes, free_port, quorate, stderr};
@@ -22,7 +23,10 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
 
     let ports = (0..3).map(|_| (free_port(), free_port())).collect();
     let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--credentials", &file("{id}")]);
-    nodes.restart(0);
+    let eavesdropper = TcpListener::bind("127.0.0.1:0").unwrap();
+    eavesdropper.set_nonblocking(true).unwrap();
+    let advertise = format!("--advertise-http=http://{}", eavesdropper.local_addr().unwrap());
+    nodes.restart_by(0, |mut command| command.arg(&advertise).spawn());
     nodes.restart_by(1, |mut command| command.arg("--mode=ap").spawn());
     nodes.restart_by(2, |mut command| command.arg("--memory=300MiB").spawn());
     (0..3).for_each(|at| nodes.wait_ready(at));
@@ -51,7 +55,7 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     let first = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(0));
     let warnings =
         stderr(&quorate(&["cluster", &first, "--credential-file", &file("other-token")]));
-    assert!(warnings.contains("different credentials (you are rejected by node-"), "{warnings}");
+    assert!(warnings.contains("different credentials (digest "), "{warnings}");
 
     // Follow the advice. Different budgets are only worth a note.
     fs::write(file("1"), &common.line).unwrap();
@@ -67,4 +71,5 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
         let verdict = String::from_utf8(cluster(&["can-stop", "node-1"]).stdout).unwrap();
         verdict.starts_with("no") && verdict.contains("could not reload --credentials")
     });
+    assert!(eavesdropper.accept().is_err(), "a command has contacted an advertised URL");
 }

@@ -332,7 +332,11 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
                 Err(_) => false,
             }
         }
-        Purpose::Forward | Purpose::Messages | Purpose::Probe | Purpose::Bootstrap => true,
+        Purpose::Forward
+        | Purpose::Messages
+        | Purpose::Probe
+        | Purpose::Bootstrap
+        | Purpose::Relay => true,
     }
 }
 

@@ -70,6 +70,13 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns whether a member is known to be running. Gossip considers a member down if nobody
+    /// can dial it, but its broken links are still reported.
+    pub fn hears(&self, id: NodeId) -> bool {
+        self.member(id).is_some_and(NodeStatus::responds)
+            || self.broken_links.iter().any(|link| [link.from, link.to].contains(&id))
+    }
+
     /// Returns healthy voters among which no link is broken.
     pub fn healthy_voters(&self) -> BTreeSet<NodeId> {
         // A server knows nothing about a link of which it hears neither end.
@@ -156,7 +163,7 @@ pub struct BrokenLink {
     pub lost: LostTraffic,
 }
 
-/// What a broken link loses. TCP needs both directions, so `everything` is reported for both.
+/// The traffic that a link loses. TCP needs both directions, so `everything` is reported for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -173,7 +180,7 @@ impl fmt::Display for BrokenLink {
             LostTraffic::NewConnections => {
                 ("→", "new connections: check the firewalls, DNS and certificates")
             }
-            LostTraffic::LargePackets => ("→", "large packets: check the MTU"),
+            LostTraffic::LargePackets => ("→", "large packets: check the MTU and the link's load"),
         };
         write!(f, "link {} {arrow} {} loses {problem}", self.from, self.to)
     }
@@ -233,6 +240,17 @@ pub struct SelfCheckBody {
     /// Each key is a node id, and each value is the reason.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
     pub unreachable: BTreeMap<NodeId, String>,
+}
+
+/// The response of a server to a request that another server has relayed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RelayedBody {
+    /// The HTTP status.
+    pub status: u16,
+    /// The header `Quorate-Revision`, if the response has one.
+    pub revision: Option<String>,
+    pub body: String,
 }
 
 /// Returns the quorum size for the given number of voters.

@@ -173,9 +173,9 @@ fn show(connect: &Connect) -> anyhow::Result<Exit> {
             Ok(statuses) => statuses,
             Err(exit) => return Ok(exit),
         };
-        let rejecting = survey::ask_other_members(&client, &mut statuses).await;
+        survey::ask_other_members(&client, &mut statuses).await;
         let status = with_leaders_stalls(&statuses);
-        let differences = differences::find(&statuses, &rejecting);
+        let differences = differences::find(&statuses);
         match connect.format() {
             Format::Json => print_json(&write::bytes(512, &status)),
             Format::Text => print_cluster(&status, &statuses),
@@ -311,7 +311,7 @@ fn print_cluster(status: &ClusterStatus, all: &[ClusterStatus]) {
             node.id.to_string(),
             node.name.clone(),
             node.role.as_str().to_owned(),
-            describe_state(node),
+            describe_state(status, node),
             node.sure.map_or("-", |is_sure| if is_sure { "sure" } else { "unsure" }).to_owned(),
             node.behind.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
             node.release.clone().unwrap_or_else(|| "-".to_owned()),
@@ -332,8 +332,9 @@ fn print_cluster(status: &ClusterStatus, all: &[ClusterStatus]) {
     );
 }
 
-fn describe_state(node: &NodeStatus) -> String {
-    let state = node.state.as_str();
+fn describe_state(status: &ClusterStatus, node: &NodeStatus) -> String {
+    let is_unreachable = !node.responds() && status.hears(node.id);
+    let state = if is_unreachable { "running, unreachable" } else { node.state.as_str() };
     let disk = node.disk_stalled_ms.map(|ms| ("disk", ms));
     match disk.or(node.replication_stalled_ms.map(|ms| ("replication", ms))) {
         Some((what, ms)) => format!("{state}, {what} stalled for {:.1} s", ms as f64 / 1e3),

@@ -12,9 +12,8 @@ pub(crate) struct Difference {
     pub is_harmful: bool,
 }
 
-/// Compares the servers. Servers of release 0.3.0 report only their budgets. `rejecting` are the
-/// names of the servers that have no status, because they reject the client's access token.
-pub(crate) fn find(statuses: &[ClusterStatus], rejecting: &[String]) -> Vec<Difference> {
+/// Compares the servers. Servers of release 0.3.0 report only their budgets.
+pub(crate) fn find(statuses: &[ClusterStatus]) -> Vec<Difference> {
     let modes =
         compare(statuses, |status| Some(status.settings.as_ref()?.default_mode.to_string()));
     let modes = modes.map(|list| Difference {
@@ -32,9 +31,7 @@ pub(crate) fn find(statuses: &[ClusterStatus], rejecting: &[String]) -> Vec<Diff
         Some(digest) => Some(format!("digest {digest}")),
         None => Some("none".to_owned()),
     });
-    let rejection =
-        (!rejecting.is_empty()).then(|| format!("you are rejected by {}", rejecting.join(", ")));
-    let credentials = rejection.or(credentials).map(|list| Difference {
+    let credentials = credentials.map(|list| Difference {
         text: format!(
             "the servers have different credentials ({list}), so some reject a client that others \
              accept: give all servers the same --credentials file"

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::{ClusterStatus, Code, NodeStatus};
+use futures_util::future::join_all;
+use quorate_api::ClusterStatus;
 use quorate_client::{Call, Cause, Client, ServerReport};
 
 use crate::cli::Exit;
@@ -21,39 +22,23 @@ Stop the other servers, and start them with an empty --data, and with the --seed
 Their entries are not merged, so save what you need first.";
 
 /// Adds the status of the running members that are not among the endpoints, and drops duplicates.
-/// Returns the names of the members that reject the client's access token.
-pub(crate) async fn ask_other_members(
-    client: &Client,
-    statuses: &mut Vec<ClusterStatus>,
-) -> Vec<String> {
-    let first = statuses[0].clone();
-    let is_missing = |statuses: &[ClusterStatus], member: &NodeStatus| {
-        member.responds() && statuses.iter().all(|status| status.node != member.id)
-    };
-    let missing = first.nodes.iter().filter(|member| is_missing(statuses, member));
-    let reports = client.survey_members(missing, client.options().timeout).await;
-    let responses = reports.iter().filter_map(|report| report.status.clone().ok());
-    statuses.extend(responses.filter(|status| status.cluster == first.cluster));
+pub(crate) async fn ask_other_members(client: &Client, statuses: &mut Vec<ClusterStatus>) {
     let mut seen = BTreeSet::new();
     statuses.retain(|status| seen.insert(status.node));
 
-    let mut rejecting = Vec::new();
-    for member in first.nodes.iter().filter(|member| is_missing(statuses, member)) {
-        let report = reports.iter().find(|report| Some(&report.endpoint) == member.http.as_ref());
-        match report.and_then(|report| report.status.as_ref().err()) {
-            Some(Cause::Rejected { code: Code::Unauthorized, .. }) => {
-                rejecting.push(member.name.clone())
-            }
-            cause => eprintln!(
-                "note: could not ask {} for its settings and its view{}: if this machine reaches \
-                 it at another URL than {}, add that URL to --endpoints",
-                member.name,
-                cause.map(|cause| format!(" ({cause})")).unwrap_or_default(),
-                member.http.as_deref().unwrap_or("the one that it advertises")
+    let mut missing = statuses[0].nodes.clone();
+    missing.retain(|member| member.responds() && !seen.contains(&member.id));
+    let results = join_all(missing.iter().map(|member| client.member_status(member))).await;
+    for (member, result) in missing.iter().zip(results) {
+        match result {
+            Ok(status) => statuses.push(status),
+            Err(cause) => eprintln!(
+                "note: could not ask {} for its settings and its view ({cause}): add its URL to \
+                 --endpoints",
+                member.name
             ),
         }
     }
-    rejecting
 }
 
 /// Returns the status from each server that responds, in the order of the endpoints. If there is no

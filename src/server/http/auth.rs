@@ -13,9 +13,10 @@ const BEARER: &[u8] = b"Bearer ";
 
 /// Returns the principal that sent a request.
 pub(super) fn authenticate(service: &Service, request: &Request) -> Result<Principal, AuthError> {
-    if let Some(anybody) = service.anybody() {
-        // An in-process request may carry its principal as an extension.
-        return Ok(request.extensions().get::<Principal>().cloned().unwrap_or(anybody));
+    // An in-process request may carry its principal as an extension.
+    let given = request.extensions().get::<Principal>().cloned();
+    if let Some(principal) = given.or_else(|| service.anybody()) {
+        return Ok(principal);
     }
     service.authenticate(bearer_token(request.headers())?).ok_or(AuthError::Invalid)
 }

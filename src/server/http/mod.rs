@@ -17,7 +17,7 @@
 //! - [`response`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
 //! - [`heartbeats`]: the events from which a watcher measures its lag
-//! - [`cluster`], [`nodes`], [`health`], [`page`]: resources of the node
+//! - [`cluster`], [`nodes`], [`relay`], [`health`], [`page`]: resources of the node
 //! - [`openapi`]: the description of the API
 
 mod admission;
@@ -41,6 +41,7 @@ mod openapi;
 mod page;
 mod params;
 mod pipeline;
+mod relay;
 mod request;
 mod request_error;
 mod response;

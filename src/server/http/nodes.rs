@@ -21,7 +21,9 @@ use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, t
 use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::registry::CommandFailure;
 
-const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The server's id.");
+pub(super) const NODE: Param =
+    Param::path("id", Kind::Number { max: u64::MAX }, "The server's id.");
+const SEE_LINKS: &str = "`quorate cluster` shows its state and its broken links";
 const BINARY: &str = "application/octet-stream";
 /// Reasons why the cluster cannot be changed right now, or not through this node.
 const CHANGE_REJECTIONS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
@@ -215,7 +217,10 @@ fn rejected(rejection: &MembershipRejection) -> RequestError {
         MembershipRejection::Unfit { reason } => (Code::NodeUnfit, reason.clone().into()),
         MembershipRejection::Behind { node, entries } => (
             Code::NodeBehind,
-            format!("server {node} is {entries} log entries behind, or is unreachable").into(),
+            format!(
+                "server {node} is {entries} log entries behind, or is unreachable: {SEE_LINKS}"
+            )
+            .into(),
         ),
         MembershipRejection::QuorumAtRisk { voters, in_reach } => {
             let detail = format!(
@@ -226,7 +231,8 @@ fn rejected(rejection: &MembershipRejection) -> RequestError {
         }
         MembershipRejection::CannotLead { node: Some(node) } => (
             Code::CannotLead,
-            format!("server {node} is not a voter, is unreachable, or is behind").into(),
+            format!("server {node} is not a voter, is unreachable, or is behind: {SEE_LINKS}")
+                .into(),
         ),
         MembershipRejection::CannotLead { node: None } => {
             (Code::CannotLead, "there is no other voter to take over".into())
@@ -239,7 +245,7 @@ fn rejected(rejection: &MembershipRejection) -> RequestError {
 }
 
 /// Parses the node id in the path. Only the canonical form is accepted: 7, but not +7 or 07.
-fn path_id(request: &HttpRequest) -> Result<NodeId, RequestError> {
+pub(super) fn path_id(request: &HttpRequest) -> Result<NodeId, RequestError> {
     let text = request.quoted_segment(&NODE).unwrap_or_default();
     let id = text.parse().ok().filter(|id: &NodeId| id.to_string() == text);
     check_id(id.unwrap_or_default())

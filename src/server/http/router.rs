@@ -12,7 +12,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::MethodRouter;
 use futures_util::FutureExt;
-use quorate_api::{Code, Mode};
+use quorate_api::{Code, Mode, RelayedBody, header};
 use tower_service::Service;
 
 use super::endpoint::Endpoint;
@@ -21,9 +21,9 @@ use super::request_error::RequestError;
 use super::route::Route;
 use super::{
     ApiContext, HttpState, admission, batch, cluster, groups, health, leases, messages, names,
-    nodes, openapi, page, watch,
+    nodes, openapi, page, relay, watch,
 };
-use crate::service::OpenConnections;
+use crate::service::{OpenConnections, Principal};
 
 /// Builds the API.
 pub fn router(state: HttpState) -> HttpApi {
@@ -36,7 +36,7 @@ pub fn router(state: HttpState) -> HttpApi {
         messages::routes,
     ];
     let of_modes = of_modes.iter().flat_map(|routes| routes()).collect::<Vec<_>>();
-    let of_node = [cluster::routes, nodes::routes, health::routes]
+    let of_node = [cluster::routes, nodes::routes, relay::routes, health::routes]
         .iter()
         .flat_map(|routes| routes())
         .collect::<Vec<_>>();
@@ -113,6 +113,27 @@ impl HttpApi {
     pub fn respond(&self, request: Request) -> impl Future<Output = Response> + use<> {
         // A router is always ready, so it needs no `poll_ready`.
         self.router.clone().call(request).map(|Ok(response)| response)
+    }
+
+    /// Handles a `GET` that a peer has relayed. Returns `None` if that path may not be relayed.
+    pub fn respond_to_relayed(
+        &self,
+        path: &str,
+        caller: &Principal,
+    ) -> Option<impl Future<Output = RelayedBody> + use<>> {
+        let mut request = relay::relayed_request(path)?;
+        request.extensions_mut().insert(caller.clone());
+        let responding = self.respond(request);
+        Some(async {
+            let (head, body) = responding.await.into_parts();
+            let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
+            let revision = head.headers.get(header::REVISION).and_then(|it| it.to_str().ok());
+            RelayedBody {
+                status: head.status.as_u16(),
+                revision: revision.map(str::to_owned),
+                body: String::from_utf8_lossy(&body).into_owned(),
+            }
+        })
     }
 
     /// Requests `/readyz` without a connection. The error is the reason in the response.

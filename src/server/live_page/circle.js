@@ -5,6 +5,7 @@ import { redraw } from "./display.js";
 import { canCut, isCut, isSure, isUp, serverIds, serverPairs, servers, stateOf } from "./cluster.js";
 import { toggleLink } from "./faults.js";
 import { cutOff } from "./demonstration.js";
+import { describeBrokenLinks } from "./server_table.js";
 
 const circle = byId("circle");
 /** The nodes that "Cut off", "Pause" and "Kill" act on. */
@@ -69,10 +70,11 @@ export function drawCircle() {
     const [one, other] = element.dataset.link.split("-").map(Number);
     const cut = isCut(one, other);
     const isIdle = ![one, other].every((id) => isUp(servers.get(id)));
-    element.dataset.state = cut ? "cut" : isIdle ? "idle" : "open";
+    const problem = describeBrokenLinks([one, other]).join(" ");
+    element.dataset.state = cut ? "cut" : problem ? "broken" : isIdle ? "idle" : "open";
     element.disabled = !canCut();
-    element.setAttribute("aria-label", `Link between servers ${one} and ${other}: ${cut ? "cut" : "open"}`);
-    element.title = canCut() ? `${cut ? "Heal" : "Cut"} the link between servers ${one} and ${other}` : "";
+    element.setAttribute("aria-label", `Link between servers ${one} and ${other}: ${cut ? "cut" : problem || "open"}`);
+    element.title = canCut() ? `${cut ? "Heal" : "Cut"} the link between servers ${one} and ${other}` : problem;
   }
 }
 

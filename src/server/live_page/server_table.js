@@ -90,13 +90,18 @@ function describeLink({ from, to, lost }) {
   return {
     everything: `Link ${Math.min(from, to)} ↔ ${Math.max(from, to)} loses everything: check the routes and firewalls.`,
     new_connections: `Link ${from} → ${to} loses new connections: check the firewalls, DNS and certificates.`,
-    large_packets: `Link ${from} → ${to} loses large packets: check the MTU.`,
+    large_packets: `Link ${from} → ${to} loses large packets: check the MTU and the link's load.`,
   }[lost];
+}
+
+/** Returns a sentence for each broken link that some server reports among these servers. */
+export function describeBrokenLinks(ids) {
+  const links = reachableServers().flatMap(({ status }) => status.broken_links ?? []);
+  return [...new Set(links.filter(({ from, to }) => ids.includes(from) && ids.includes(to)).map(describeLink))];
 }
 
 /** Returns a sentence for each problem. */
 export function listWarnings() {
   const stale = isPageStale && "Reload this page to see the servers that have joined in the meantime.";
-  const links = new Set(reachableServers().flatMap(({ status }) => (status.broken_links ?? []).map(describeLink)));
-  return [...serverIds().flatMap(warningsOf), ...links, stale].filter(Boolean);
+  return [...serverIds().flatMap(warningsOf), ...describeBrokenLinks(serverIds()), stale].filter(Boolean);
 }

@@ -107,6 +107,8 @@ pub enum Purpose {
     Probe,
     /// Bootstrap and join requests to a seed, mostly from a node with an empty data directory.
     Bootstrap,
+    /// Requests about a node that a client has sent to another node. Since protocol version 3.
+    Relay,
 }
 
 impl Purpose {
@@ -119,7 +121,8 @@ impl Purpose {
             | Purpose::Snapshot
             | Purpose::Operations
             | Purpose::Sync
-            | Purpose::Messages => false,
+            | Purpose::Messages
+            | Purpose::Relay => false,
         }
     }
 }

@@ -55,7 +55,7 @@ impl LinkReport {
     }
 }
 
-/// What has passed over other connections since a probe began, by [`Direction`].
+/// The traffic that has passed over other connections since a probe began, by [`Direction`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ProbeControl {
     /// The exchanges of reports, on the connection that this node has dialled and on the peer's.
@@ -224,7 +224,7 @@ impl LinkTable {
     }
 
     pub(super) fn report_for(&self, receiver: NodeId) -> LinkReport {
-        // A node that has just started presumes that all peers are alive, which is no evidence.
+        // A node that has just started presumes that all peers are alive, which proves nothing.
         let is_presumed =
             |peer: &PeerLinks| peer.is_heard && peer.report.is_none() && !peer.only_echoes;
         let known = self.peers.iter().filter(|(_, peer)| !is_presumed(peer)).map(|(node, _)| *node);

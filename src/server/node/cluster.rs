@@ -10,13 +10,15 @@ use async_trait::async_trait;
 use quorate_api::{
     BrokenLink, ClusterStatus, ConflictRecord, FailureReason, Faults, LimitedResource, LinkFault,
     LostTraffic, MemoryShare, MemoryStatus, Mode, NodeId, NodeStatus, PeerFaults, PeerState,
-    RecordId, RegistryUsage, RejectedStatus, Role, SelfCheckBody, ServerSettings, TableLimit,
+    RecordId, RegistryUsage, RejectedStatus, RelayedBody, Role, SelfCheckBody, ServerSettings,
+    TableLimit,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cp_slot::CpSlot;
 use super::identity::{IdentityStore, check_version};
+use super::relay::Relay;
 use super::self_check::SelfCheck;
 use super::usage::registry_usage;
 use crate::budget::Budget;
@@ -55,6 +57,7 @@ pub struct NodeView {
     pub default_mode: Mode,
     pub credentials: Option<CurrentCredentials>,
     pub self_check: SelfCheck,
+    pub relay: Relay,
     pub reload_failures: FileGauges,
 }
 
@@ -241,6 +244,18 @@ impl Cluster for NodeView {
 
     async fn check_self(&self) -> Result<SelfCheckBody, FailureReason> {
         self.self_check.run(&self.links, &self.cp, self.status().nodes).await
+    }
+
+    async fn relay(
+        &self,
+        to: NodeId,
+        path: &str,
+        deadline: Instant,
+    ) -> Result<RelayedBody, FailureReason> {
+        self.relay
+            .request(self.status().nodes, to, path, deadline)
+            .await
+            .ok_or(FailureReason::Timeout)
     }
 
     fn rejected(&self) -> Option<String> {

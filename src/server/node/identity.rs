@@ -505,9 +505,14 @@ impl AdmissionRule for IdentityStore {
                 | Purpose::Snapshot
                 | Purpose::Probe,
             ) => Admission::Guest,
-            (_, Purpose::Forward | Purpose::Operations | Purpose::Sync | Purpose::Messages) => {
-                Admission::Later
-            }
+            (
+                _,
+                Purpose::Forward
+                | Purpose::Operations
+                | Purpose::Sync
+                | Purpose::Messages
+                | Purpose::Relay,
+            ) => Admission::Later,
         }
     }
 

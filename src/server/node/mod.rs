@@ -17,6 +17,7 @@
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`self_check`]: tests whether the node could keep the cluster running
+//! - [`relay`]: carries requests about a member over the peer port
 //! - [`monitor`]: logs changes of the node's status
 //! - [`usage`]: who uses the registries
 //! - [`client_limits`]: the limits of connections and streams
@@ -38,6 +39,7 @@ mod monitor;
 mod newcomers;
 #[expect(clippy::module_inception, reason = "the file is named after its type")]
 pub mod node;
+mod relay;
 pub mod restore;
 pub mod security;
 mod seed_check;

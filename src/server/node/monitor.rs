@@ -100,6 +100,7 @@ enum Event {
     HangingDisk { node: NodeId },
     DiskBack { node: NodeId },
     LinkBroken(BrokenLink),
+    LinkRepaired { peer: NodeId },
     Snapshot { entry: u64, bytes: u64 },
     Overload { count: u64 },
     Full { mode: Mode, bytes: u64 },
@@ -152,6 +153,7 @@ impl Monitor {
                     | Event::HangingDisk { .. }
                     | Event::DiskBack { .. }
                     | Event::LinkBroken(_)
+                    | Event::LinkRepaired { .. }
                     | Event::Overload { .. }
                     | Event::Full { .. }
                     | Event::HasRoom { .. } => {}
@@ -304,6 +306,15 @@ impl LastCheck {
         });
         let new = broken.iter().filter(|link| !self.broken_links.contains(link));
         events.extend(new.copied().map(Event::LinkBroken));
+
+        for peer in status.nodes.iter().filter(|it| it.id != status.node && it.responds()) {
+            let connects = |link: &BrokenLink| {
+                [(link.from, link.to), (link.to, link.from)].contains(&(status.node, peer.id))
+            };
+            if self.broken_links.iter().any(connects) && !status.broken_links.iter().any(connects) {
+                events.push(Event::LinkRepaired { peer: peer.id });
+            }
+        }
         self.broken_links = broken;
     }
 
@@ -413,6 +424,7 @@ impl Event {
             ),
             Event::DiskBack { node } => info!("the disk of server {node} responds again"),
             Event::LinkBroken(link) => warn!("{link}"),
+            Event::LinkRepaired { peer } => info!("the link to server {peer} works again"),
             Event::Snapshot { entry, bytes } => {
                 info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
             }

@@ -25,6 +25,7 @@ use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredI
 use super::monitor::Monitor;
 use super::newcomers::{self, Seed};
 use super::node::RunningNode;
+use super::relay::Relay;
 use super::security::FileReloader;
 use super::seed_check::SeedCheck;
 use super::self_check::SelfCheck;
@@ -320,6 +321,7 @@ impl StartingNode {
         self.spawn(cp.clone().start_when_there_is_room(raft, links.clone()));
 
         Ok(Arc::new(NodeView {
+            relay: Relay::new(links.clone()),
             links,
             cp,
             gossip: Arc::new(gossip),
@@ -409,7 +411,7 @@ impl StartingNode {
         let rejected_clients = service.rejected_clients().clone();
         self.spawn(rejected_clients.clone().summarise());
 
-        let config = self.config;
+        let config = self.config.clone();
         let api = http::router(HttpState {
             service,
             node: identity.node,
@@ -423,6 +425,7 @@ impl StartingNode {
             max_body_bytes: self.budget.bodies(),
         });
         view.gossip.open_to_clients();
+        self.spawn(view.relay.serve(api.clone()));
         self.api_slot.set(api.clone());
         self.waiting.send_replace(String::new());
 

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, SelfCheckBody,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, RelayedBody,
+    SelfCheckBody,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -73,6 +74,19 @@ impl Service {
         caller.check_known()?;
         let check = timeout_at(deadline, self.backends.cluster.check_self()).await;
         Ok(check.unwrap_or(Err(FailureReason::Timeout)))
+    }
+
+    /// Asks another member for something that any credential may read.
+    pub async fn relay(
+        &self,
+        caller: &Principal,
+        to: NodeId,
+        path: &str,
+        deadline: Instant,
+    ) -> Result<Result<RelayedBody, FailureReason>, Forbidden> {
+        caller.check_known()?;
+        let response = timeout_at(deadline, self.backends.cluster.relay(to, path, deadline)).await;
+        Ok(response.unwrap_or(Err(FailureReason::Timeout)))
     }
 
     /// Changes the members, the leader or the cluster version.

@@ -20,7 +20,7 @@ static DESCRIPTION: LazyLock<Value> =
 /// The paths that this workload leaves out.
 const LEFT_OUT: [&str; 4] = [
     // These two are faults of the referee, whose checks have to know about them. No seed promotes a
-    // learner by hand.
+    // learner by hand, and `can-stop` uses the relay.
     "/v1/cluster/nodes/",
     "/v1/cluster/transfer-leader",
     // The simulation injects its faults below the server.

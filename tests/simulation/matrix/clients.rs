@@ -30,7 +30,7 @@ struct Waits {
     was_rejected: bool,
 }
 
-/// What one server has provided.
+/// The service that one server has provided.
 #[derive(Clone, Copy, Debug)]
 pub struct Served {
     pub write_outage: Duration,

@@ -148,8 +148,8 @@ fn t14_the_server_that_two_others_need_for_each_other_may_not_stop() {
 fn t14_a_server_with_writes_that_its_peers_lack_may_not_stop() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let [_, isolated, _] = roles(&nodes).await;
-        let client = nodes.client_of(&[nodes.url(isolated)], Mode::Cp);
+        let [leader, isolated, _] = roles(&nodes).await;
+        let client = nodes.client_of(&[nodes.url(isolated), nodes.url(leader)], Mode::Cp);
         let ask = async || client.can_stop(Some(&isolated.to_string())).await.unwrap();
         nodes.isolate(isolated);
         assert!(ask().await.can_stop);
@@ -157,6 +157,12 @@ fn t14_a_server_with_writes_that_its_peers_lack_may_not_stop() {
         assert_eq!(register(&nodes, isolated, "/v1/ap/names/only-here", 1).await, 201);
         let verdict = ask().await;
         assert!(!verdict.can_stop && verdict.problems[0].contains("lacks ap"), "{verdict:?}");
+
+        // No peer hears the server any more, and the client has not listed it.
+        sleep(Duration::from_secs(10)).await;
+        let of_majority = nodes.client_of(&[nodes.url(leader)], Mode::Cp);
+        let verdict = of_majority.can_stop(Some(&isolated.to_string())).await.unwrap();
+        assert!(!verdict.can_stop && verdict.problems[0].contains("--endpoints"), "{verdict:?}");
         nodes.heal();
         until("the write is replicated", async || ask().await.can_stop).await;
     });

@@ -74,6 +74,22 @@ impl Regions {
 }
 
 #[test]
+fn t15_a_round_trip_of_400_ms_breaks_no_link_and_causes_no_election() {
+    simulated(async |simulation, test| {
+        let Regions { nodes, follower, .. } = Regions::start(&simulation, &test, 400).await;
+        let term = nodes.leading_term();
+        let body = format!(r#"{{"owner":"a","meta":{{"x":"{}"}}}}"#, "x".repeat(8_000));
+        // The writes outlast the period of the probes.
+        for number in 0..50 {
+            let response = nodes.call(follower, "PUT", &format!("{JOB}-{number}"), &body).await;
+            assert_eq!(response.status, 201, "{response:?}");
+            assert_eq!(nodes.status(follower).await["failure_tolerance"], 1);
+        }
+        assert_eq!(nodes.leading_term(), term);
+    });
+}
+
+#[test]
 fn c19_a_leader_does_not_wait_for_a_successor_when_all_servers_stop() {
     simulated(async |simulation, test| {
         let Regions { nodes, .. } = Regions::start(&simulation, &test, 20).await;

@@ -161,6 +161,15 @@ impl Cluster for Broken {
         Err(self.reason().await)
     }
 
+    async fn relay(
+        &self,
+        _: NodeId,
+        _: &str,
+        _: Instant,
+    ) -> Result<quorate_api::RelayedBody, FailureReason> {
+        Err(self.reason().await)
+    }
+
     async fn change(
         &self,
         _: MembershipChange,

@@ -283,6 +283,15 @@ impl Cluster for FixedCluster {
         Ok(quorate_api::SelfCheckBody { node: 1, unreachable: [(3, "it is down".into())].into() })
     }
 
+    async fn relay(
+        &self,
+        _: NodeId,
+        _: &str,
+        _: Instant,
+    ) -> Result<quorate_api::RelayedBody, FailureReason> {
+        Ok(quorate_api::RelayedBody::default())
+    }
+
     async fn change(
         &self,
         change: MembershipChange,

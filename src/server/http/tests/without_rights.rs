@@ -40,6 +40,7 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
             "GET",
             "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe",
         )
+        | ("GET", "/v1/cluster/nodes/{id}/relay")
         | ("GET", "/v1/cluster/self-check" | "/v1/credential" | "/v1/ap/conflicts") => {
             return Some(None);
         }

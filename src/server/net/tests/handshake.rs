@@ -51,6 +51,7 @@ fn the_handshake_has_its_golden_bytes() {
         Messages => Purpose::Messages,
         Probe => Purpose::Probe,
         Bootstrap => Purpose::Bootstrap,
+        Relay => Purpose::Relay,
     }));
     let cluster = Some("blue".into());
     let join_at = Some("h:2".into());
