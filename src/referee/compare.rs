@@ -11,12 +11,13 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::formats::own;
+use crate::run::facts::{Fact, FactKind};
 use crate::run::faults::plan::FaultPlan;
 use crate::run::faults::schedule::Schedule;
-use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
+use crate::run::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
 use crate::run::history::{HistoryEvent, Operation};
 use crate::run::runner::{self, RunRecord, RunnerError};
-use crate::run::system::{Pace, System, WARNING};
+use crate::run::system::{Pace, System};
 use crate::run::workload::context::Settings;
 use crate::saved::{self, HISTORY_FILE};
 
@@ -167,7 +168,7 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
         "took",
         format!("{:.1} s, starting and stopping included", recorded.took.as_secs_f64()),
     )];
-    facts.extend(recorded.facts.into_iter().map(|(what, value)| Fact::new(what, value)));
+    facts.extend(recorded.facts);
     let pace = entrant.system.pace();
     for (what, bound) in [
         ("request timeout", pace.timeout),
@@ -176,8 +177,8 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     ] {
         facts.extend(bound.map(|bound| Fact::new(what, format!("{} s", bound.as_secs_f64()))));
     }
-    facts.extend(late_steps(plan, &recorded.events).map(|late| Fact::new(WARNING, late)));
-    facts.extend(recorded.warnings.into_iter().map(|warning| Fact::new(WARNING, warning)));
+    facts.extend(late_steps(plan, &recorded.events).map(|late| Fact::of(FactKind::Warning, late)));
+    facts.extend(recorded.warnings.into_iter().map(|warning| Fact::of(FactKind::Warning, warning)));
     FinishedRun {
         header: recorded.header,
         guarantees: entrant.system.guarantees(),

@@ -68,27 +68,28 @@ pub use crate::check::{
 };
 pub use crate::compare::{CompareError, Comparison, Entrant, compare};
 pub use crate::formats::{History, read_history};
-pub use crate::guarantees::{CheckedGuarantee, Verdict, Violation};
+pub use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict, Violation};
 pub use crate::machine::{is_in_memory, machine_facts};
 pub use crate::report::{CheckedRuns, Findings, analyse, check_runs, terminal_table, write_report};
 pub use crate::run::deployment::{Deployment, Region, Regions};
+pub use crate::run::facts::{Fact, FactKind};
 pub use crate::run::faults::actions::{ActionName, NodeEffect};
 pub use crate::run::faults::active::BrokenLinks;
 pub use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds, ParseFaultsError};
 pub use crate::run::faults::plan::{FaultPlan, PlanError};
 pub use crate::run::faults::schedule::{Schedule, ScheduleError};
-pub use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
+pub use crate::run::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
 pub use crate::run::history::{
-    Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState, Header,
-    HistoryEvent, JoinResult, KeepAliveResult, MembersResult, Operation, Process, RegisterResult,
-    Side, View, WhereisResult,
+    Conflict, CreateLeaseResult, EndResult, EventKind, FailedStart, FailureCause, FaultEvent,
+    FaultState, HISTORY_FORMAT, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult,
+    OpFailure, Operation, Process, RegisterResult, Side, View, WhereisResult,
 };
 pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::scenario::{SCENARIOS, ScenarioError, unknown_word};
 pub use crate::run::system::{
     Capabilities, Completion, CorruptionOutcome, Guarantees, Pace, Reach, Running, StartFailure,
-    System, SystemClient, WARNING, Watcher,
+    System, SystemClient, Watcher,
 };
 pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
@@ -102,8 +103,6 @@ pub use crate::systems::{
 /// For this project's tests and benchmarks. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::run::history::RESPONSE_DROPPED;
-    pub use crate::run::system::{LOCKED, MAELSTROM_NAMES, MODEL, interruption_fact};
     pub use crate::run::workload::recorder::Recorder;
     pub use crate::saved::write_history;
 

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::run::finished::{DEBUG_BUILD, Fact};
+use crate::run::facts::{Fact, FactKind};
 
 const SYNCS: usize = 32;
 const DEBUG_BUILD_CAVEAT: &str =
@@ -25,7 +25,7 @@ pub fn machine_facts(dir: &Path) -> io::Result<Vec<Fact>> {
         ),
     ];
     if cfg!(debug_assertions) {
-        facts.push(Fact::new(DEBUG_BUILD, DEBUG_BUILD_CAVEAT));
+        facts.push(Fact::of(FactKind::DebugBuild, DEBUG_BUILD_CAVEAT));
     }
     Ok(facts)
 }

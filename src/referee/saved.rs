@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::formats::own;
-use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
-use crate::run::history::{Header, HistoryEvent, Operation};
+use crate::run::facts::Fact;
+use crate::run::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
+use crate::run::history::{HISTORY_FORMAT, Header, HistoryEvent, Operation};
 use crate::run::system::{Capabilities, Guarantees};
 
 pub const HISTORY_FILE: &str = "history.ndjson";
@@ -215,9 +216,13 @@ fn first_line(line: &[u8]) -> Result<FirstLine, String> {
         )
     })?;
     match first.header.format {
-        1 if first.header.nodes.is_empty() => Err("the run has no nodes".to_owned()),
-        1 => Ok(first),
-        other => Err(format!("this is format {other}, but only format 1 is supported")),
+        HISTORY_FORMAT if first.header.nodes.is_empty() => Err("the run has no nodes".to_owned()),
+        HISTORY_FORMAT => Ok(first),
+        other => Err(format!(
+            "this is format {other} of Quorate {}, but this release judges only runs of format \
+             {HISTORY_FORMAT}. Check the run with the release that made it, or repeat it: {}",
+            first.header.version, first.comparison.command
+        )),
     }
 }
 

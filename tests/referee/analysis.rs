@@ -1,23 +1,23 @@
 //! Each analysis detects its anomaly in a history, and passes the same history without the anomaly.
 
+use quorate_referee::FailureCause::{Locked, Rejected};
 use quorate_referee::Side::{Majority, Whole};
 use quorate_referee::Verdict::{self, Holds, Violated};
-use quorate_referee::internals::LOCKED;
 use quorate_referee::internals::analysis::InterruptionOutcome;
-use quorate_referee::{EventKind, Findings, analyse};
+use quorate_referee::{EventKind, Findings, GuaranteeId, analyse};
 
 use crate::history_builder::{
     AP, CP, Log, join, leave, members, record, register, unregister, whereis,
 };
 
 pub fn verdict(found: &Findings, id: &str) -> Verdict {
-    let guarantee = found.guarantees.iter().find(|guarantee| guarantee.id == id);
+    let guarantee = found.guarantee(id.parse().unwrap());
     guarantee.unwrap_or_else(|| panic!("{id} is not among {:?}", found.guarantees)).verdict
 }
 
 /// Returns the descriptions of a guarantee's violations.
 pub fn violations(found: &Findings, id: &str) -> Vec<String> {
-    found.guarantee(id).unwrap().evidence()
+    found.guarantee(id.parse().unwrap()).unwrap().evidence()
 }
 
 pub fn cp(log: Log) -> Findings {
@@ -51,7 +51,7 @@ fn a_read_that_misses_an_acknowledged_name_is_not_linearizable() {
     let found = cp(history(None));
     assert_eq!(verdict(&found, "linearizable-names"), Violated);
     assert_eq!(found.verdict, Violated);
-    let violation = &found.guarantee("linearizable-names").unwrap().violations[0];
+    let violation = &found.guarantee(GuaranteeId::LinearizableNames).unwrap().violations[0];
     assert_eq!(
         violation.to_string(),
         "x: the response was “whereis x: nobody”, but after the earlier requests the owner must \
@@ -69,7 +69,7 @@ fn an_anomaly_that_ap_allows_is_shown_but_is_not_a_failure() {
     let guarantee = found
         .guarantees
         .iter()
-        .find(|guarantee| guarantee.id == "linearizable-names")
+        .find(|guarantee| guarantee.id == GuaranteeId::LinearizableNames)
         .expect("it exists");
     assert_eq!((guarantee.verdict, guarantee.guaranteed), (Violated, false));
     assert_ne!(found.verdict, Violated);
@@ -232,17 +232,16 @@ fn a_registration_that_only_some_nodes_applied_is_split() {
 
 #[test]
 fn a_name_is_locked_if_a_node_says_so_and_serves_no_read_of_it() {
-    let outcomes = |error: &str, responded: &str| {
+    let outcomes = |cause, responded: &str| {
         interrupted(EventKind::Fail, |log| {
             log.call(1, 3, Majority, 2_000.0, whereis("x", None), Some((2_600.0, EventKind::Fail)));
-            log.set_error(error);
+            log.set_cause(cause);
             log.ok(2, 3, Majority, 2_300.0, 2_301.0, whereis(responded, None));
         })
     };
-    let locked = format!("x {LOCKED}");
-    assert_eq!(outcomes(&locked, "y"), [InterruptionOutcome::Locked { node: 3 }]);
-    assert_eq!(outcomes(&locked, "x"), []);
-    assert_eq!(outcomes("no majority of acceptors responded", "y"), []);
+    assert_eq!(outcomes(Locked, "y"), [InterruptionOutcome::Locked { node: 3 }]);
+    assert_eq!(outcomes(Locked, "x"), []);
+    assert_eq!(outcomes(Rejected, "y"), []);
 }
 
 #[test]

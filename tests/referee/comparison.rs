@@ -113,7 +113,7 @@ pub fn verdict_on(found: &Findings, id: &str) -> Verdict {
     found
         .guarantees
         .iter()
-        .find(|guarantee| guarantee.id == id)
+        .find(|guarantee| guarantee.id == id.parse().unwrap())
         .unwrap_or_else(|| panic!("no {id}"))
         .verdict
 }

@@ -4,7 +4,8 @@ use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::{
-    ActionName, ChangeKind, FaultEvent, KeepAliveResult, Operation, WatchedChange, WatcherEvent,
+    ActionName, ChangeKind, FaultEvent, GuaranteeId, KeepAliveResult, Operation, WatchedChange,
+    WatcherEvent,
 };
 
 use crate::analysis::{all_show, ap, verdict, violations};
@@ -57,7 +58,7 @@ fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
         "{:?}",
         found.convergence.heals
     );
-    assert_eq!(found.guarantee(RECORDS).unwrap().cases, 1);
+    assert_eq!(found.guarantee(GuaranteeId::OneRecordPerLoser).unwrap().cases, 1);
     assert_eq!(verdict(&found, "nothing-lost"), Holds, "a grant that lost a conflict is not lost");
     let duplicate = &found.duplicates.list[0];
     assert_eq!(duplicate.from_ms, 2_102.0);
@@ -99,6 +100,7 @@ fn a_newer_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
             nodes: vec![3],
             state: Installed,
             detail: String::new(),
+            failed_starts: Vec::new(),
         };
         log.nemesis(500.0, Operation::Fault(fault));
         let wrong = violations(&ap(log), RECORDS);
@@ -119,6 +121,7 @@ fn a_loser_has_a_record_even_if_the_server_of_the_winner_was_removed() {
             let action = ActionName::Replace;
             let nodes = vec![removed];
             let fault = FaultEvent {
+                failed_starts: Vec::new(),
                 leader: Default::default(),
                 id: 9,
                 kind,
@@ -151,7 +154,7 @@ fn records_are_not_tested_if_all_nodes_were_restarted_after_the_partition() {
         ap(log)
             .guarantees
             .into_iter()
-            .find(|guarantee| guarantee.id == "one-record-per-loser")
+            .find(|guarantee| guarantee.id == GuaranteeId::OneRecordPerLoser)
             .unwrap()
             .detail
     };
@@ -335,7 +338,7 @@ fn a_conflict_is_expected_in_a_partition_unless_gossip_can_route_around_it() {
         let guarantee = found
             .guarantees
             .into_iter()
-            .find(|guarantee| guarantee.id == "one-record-per-loser")
+            .find(|guarantee| guarantee.id == GuaranteeId::OneRecordPerLoser)
             .unwrap();
         (guarantee.verdict, guarantee.tested)
     };

@@ -15,7 +15,7 @@ async fn assert_detects(run: Run, id: &str) {
     let is_violated = found
         .guarantees
         .iter()
-        .any(|p| p.id == id && p.guaranteed && p.verdict == Verdict::Violated);
+        .any(|p| p.id == id.parse().unwrap() && p.guaranteed && p.verdict == Verdict::Violated);
     assert!(is_violated, "{}", shown(found));
     assert_eq!(found.verdict, Verdict::Violated);
 }

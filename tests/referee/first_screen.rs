@@ -10,9 +10,8 @@
 use std::path::Path;
 
 use quorate_referee::Side::{Majority, Minority, Whole};
-use quorate_referee::internals::MODEL;
 use quorate_referee::{
-    EventKind, Fact, FinishedRun, Process, Regions, RunSet, check_runs, terminal_table,
+    EventKind, Fact, FactKind, FinishedRun, Process, Regions, RunSet, check_runs, terminal_table,
 };
 use serde_json::json;
 use test_support::browser::Browser;
@@ -125,7 +124,7 @@ fn blocked_run(system: &str, splits: bool) -> FinishedRun {
             if splits && node < 3 { &[("job-7", "worker-9", "worker-9")] } else { &[] },
         );
     }
-    let facts = vec![Fact::new(MODEL, "in memory")];
+    let facts = vec![Fact::of(FactKind::Model, "in memory")];
     FinishedRun { facts, decides: false, ..log.run(system, CP) }
 }
 

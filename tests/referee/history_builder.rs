@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_referee::{
     ActionName, Bounds, Capabilities, Conflict, CreateLeaseResult, EndResult, EventKind,
-    FaultEvent, FaultState, FinishedRun, Guarantees, Header, HistoryEvent, JoinResult,
-    KeepAliveResult, MembersResult, Operation, Process, RegisterResult, Side, View, WatcherEvent,
-    WhereisResult,
+    FailureCause, FaultEvent, FaultState, FinishedRun, Guarantees, HISTORY_FORMAT, Header,
+    HistoryEvent, JoinResult, KeepAliveResult, MembersResult, Operation, Process, RegisterResult,
+    Side, View, WatcherEvent, WhereisResult,
 };
 
 pub const CP: Guarantees = Guarantees { converges: false, ..Guarantees::LINEARIZABLE };
@@ -46,6 +46,7 @@ impl Log {
             operation,
             node: None,
             side: None,
+            cause: None,
             error: None,
             end_of: None,
         };
@@ -79,14 +80,14 @@ impl Log {
             self.events[end].1.node = Some(node);
             self.events[end].1.side = Some(side);
             if kind != EventKind::Ok {
-                self.events[end].1.error = Some("504 timeout".to_owned());
+                self.events[end].1.cause = Some(FailureCause::Rejected);
             }
         }
     }
 
-    /// Sets the error of the operation that was added last.
-    pub fn set_error(&mut self, error: &str) {
-        self.events.last_mut().unwrap().1.error = Some(error.to_owned());
+    /// Sets the cause of the failed operation that was added last.
+    pub fn set_cause(&mut self, cause: FailureCause) {
+        self.events.last_mut().unwrap().1.cause = Some(cause);
     }
 
     pub fn ok(
@@ -137,6 +138,7 @@ impl Log {
                 nodes: nodes.clone(),
                 state,
                 detail: String::new(),
+                failed_starts: Vec::new(),
             })
         };
         let begin = fault_event(true);
@@ -223,7 +225,7 @@ impl Log {
         self.push(last, EventKind::Info, Process::Nemesis, Operation::End, None);
         FinishedRun {
             header: Header {
-                format: 1,
+                format: HISTORY_FORMAT,
                 version: "0.0.0".to_owned(),
                 system: system.to_owned(),
                 seed: 7,

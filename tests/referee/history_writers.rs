@@ -144,6 +144,7 @@ fn ndjson<O, R>(
             operation: operation(call, returns),
             node: None,
             side: None,
+            cause: None,
             error: None,
             end_of: None,
         };

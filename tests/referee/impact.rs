@@ -6,8 +6,8 @@ use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    CheckedRuns, Downtime, EventKind, FinishedRun, Operation, PlaceImpact, Region, Regions, RunSet,
-    Side, analyse, check_runs,
+    CheckedRuns, Downtime, EventKind, FinishedRun, GuaranteeId, Operation, PlaceImpact, Region,
+    Regions, RunSet, Side, analyse, check_runs,
 };
 
 use crate::history_builder::{
@@ -99,7 +99,7 @@ fn the_headline_and_the_liveness_rule_follow_the_servers_that_were_really_down()
         });
         let checked = checked(log.run("db", CP));
         let found = &checked.findings[0];
-        let liveness = found.guarantee("majority-goes-on").expect("it applies");
+        let liveness = found.guarantee(GuaranteeId::MajorityGoesOn).expect("it applies");
         assert!(!liveness.tested && found.doubts.is_empty(), "{liveness:?} {:?}", found.doubts);
         let text = terminal_words(&checked);
         assert!(text.contains(headline) && !text.contains("minority"), "{text}");
@@ -160,8 +160,8 @@ fn a_write_that_all_servers_forget_is_lost_even_if_the_system_does_not_claim_dur
     }
     let checked = checked(log.run("gossip", AP));
     let verdict = |id| checked.findings[0].guarantee(id).map(|it| (it.verdict, it.guaranteed));
-    assert_eq!(verdict("durable"), Some((Violated, false)));
-    assert_eq!(verdict("nothing-lost"), Some((Holds, true)));
+    assert_eq!(verdict(GuaranteeId::Durable), Some((Violated, false)));
+    assert_eq!(verdict(GuaranteeId::NothingLost), Some((Holds, true)));
     let text = terminal_words(&checked);
     assert!(text.contains("lost 2 acknowledged writes"), "{text}");
 }

@@ -3,7 +3,7 @@
 
 use quorate_referee::Side::Whole;
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
-use quorate_referee::{EndResult, EventKind, FaultState, KeepAliveResult, Operation};
+use quorate_referee::{EndResult, EventKind, FaultState, GuaranteeId, KeepAliveResult, Operation};
 
 use crate::analysis::{ap, cp, verdict};
 use crate::history_builder::{
@@ -197,7 +197,7 @@ fn a_client_is_certain_only_while_its_lease_is_known_to_be_alive() {
     let mut log = followed(1_600.0);
     // The owner cannot be certain from 1,500 ms on. At 2,000 ms it learns that the lease lives.
     log.ok(0, 1, Whole, 1_990.0, 2_000.0, alive("a"));
-    let evidence = cp(log).guarantee("one-certain-owner").unwrap().evidence();
+    let evidence = cp(log).guarantee(GuaranteeId::OneCertainOwner).unwrap().evidence();
     assert_eq!(
         evidence,
         ["x: a and b were both sure that they owned the name from 2.000 s to 2.990 s"]

@@ -116,7 +116,7 @@ impl LyingRun {
             .found
             .guarantees
             .iter()
-            .filter(|guarantee| guarantee.id == *id && guarantee.counts());
+            .filter(|guarantee| guarantee.id == id.parse().unwrap() && guarantee.counts());
         let named = guarantees
             .flat_map(|guarantee| guarantee.keys())
             .filter(|key| lied.contains(key))

@@ -4,7 +4,8 @@ use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    Capabilities, EndResult, EventKind, Findings, FinishedRun, Guarantees, Operation, analyse,
+    Capabilities, EndResult, EventKind, Findings, FinishedRun, GuaranteeId, Guarantees, Operation,
+    analyse,
 };
 
 use crate::analysis::{all_show, ap, cp, verdict, violations};
@@ -31,7 +32,10 @@ fn an_acknowledged_name_that_is_gone_at_the_end_is_lost() {
     for guarantees in [CP, AP] {
         let found = analyse(&history(&[]).run("either", guarantees));
         assert_eq!(verdict(&found, "nothing-lost"), Violated);
-        assert_eq!(Vec::from_iter(found.guarantee("nothing-lost").unwrap().keys()), ["x"]);
+        assert_eq!(
+            Vec::from_iter(found.guarantee(GuaranteeId::NothingLost).unwrap().keys()),
+            ["x"]
+        );
     }
 }
 
@@ -251,7 +255,7 @@ fn a_loss_is_reported_in_one_sentence_with_its_operations() {
     log.ok(0, 1, Whole, 20.0, 25.0, unregister("x", "1.1.0.1"));
     all_show(&mut log, 100.0, &[]);
     let found = ap(log);
-    let [violation] = &found.guarantee("nothing-lost").unwrap().violations[..] else {
+    let [violation] = &found.guarantee(GuaranteeId::NothingLost).unwrap().violations[..] else {
         panic!("{:?}", found.guarantees)
     };
     let text = "server 1 responded “register x for a: granted, token 1.1.0.1” at 0.005 s, yet \

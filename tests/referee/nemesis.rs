@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_referee::internals::RESPONSE_DROPPED;
+use quorate_referee::FailureCause::ResponseDropped;
 use quorate_referee::{
     ActionName, Comparison, Entrant, EventKind, FaultPlan, FaultState, HistoryEvent, Operation,
     Process, Side, Verdict, check_runs, compare,
@@ -38,8 +38,7 @@ async fn a_majority_that_keeps_serving_passes_and_one_that_stalls_is_detected() 
 #[tokio::test(start_paused = true)]
 async fn lost_responses_leave_operations_open_and_are_not_violations() {
     let recorded = run_on(&FakeSystem::default(), "drop-response", 8, 3).await.unwrap();
-    let lost =
-        recorded.events.iter().filter(|event| event.error.as_deref() == Some(RESPONSE_DROPPED));
+    let lost = recorded.events.iter().filter(|event| event.cause == Some(ResponseDropped));
     let lost = lost.collect::<Vec<&HistoryEvent>>();
     let kinds = lost
         .iter()

@@ -6,7 +6,7 @@ use fantoccini::Locator;
 use fantoccini::key::Key;
 use fantoccini::wd::PrintConfiguration;
 use quorate_referee::Side::Whole;
-use quorate_referee::{CheckedRuns, FinishedRun, Verdict, check_runs, write_report};
+use quorate_referee::{CheckedRuns, FinishedRun, GuaranteeId, Verdict, check_runs, write_report};
 use serde_json::{Value, json};
 use test_support::browser::Browser;
 use test_support::temporary;
@@ -131,7 +131,9 @@ async fn an_anomaly_opens_to_the_operations_that_show_it() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    let title = |id: &str| checked().findings[1].guarantee(id).expect("it is checked").title;
+    let title = |id: &str| {
+        checked().findings[1].guarantee(id.parse().unwrap()).expect("it is checked").title
+    };
     let row = format!("#anomalies tr.case[data-kind='{}']", title("linearizable-names"));
     browser.click(&format!("{row} button")).await;
     let below = format!("document.querySelector(\"{row}\").nextElementSibling");
@@ -374,7 +376,7 @@ async fn the_guarantees_fit_on_one_screen_with_their_legend_and_evidence() {
         !document.querySelector(`#legend [class='${m.className}']`)).length";
     assert_eq!(browser.eval(unexplained).await, json!(0));
     // The count covers the whole run, not just the sample on the page.
-    let stale = checked().findings[1].guarantee("fresh-reads").expect("it is checked");
+    let stale = checked().findings[1].guarantee(GuaranteeId::FreshReads).expect("it is checked");
     let text = async |id: &str| {
         browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string()
     };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_referee::FailureCause::{NoResponse, Rejected};
 use quorate_referee::FaultState::{Indeterminate, Installed, Skipped};
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
@@ -113,15 +114,15 @@ fn a_node_that_is_up_and_does_not_respond_breaks_availability_a_stopped_one_does
 fn an_operation_that_timed_out_is_not_rejected_and_a_read_is_never_unknown() {
     let mut log = Log::default();
     log.partition(1_000.0, 5_000.0);
-    for (process, (operation, kind, error)) in (0..).zip([
-        (whereis("x", None), EventKind::Fail, "No leader is known, or it cannot be reached."),
-        (whereis("x", None), EventKind::Fail, "Timed out before the result was known."),
-        (register("x", "a", "1"), EventKind::Fail, "no connection: Connection refused"),
-        (register("x", "b", "2"), EventKind::Fail, "no connection: timed out"),
-        (register("x", "c", "3"), EventKind::Info, "timed out"),
+    for (process, (operation, kind, cause)) in (0..).zip([
+        (whereis("x", None), EventKind::Fail, Rejected),
+        (whereis("x", None), EventKind::Fail, NoResponse),
+        (register("x", "a", "1"), EventKind::Fail, Rejected),
+        (register("x", "b", "2"), EventKind::Fail, NoResponse),
+        (register("x", "c", "3"), EventKind::Info, NoResponse),
     ]) {
         log.call(process, 1, Minority, 2_000.0, operation, Some((3_000.0, kind)));
-        log.set_error(error);
+        log.set_cause(cause);
     }
     let checked = check_runs(RunSet { runs: vec![log.run("cp", CP)], ..comparison() });
     assert_eq!(

@@ -1,9 +1,9 @@
 //! The report opens with the cause of a system's violations, and with its shortest counterexample.
 
 use quorate_referee::Side::{Majority, Minority, Whole};
-use quorate_referee::internals::{MAELSTROM_NAMES, MODEL, interruption_fact};
 use quorate_referee::{
-    CheckedRuns, EventKind, Fact, FinishedRun, Guarantees, RunSet, Verdict, check_runs,
+    CheckedRuns, EventKind, Fact, FactKind, FinishedRun, GuaranteeId, Guarantees, RunSet, Verdict,
+    check_runs,
 };
 use serde_json::json;
 use test_support::browser::Browser;
@@ -61,7 +61,7 @@ fn a_stale_read_opens_the_terminal_output_and_is_not_called_a_loss() {
     );
     assert_eq!(
         checked.findings[0].problems[0].consequences,
-        ["linearizable-names", "nothing-lost", "nothing-resurrected"]
+        [GuaranteeId::LinearizableNames, GuaranteeId::NothingLost, GuaranteeId::NothingResurrected]
     );
 }
 
@@ -112,8 +112,8 @@ fn a_split_commit_names_both_sides_and_the_message() {
         log.view(node, 9_000.0, if node < 3 { &[("x", "bob", "1")] } else { &[] });
     }
     let facts = vec![
-        Fact::new(MODEL, "in memory"),
-        Fact::new(interruption_fact("x", "bob"), "After message 2."),
+        Fact::of(FactKind::Model, "in memory"),
+        Fact::of(FactKind::interruption("x", "bob"), "After message 2."),
     ];
     let checked = diagnose(vec![FinishedRun { facts, ..log.run("3pc", CP) }]);
     let problem = &checked.findings[0].problems[0];
@@ -135,10 +135,10 @@ async fn the_counterexample_of_a_maelstrom_node_without_names_is_marked_on_the_f
     log.ok(1, 1, Minority, 25_300.0, 25_301.0, members("g", &[], None));
     log.ok(1, 1, Whole, 60_000.0, 60_001.0, members("g", &[], None));
     let checked = diagnose(vec![FinishedRun {
-        facts: vec![Fact::new(MAELSTROM_NAMES, "")],
+        facts: vec![Fact::of(FactKind::MaelstromNames, "")],
         ..log.run("db", CP)
     }]);
-    let loss = &checked.findings[0].guarantee("nothing-lost").unwrap().violations[0].text;
+    let loss = &checked.findings[0].guarantee(GuaranteeId::NothingLost).unwrap().violations[0].text;
     assert!(loss.starts_with("n3 responded ") && loss.contains("yet n0 responded "), "{loss}");
 
     let files = report_files(&checked);

@@ -13,8 +13,9 @@ use async_trait::async_trait;
 use quorate_api::{NodeId, TokenDigest};
 use quorate_referee::{
     BrokenLinks, Capabilities, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult,
-    Guarantees, JoinResult, KeepAliveResult, MembersResult, Operation, Reach, RegisterResult,
-    Running, System, SystemClient, View, WatchedChange, Watcher, WatcherEvent, WhereisResult,
+    FailureCause, Guarantees, JoinResult, KeepAliveResult, MembersResult, Operation, Reach,
+    RegisterResult, Running, System, SystemClient, View, WatchedChange, Watcher, WatcherEvent,
+    WhereisResult,
 };
 use tokio::time::Instant;
 
@@ -182,16 +183,16 @@ impl SystemClient for NodeClient {
         tokio::time::sleep(LATENCY).await;
         let mut state = lock(&self.state);
         if state.stopped.contains(&self.node) {
-            return Completion::Fail("the node is stopped".to_owned());
+            return Completion::Fail(FailureCause::Rejected.with("the node is stopped"));
         }
         if !state.has_majority(self.node) {
-            return Completion::Fail("no majority is in reach".to_owned());
+            return Completion::Fail(FailureCause::Rejected.with("no majority is in reach"));
         }
         let now = Instant::now();
         state.table.expire_leases(now);
         match state.table.call(operation, now) {
             Some(operation) => Completion::Ok(operation),
-            None => Completion::Fail("a client makes no such call".to_owned()),
+            None => Completion::Fail(FailureCause::Rejected.with("a client makes no such call")),
         }
     }
 }

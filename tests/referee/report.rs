@@ -139,6 +139,21 @@ fn the_same_runs_make_the_same_report() {
 }
 
 #[test]
+fn rewording_the_messages_of_a_run_changes_no_verdict_and_no_figure() {
+    let mut set = comparison();
+    for run in &mut set.runs {
+        run.facts[0].what = "the run is in doubt".to_owned();
+        for event in &mut run.events {
+            event.error = Some("the answer does not fit the call: timed out".to_owned());
+            if let Operation::Fault(fault) = &mut event.operation {
+                fault.detail = "server 1 did not start again".to_owned();
+            }
+        }
+    }
+    assert_eq!(terminal_words(&check_runs(set)), terminal_words(checked()));
+}
+
+#[test]
 fn the_group_chart_has_what_every_node_showed() {
     let (page, _) = page_and_json(checked());
     let data = data_in(&page);

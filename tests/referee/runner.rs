@@ -12,8 +12,8 @@ use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_referee::{
     ActionName, BrokenLinks, Capabilities, Comparison, Completion, Conflict, Entrant, EventKind,
-    FaultPlan, FaultState, Guarantees, Header, HistoryEvent, Operation, Process, Reach,
-    RegisterResult, RunRecord, RunnerError, Running, Schedule, Settings, Side, System,
+    FailureCause, FaultPlan, FaultState, Guarantees, Header, HistoryEvent, Operation, Process,
+    Reach, RegisterResult, RunRecord, RunnerError, Running, Schedule, Settings, Side, System,
     SystemClient, Verdict, View, Watcher, check_runs, compare, run, write_report,
 };
 use test_support::temporary;
@@ -208,7 +208,7 @@ impl SystemClient for FakeClient {
         }
         self.writes += usize::from(!operation.is_read());
         match !operation.is_read() && self.writes.is_multiple_of(self.unknown_every) {
-            true => Completion::Info("lost".to_owned()),
+            true => Completion::Info(FailureCause::NoResponse.with("lost")),
             false => response,
         }
     }

@@ -121,7 +121,7 @@ fn a_run_that_cannot_be_read_gets_the_line_and_no_verdict() {
     type Change = fn(&mut Vec<Value>);
     let cases: [(Change, &str); 5] = [
         (|lines| lines[0]["promises"] = Value::Null, "line 1: this is not the first line of a run"),
-        (|lines| lines[0]["format"] = json!(7), "line 1: this is format 7"),
+        (|lines| lines[0]["format"] = json!(1), "line 1: this is format 1 of Quorate "),
         (|lines| lines[9]["f"] = json!("dance"), "line 10: this is not an event"),
         (|lines| lines[99]["time"] = json!(0), "line 100: its time is before"),
         (

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    BrokenLinks, Completion, Findings, HistoryEvent, Operation, RegisterResult, Running,
-    TestEnvironment, WhereisResult, system_named,
+    BrokenLinks, Completion, FactKind, FailureCause, Findings, HistoryEvent, Operation,
+    RegisterResult, Running, TestEnvironment, WhereisResult, system_named,
 };
 use test_support::temporary;
 use tokio::time::Instant;
@@ -44,7 +44,7 @@ async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
             ..
         }) => "held",
         Completion::Ok(_) => "free",
-        Completion::Fail(reason) if reason.contains("locked") => "locked",
+        Completion::Fail(failure) if failure.cause == FailureCause::Locked => "locked",
         other => panic!("{other:?}"),
     }
 }
@@ -88,10 +88,8 @@ async fn interrupt_registrations(
     assert_eq!(seen().await, after_the_heal, "{system}: node 2, after the heal");
     let node_1 = [whereis(running, 1, "a").await, whereis(running, 1, "b").await];
     let facts = running.facts().await.unwrap();
-    let (_, second) = facts
-        .iter()
-        .find(|(what, _)| what == "registration of b by b's")
-        .expect("it was interrupted");
+    let kind = Some(FactKind::interruption("b", "b's"));
+    let second = &facts.iter().find(|fact| fact.kind == kind).expect("it was interrupted").value;
     assert!(second.contains("after message 2, so message 3 ("), "{second}");
     let split = system == "3pc";
     assert_eq!(

@@ -14,9 +14,9 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    ActionName, CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind,
-    FaultKinds, FaultPlan, Pace, RunnerError, SCENARIOS, Schedule, Settings, TestEnvironment,
-    Verdict, WARNING, check_runs, compare, decides, is_in_memory, leftovers, machine_facts,
+    ActionName, CheckedRuns, CompareError, Comparison, Entrant, Fact, FactKind, FaultChoice,
+    FaultKind, FaultKinds, FaultPlan, Pace, RunnerError, SCENARIOS, Schedule, Settings,
+    TestEnvironment, Verdict, check_runs, compare, decides, is_in_memory, leftovers, machine_facts,
     network, plural, shell_word, system_named, terminal_table, unknown_word, write_report,
 };
 use quorate_server::number;
@@ -248,8 +248,8 @@ fn run_in(
 pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
     println!("{}", terminal_table(checked, width()));
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
-        for fact in run.facts.iter().filter(|fact| fact.what == WARNING) {
-            eprintln!("quorate: {}: {}", found.system, fact.value);
+        for warning in run.facts_of(FactKind::Warning) {
+            eprintln!("quorate: {}: {warning}", found.system);
         }
         let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
         if longest >= STALL_SHOWN_MS {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::faults::Span;
 use super::ops::{ClientOp, ClientOutcome, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{ObjectKey, RESPONSE_DROPPED, Side};
+use crate::run::history::{FailureCause, ObjectKey, Side};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutcomeCount {
@@ -63,7 +63,7 @@ pub fn is_write(op: &ClientOp) -> bool {
 /// Returns whether the operation counts towards availability: its node was running, and the referee
 /// did not drop the response.
 pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
-    if op.side == Some(Side::Stopped) || op.error == Some(RESPONSE_DROPPED) {
+    if op.side == Some(Side::Stopped) || op.cause == Some(FailureCause::ResponseDropped) {
         return false;
     }
     let span = Span { from: op.invoked, to: op.ended.unwrap_or_else(|| timeline.run_end()) };

@@ -8,8 +8,9 @@ use super::faults::ns;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
-use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED, Operation, Side};
-use crate::run::system::{DOUBT, Guarantees};
+use crate::run::facts::FactKind;
+use crate::run::history::{FaultState, Operation, Side};
+use crate::run::system::Guarantees;
 use crate::run::workload::clients::READ_TRIES;
 
 /// Returns each reason in one line.
@@ -28,8 +29,9 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     }
     for fault in timeline.faults.felt() {
         // A server that stays down never shows what it has lost.
-        if fault.end_detail.contains(NOT_STARTED) || fault.end_detail.contains(NOT_REPAIRED) {
-            doubts.push(format!("after {}, {}", fault.kind, fault.end_detail));
+        for failed in &fault.failed_starts {
+            let server = timeline.run.server_name(failed.node);
+            doubts.push(format!("after {}, {server} {}", fault.kind, failed.describe()));
         }
     }
     if let Some(at) = failed_probe(timeline) {
@@ -57,9 +59,7 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
             plural(unread.len(), "key")
         ));
     }
-    doubts.extend(
-        timeline.run.facts.iter().filter(|fact| fact.what == DOUBT).map(|fact| fact.value.clone()),
-    );
+    doubts.extend(timeline.run.facts_of(FactKind::Doubt).map(str::to_owned));
     doubts
 }
 

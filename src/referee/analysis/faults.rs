@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 
 use crate::run::faults::actions::{ActionName, NodeEffect};
 use crate::run::faults::active::audience;
-use crate::run::history::{FaultEvent, FaultState, HistoryEvent, Operation};
+use crate::run::history::{FailedStart, FaultEvent, FaultState, HistoryEvent, Operation};
 
 /// Time after which clients have definitely tried a write on each side of a partition.
 pub const TRIED_NS: u64 = 1_000_000_000;
@@ -65,6 +65,7 @@ pub struct RecordedFault {
     pub end: Option<Span>,
     pub end_state: FaultState,
     pub end_detail: String,
+    pub failed_starts: Vec<FailedStart>,
 }
 
 impl RecordedFault {
@@ -142,6 +143,7 @@ impl RecordedFaults {
                 fault.end = Some(Span { from, to: event.time });
                 fault.end_state = fault_event.state;
                 fault.end_detail.clone_from(&fault_event.detail);
+                fault.failed_starts.extend_from_slice(&fault_event.failed_starts);
             }
         }
         let mut all: Vec<RecordedFault> = by_id.into_values().collect();
@@ -274,6 +276,7 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
         end: None,
         end_state: FaultState::Installed,
         end_detail: String::new(),
+        failed_starts: Vec::new(),
     });
     // The last event holds the outcome of the injection.
     fault.begin.to = time;

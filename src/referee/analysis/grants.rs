@@ -10,7 +10,7 @@ use quorate_api::NodeId;
 
 use super::faults::Span;
 use super::ops::ClientOp;
-use crate::run::history::{EndResult, Operation, RESPONSE_DROPPED, RegisterResult};
+use crate::run::history::{EndResult, FailureCause, Operation, RegisterResult};
 use crate::run::leases::LeaseHistories;
 
 /// A request that created a grant, or may have.
@@ -395,6 +395,6 @@ fn shown_owner(operation: &Operation) -> Option<((&str, &str), &str)> {
 /// Returns the period in which an operation can have taken effect. Without a response the period is
 /// unbounded, unless the referee itself dropped the response.
 fn effect_span(op: &ClientOp) -> Span {
-    let is_over = op.acked().is_some() || op.error == Some(RESPONSE_DROPPED);
+    let is_over = op.acked().is_some() || op.cause == Some(FailureCause::ResponseDropped);
     if is_over { op.span() } else { Span { from: op.invoked, to: u64::MAX } }
 }

@@ -8,8 +8,7 @@ use serde::Serialize;
 use super::faults::RecordedFault;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{ObjectKey, Operation};
-use crate::run::system::LOCKED;
+use crate::run::history::{FailureCause, ObjectKey, Operation};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InterruptedRegistration {
@@ -97,6 +96,6 @@ fn locked_at(timeline: &Timeline, fault: &RecordedFault, name: &str) -> Option<N
     let of_name = reads.filter(|op| op.key() == ObjectKey::Name(name));
     let (responded, rejected): (Vec<&ClientOp>, Vec<&ClientOp>) =
         of_name.partition(|op| op.outcome == OpOutcome::Ok);
-    let locked = rejected.iter().filter(|op| op.error.is_some_and(|error| error.ends_with(LOCKED)));
+    let locked = rejected.iter().filter(|op| op.cause == Some(FailureCause::Locked));
     locked.filter_map(|op| op.node).find(|node| responded.iter().all(|op| op.node != Some(*node)))
 }

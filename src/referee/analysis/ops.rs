@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::faults::Span;
 use crate::run::finished::ServerNaming;
 use crate::run::history::{
-    CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
-    Process, RESPONSE_DROPPED, RegisterResult, Side,
+    CreateLeaseResult, EndResult, EventKind, FailureCause, HistoryEvent, KeepAliveResult,
+    ObjectKey, Operation, Process, RegisterResult, Side,
 };
 use crate::run::registers::{CasResult, ReadResult};
 
@@ -27,6 +27,7 @@ pub struct ClientOp<'a> {
     pub outcome: OpOutcome,
     /// The operation, with its result if the outcome is `Ok`.
     pub operation: &'a Operation,
+    pub cause: Option<FailureCause>,
     pub error: Option<&'a str>,
     naming: ServerNaming,
     /// True if joins and member lists represent the messages of the broadcast workload.
@@ -65,17 +66,13 @@ impl ClientOutcome {
             OpOutcome::Ok => Self::Responded,
             OpOutcome::Info if op.operation.is_read() => Self::NoResponse,
             OpOutcome::Info => Self::Unknown,
-            OpOutcome::Fail if op.error.is_some_and(means_no_response) => Self::NoResponse,
-            OpOutcome::Fail => Self::Rejected,
+            OpOutcome::Fail => match op.cause {
+                Some(FailureCause::NoResponse | FailureCause::ResponseDropped) => Self::NoResponse,
+                Some(FailureCause::Rejected | FailureCause::Locked | FailureCause::Mismatch)
+                | None => Self::Rejected,
+            },
         }
     }
-}
-
-/// Recognises a missing response by the wording that [`Completion::Fail`](crate::Completion::Fail)
-/// prescribes.
-fn means_no_response(error: &str) -> bool {
-    let lower = error.to_lowercase();
-    error == RESPONSE_DROPPED || lower.contains("timed out") || lower.contains("connection lost")
 }
 
 /// Returns the client operations in invocation order. An operation that never returned is `Info`.
@@ -99,6 +96,7 @@ pub fn pair(
                 ended: None,
                 outcome: OpOutcome::Info,
                 operation: &event.operation,
+                cause: None,
                 error: None,
                 naming,
                 is_broadcast,
@@ -108,6 +106,7 @@ pub fn pair(
         let Some(at) = open.remove(&process) else { continue };
         let op = &mut ops[at];
         op.ended = Some(event.time);
+        op.cause = event.cause;
         op.error = event.error.as_deref();
         op.outcome = match event.kind {
             EventKind::Ok => OpOutcome::Ok,

@@ -8,7 +8,7 @@ use super::faults::Span;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
 use super::{connectivity, spans};
-use crate::run::history::RESPONSE_DROPPED;
+use crate::run::history::FailureCause;
 
 /// A request that takes longer than this, plus twice the median at its server, has waited for an
 /// outage to end.
@@ -35,7 +35,7 @@ pub fn find(
         .ops
         .iter()
         .filter(|op| op.node == Some(node) && op.ended.is_some())
-        .filter(|op| op.error != Some(RESPONSE_DROPPED))
+        .filter(|op| op.cause != Some(FailureCause::ResponseDropped))
         .collect();
     let mut times: Vec<u64> =
         requests.iter().filter_map(|op| Some(op.acked()? - op.invoked)).collect();

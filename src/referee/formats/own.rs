@@ -16,8 +16,8 @@ use quorate_check::models::{
 
 use super::History;
 use crate::run::history::{
-    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process,
-    RegisterResult, WhereisResult,
+    EndResult, EventKind, HISTORY_FORMAT, Header, HistoryEvent, JoinResult, MembersResult,
+    Operation, Process, RegisterResult, WhereisResult,
 };
 use crate::run::leases::{self, LeaseHistory};
 use crate::run::registers::{CasResult, ReadResult};
@@ -63,10 +63,10 @@ pub fn events(text: &str) -> Result<Vec<HistoryEvent>, FormatError> {
         let fail = |error: serde_json::Error| FormatError::new(index + 1, error.to_string());
         if index == 0 && !line.contains("\"type\"") {
             let header: Header = serde_json::from_str(line).map_err(fail)?;
-            if header.format != 1 {
+            if !(1..=HISTORY_FORMAT).contains(&header.format) {
                 return Err(FormatError::new(
                     1,
-                    format!("this is format {}, but only format 1 is supported", header.format),
+                    format!("this is format {}, which this release cannot read", header.format),
                 ));
             }
             continue;

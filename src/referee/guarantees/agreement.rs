@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::last_views;
 use crate::analysis::observations::{EntryHistory, Observation, Observations, Shown};
@@ -11,7 +11,7 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "agreement",
+    id: GuaranteeId::Agreement,
     title: "Servers converge after a fault",
     rule: "Two servers never disagree about an entry for longer than replication may take. The \
         limit is one second, or five seconds with consensus or after a fault, unless the system \

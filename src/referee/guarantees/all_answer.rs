@@ -1,6 +1,6 @@
 //! Every running node responds to every request, even during a partition.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::availability;
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
@@ -8,7 +8,7 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::Side;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "all-answer",
+    id: GuaranteeId::AllAnswer,
     title: "Every running server responds",
     rule: "Every request to a server that is neither killed nor paused returns a result by its \
         deadline. “Taken” and “not found” count as results.",
@@ -58,7 +58,7 @@ pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, Mutation};
-    use crate::run::history::{EventKind, RESPONSE_DROPPED, Side};
+    use crate::run::history::{EventKind, FailureCause, Side};
 
     /// Removes the result of an operation on the given side, outside any machine stall.
     fn remove_response<'t>(
@@ -95,7 +95,7 @@ pub mod tests {
         ),
         Mutation::harmless("ap", "a fault drops a response", |real, edit| {
             let op = remove_response(real, edit, Side::Majority, EventKind::Info)?;
-            edit.response_mut(op).error = Some(RESPONSE_DROPPED.into());
+            edit.response_mut(op).cause = Some(FailureCause::ResponseDropped);
             Some(String::new())
         }),
         Mutation::unknown("ap", "no request is sent during a fault", |_, edit| {

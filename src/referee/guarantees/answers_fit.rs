@@ -1,14 +1,14 @@
 //! Every response is one that the API allows for its request. The client performs this check,
 //! because the history format cannot represent a response about a different key.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{MISFIT, Process};
+use crate::run::history::{FailureCause, Process};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "answers-fit",
+    id: GuaranteeId::AnswersFit,
     title: "Every response matches its request",
     rule: "A response is well-formed, is one that the API allows for the request, and refers to \
         the name, owner, group, member or lease in the request.",
@@ -22,8 +22,10 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     for (call, op) in timeline.ops.iter().enumerate() {
-        if let Some(error) = op.error.filter(|error| error.starts_with(MISFIT)) {
-            let text = format!("{} at {}: {error}", op.f(), seconds(op.invoked));
+        if op.cause == Some(FailureCause::Mismatch) {
+            let error = op.error.unwrap_or_default();
+            let text =
+                format!("{} at {} got a wrong response: {error}", op.f(), seconds(op.invoked));
             let mut violation = Violation::of_call(timeline, call, text, []);
             if violation.key.is_empty() {
                 violation.key = op.operation.lease().unwrap_or_default().to_owned();
@@ -34,8 +36,9 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         }
     }
     for event in timeline.run.events.iter().filter(|event| event.process == Process::Observer) {
-        if let Some(error) = event.error.as_ref().filter(|error| error.starts_with(MISFIT)) {
-            let text = format!("a list at {}: {error}", seconds(event.time));
+        if event.cause == Some(FailureCause::Mismatch) {
+            let error = event.error.as_deref().unwrap_or_default();
+            let text = format!("a list at {} was wrong: {error}", seconds(event.time));
             result.add(Some(Violation::new("", text, Span::at(event.time), [])));
         }
     }
@@ -48,20 +51,20 @@ pub mod tests {
     use crate::guarantees::mutations::{Edit, Mutation};
     use crate::run::history::{EventKind, Operation};
 
-    fn fail_read(timeline: &Timeline, edit: &mut Edit, error: &str) -> Option<String> {
+    fn fail_read(timeline: &Timeline, edit: &mut Edit, cause: FailureCause) -> Option<String> {
         let reads = timeline
             .ops
             .iter()
             .filter(|op| matches!(op.operation, Operation::Whereis { result: Some(_), .. }));
         let op = edit.pick(reads)?;
         edit.remove_response(op, EventKind::Fail);
-        edit.response_mut(op).error = Some(error.to_owned());
+        edit.response_mut(op).cause = Some(cause);
         Some(op.key().as_str().to_owned())
     }
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp,ap", "a read gets a response for another name", |timeline, edit| {
-            fail_read(timeline, edit, &format!("{MISFIT}: another name"))
+            fail_read(timeline, edit, FailureCause::Mismatch)
         }),
         Mutation::detected("cp,ap", "a list has a name twice", |_, edit| {
             let is_view = |at: &usize| {
@@ -71,11 +74,11 @@ pub mod tests {
             let views: Vec<usize> = (0..edit.events.len()).filter(is_view).collect();
             let at = edit.pick(views)?;
             edit.events[at].kind = EventKind::Fail;
-            edit.events[at].error = Some(format!("{MISFIT}: twice"));
+            edit.events[at].cause = Some(FailureCause::Mismatch);
             Some(String::new())
         }),
         Mutation::harmless("cp,ap", "a read times out", |timeline, edit| {
-            fail_read(timeline, edit, "timed out")
+            fail_read(timeline, edit, FailureCause::NoResponse)
         }),
     ];
 }

@@ -4,7 +4,7 @@
 
 use quorate_api::TokenDigest;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, is_calm, was_killed};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease};
@@ -14,7 +14,7 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::{KeepAliveResult, Operation};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "digests-match",
+    id: GuaranteeId::DigestsMatch,
     title: "Keep-alives report a lease’s entries",
     rule: "The digest in a keep-alive response covers exactly the fencing tokens that the lease \
         still holds. Without consensus, it is compared with the entries that the server shows just \

@@ -1,14 +1,14 @@
 //! An acknowledged write survives every fault. Unlike `nothing_lost`, this excuses neither a loss
 //! of memory nor a conflict, so its row means the same for every system.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::losses;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "durable",
+    id: GuaranteeId::Durable,
     title: "No acknowledged write is lost",
     rule: "A name or a membership that has no lease, and that no request can have deleted, is \
         still there at the end of the run. Neither a restart nor a conflict may remove it.",

@@ -1,13 +1,13 @@
 //! No read is stale. Linearizability implies this, but its checker reports only one read per key,
 //! whereas this check finds them all.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::ms;
 use crate::analysis::stale::{self, StaleRead};
 use crate::analysis::timeline::Timeline;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "fresh-reads",
+    id: GuaranteeId::FreshReads,
     title: "No read is stale",
     rule: "A read that begins after a write was acknowledged never returns the state from before \
         that write.",

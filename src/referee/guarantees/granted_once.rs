@@ -1,6 +1,6 @@
 //! Without consensus, a free name is still granted only once while all servers work (protocol A16).
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::ops::ClientOp;
@@ -9,7 +9,7 @@ use crate::analysis::words::seconds;
 use crate::run::history::{Operation, RegisterResult};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "granted-once",
+    id: GuaranteeId::GrantedOnce,
     title: "Without a fault, a name is granted once",
     rule: "Two clients hold a name at the same time, or their grants conflict, only if a fault was \
         active or had just ended, or if a response admitted that the name was not reserved. Each \

@@ -1,12 +1,12 @@
 //! Groups are linearizable. Each group is checked separately.
 
 use super::linearizable_names::check_keys;
-use super::{Guarantee, GuaranteeResult};
+use super::{Guarantee, GuaranteeId, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "linearizable-groups",
+    id: GuaranteeId::LinearizableGroups,
     title: "Groups are linearizable",
     rule: "A single server that handles one request at a time could have given every response \
         about a group, including the responses to reads.",

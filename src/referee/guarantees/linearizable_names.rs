@@ -1,12 +1,12 @@
 //! Names are linearizable (Herlihy and Wing 1990). Each name is checked separately.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::linearizable::{self, KeyResult, Scope};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "linearizable-names",
+    id: GuaranteeId::LinearizableNames,
     title: "Names are linearizable",
     rule: "A single server that handles one request at a time could have given every response \
         about a name, including the responses to reads.",

@@ -1,14 +1,14 @@
 //! Each key of Maelstrom's `lin-kv` workload is a linearizable compare-and-set register.
 
 use super::linearizable_names::check_keys;
-use super::{Guarantee, GuaranteeResult};
+use super::{Guarantee, GuaranteeId, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 use crate::run::history::Operation;
 use crate::run::registers::ReadResult;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "linearizable-registers",
+    id: GuaranteeId::LinearizableRegisters,
     title: "Read, write and cas are linearizable",
     rule: "A single compare-and-set register for each key, which handles one request at a time, \
         could have given every response.",

@@ -2,12 +2,12 @@
 //! this.
 
 use super::linearizable_names::check_keys;
-use super::{Guarantee, GuaranteeResult};
+use super::{Guarantee, GuaranteeId, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "linearizable-writes",
+    id: GuaranteeId::LinearizableWrites,
     title: "Writes are linearizable",
     rule: "A single server that handles one request at a time could have given the responses to \
         all writes. Reads may be stale.",

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::propagation::Propagation;
@@ -15,7 +15,7 @@ use crate::run::history::{Conflict, KeepAliveResult, Operation};
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "losers-notified",
+    id: GuaranteeId::LosersNotified,
     title: "The loser of a conflict is notified",
     rule: "A server that knows of a conflict reports it in every keep-alive response for the \
         loser's lease, until the loser acknowledges it. No other lease is notified.",

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::availability;
 use crate::analysis::connectivity::{self, Connectivity};
 use crate::analysis::faults::{Span, ms, ns};
@@ -15,7 +15,7 @@ use crate::run::history::{FaultState, Side};
 use crate::run::workload::clients::RECOVERY_TIMEOUT;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "majority-goes-on",
+    id: GuaranteeId::MajorityGoesOn,
     title: "The majority keeps accepting writes",
     rule: "While a majority is connected, at most half of its servers go without an acknowledged \
         write for longer than the limit. The limit is the time allowed for an election if the \

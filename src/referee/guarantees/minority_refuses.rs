@@ -1,6 +1,6 @@
 //! The minority side of a partition acknowledges no write.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
@@ -8,7 +8,7 @@ use crate::analysis::words::seconds;
 use crate::run::history::Side;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "minority-refuses",
+    id: GuaranteeId::MinorityRefuses,
     title: "The minority acknowledges no write",
     rule: "A server that cannot reach a majority returns no result for a write, from the moment \
         when the partition takes effect until it begins to heal.",
@@ -112,7 +112,7 @@ pub mod tests {
         let response = edit.response_mut(op);
         let Operation::Register { name, result, .. } = &mut response.operation else { return None };
         response.kind = EventKind::Ok;
-        response.error = None;
+        response.cause = None;
         *result = Some(with);
         Some(name.clone())
     }

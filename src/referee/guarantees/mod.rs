@@ -5,11 +5,12 @@
 //! - `mutations`: tests each guarantee by mutating the real histories in `tests/runs`
 //! - `entry_edits`: helpers that several of these tests share
 //!
-//! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`. Declare and
-//! register it below. Then say in `report/diagnosis.rs` what a violation means.
+//! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`. Give it an
+//! `id`, and register it below. Then say in `report/diagnosis.rs` what a violation means.
 
 #[cfg(test)]
 mod entry_edits;
+mod id;
 #[cfg(test)]
 mod mutations;
 mod verdict;
@@ -47,6 +48,7 @@ mod watch_view;
 
 use rayon::prelude::*;
 
+pub use self::id::GuaranteeId;
 pub use self::verdict::{CheckedGuarantee, Verdict, Violation};
 use self::verdict::{Guarantee, GuaranteeResult};
 use crate::analysis::timeline::Timeline;
@@ -102,7 +104,7 @@ guarantees! {
 }
 
 #[cfg(test)]
-pub fn ids() -> impl Iterator<Item = &'static str> {
+pub fn ids() -> impl Iterator<Item = GuaranteeId> {
     ALL.iter().map(|guarantee| guarantee.id)
 }
 

@@ -19,7 +19,7 @@ use crate::analysis::faults::Span;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::run::finished::FinishedRun;
-use crate::run::history::{EventKind, HistoryEvent, Operation, Process, Side, View};
+use crate::run::history::{EventKind, FailureCause, HistoryEvent, Operation, Process, Side, View};
 use crate::saved::{read_runs, renumber};
 
 pub const MS: u64 = 1_000_000;
@@ -101,7 +101,7 @@ impl Edit {
         let response = self.response_mut(op);
         response.kind = kind;
         response.operation = asked;
-        response.error = Some("timed out".to_owned());
+        response.cause = Some(FailureCause::NoResponse);
     }
 
     /// Removes the events that match, with their invocations and completions.
@@ -129,6 +129,7 @@ impl Edit {
         let error = None;
         let end_of = None;
         self.events.push(HistoryEvent {
+            cause: None,
             index,
             time,
             kind,

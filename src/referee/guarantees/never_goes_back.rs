@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::Knowledge;
 use crate::analysis::observations::{CLUSTER, Observation, Observations, Shown};
@@ -17,7 +17,7 @@ use crate::analysis::words::seconds;
 use crate::run::history::{MembersResult, Operation};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "never-goes-back",
+    id: GuaranteeId::NeverGoesBack,
     title: "Reads at one server are monotonic",
     rule: "Once a server has shown a revision, its local state and its stale reads never show an \
         earlier one, even after a restart.",

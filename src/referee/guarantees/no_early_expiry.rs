@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{Horizons, is_calm};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease, says_alive};
@@ -19,7 +19,7 @@ use crate::analysis::words::seconds;
 use crate::run::history::{EndResult, KeepAliveResult, ObjectKey, Operation, RegisterResult};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "no-early-expiry",
+    id: GuaranteeId::NoEarlyExpiry,
     title: "No lease expires early",
     rule: "A lease and its entries last for one TTL after the last successful keep-alive was sent. \
         Until then, no response, watch event or server state shows them as expired. Without \

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{DatedView, Horizons, fresh_grants};
 use crate::analysis::leased::{self, EXPIRY_DELAY_NS, UsedLease, says_alive};
@@ -19,7 +19,7 @@ use crate::run::history::{Operation, RegisterResult};
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "no-late-expiry",
+    id: GuaranteeId::NoLateExpiry,
     title: "No lease expires late",
     rule: "One second after its TTL has elapsed, a lease and its entries are absent from every \
         response, server state and watch that is up to date. The TTL counts from the last \

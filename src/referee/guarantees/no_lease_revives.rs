@@ -1,7 +1,7 @@
 //! An expired or revoked lease never comes back: nothing keeps it alive, and nothing is granted
 //! under it.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, was_killed};
 use crate::analysis::leased::{self, UsedLease, says_alive};
@@ -13,7 +13,7 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::{EndResult, KeepAliveResult, Operation};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "no-lease-revives",
+    id: GuaranteeId::NoLeaseRevives,
     title: "No expired or revoked lease revives",
     rule: "Once a response or a watch event has reported a lease as expired or revoked, no later \
         request finds it alive or attaches an entry to it. Without consensus, this applies to the \

@@ -1,12 +1,12 @@
 //! A list of members is a set.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::Operation;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "no-member-twice",
+    id: GuaranteeId::NoMemberTwice,
     title: "No entry is listed twice",
     rule: "A read of a group lists each entry once, regardless of how often it was added.",
     case: ("list", "lists"),

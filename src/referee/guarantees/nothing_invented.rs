@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::observations::{EntryHistory, Observation, Observations, Shown};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::Operation;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "nothing-invented",
+    id: GuaranteeId::NothingInvented,
     title: "Every entry was written by a client",
     rule: "Every entry in a response or in a server's state comes from a request that had already \
         begun and was not rejected, and carries the fencing token of that request. No fencing \

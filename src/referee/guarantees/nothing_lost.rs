@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
@@ -15,7 +15,7 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "nothing-lost",
+    id: GuaranteeId::NothingLost,
     title: "A server keeps the entries that it knows",
     rule: "A server that has acknowledged or shown an entry, or has had time to learn of it, keeps \
         the entry in its state and its responses. Only a request, a lease expiry or a conflict may \

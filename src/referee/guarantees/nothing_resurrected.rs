@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
@@ -12,7 +12,7 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "nothing-resurrected",
+    id: GuaranteeId::NothingResurrected,
     title: "No deleted entry reappears",
     rule: "A server that has deleted or dropped an entry, or has had time to learn of its \
         deletion, never shows the entry again in its state or its responses. A restarted server is \

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
@@ -13,7 +13,7 @@ use crate::analysis::words::seconds;
 use crate::run::history::Operation;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "one-certain-owner",
+    id: GuaranteeId::OneCertainOwner,
     title: "At most one client is sure of a name",
     rule: "A client is sure that it owns a name from the response that grants the name until any \
         client requests its release, or until the lease may have expired. Two clients are never \

@@ -1,13 +1,13 @@
 //! A name never has two owners at the same time.
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms};
 use crate::analysis::owners::{self, Duplicate};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "one-owner",
+    id: GuaranteeId::OneOwner,
     title: "A name never has two owners",
     rule: "A name is never granted to a second client, and two servers never show different \
         owners, before one of the owners may have released the name.",

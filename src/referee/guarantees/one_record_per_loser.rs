@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
 use crate::analysis::observations::{EntryHistory, Observations, Shown};
@@ -16,7 +16,7 @@ use crate::run::history::{Conflict, KeepAliveResult, Operation};
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "one-record-per-loser",
+    id: GuaranteeId::OneRecordPerLoser,
     title: "One conflict record for each loser",
     rule: "A grant that loses to another owner's grant has exactly one conflict record, which is \
         the same on every server. The record names two grants that may have existed at the same \

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{NOT_STARTED, Side};
+use crate::run::history::Side;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "serves-again",
+    id: GuaranteeId::ServesAgain,
     title: "Every server recovers after a fault",
     rule: "Every server that was killed starts again. While no fault is active, no server fails \
         all its writes or all its reads for longer than the convergence time (five seconds by \
@@ -85,17 +85,14 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     result
 }
 
-/// Returns a violation for each fault after which a server exited instead of starting.
+/// Returns a violation for each server that exited instead of starting on intact files.
 fn failed_starts(timeline: &Timeline) -> impl Iterator<Item = Violation> {
-    let faults = timeline.faults.felt().filter(|fault| fault.end_detail.contains(NOT_STARTED));
-    faults.map(|fault| {
-        let mut text = format!("after {}, {}", fault.kind, fault.end_detail);
-        // The history refers to servers by their ids.
-        for node in &fault.nodes {
-            let named = format!("{} {NOT_STARTED}", timeline.run.server_name(*node));
-            text = text.replace(&format!("server {node} {NOT_STARTED}"), &named);
-        }
-        Violation::new("", text, fault.felt(timeline.run_end()), [])
+    timeline.faults.felt().flat_map(|fault| {
+        fault.failed_starts.iter().filter(|failed| !failed.is_corrupted).map(|failed| {
+            let server = timeline.run.server_name(failed.node);
+            let text = format!("after {}, {server} {}", fault.kind, failed.describe());
+            Violation::new("", text, fault.felt(timeline.run_end()), [])
+        })
     })
 }
 
@@ -111,7 +108,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::entry_edits::whereis;
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
-    use crate::run::history::{EventKind, NOT_STARTED, Operation};
+    use crate::run::history::{EventKind, FailedStart, Operation};
 
     /// Adds one rejected read per second at one node, for `seconds` seconds after the run.
     fn reject(real: &Timeline, edit: &mut Edit, seconds: u64) -> Option<String> {
@@ -135,7 +132,8 @@ pub mod tests {
                     Operation::Fault(fault) if !fault.begins => Some(fault),
                     _ => None,
                 })?;
-            last_end.detail = format!("server 1 {NOT_STARTED}: its data is damaged");
+            let last_message = "its data is damaged".to_owned();
+            last_end.failed_starts.push(FailedStart { node: 1, is_corrupted: false, last_message });
             Some(String::new())
         }),
         Mutation::unknown(

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
@@ -12,7 +12,7 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::Operation;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "stale-owners-fenced",
+    id: GuaranteeId::StaleOwnersFenced,
     title: "Former owners are fenced off",
     rule: "Owners write to a resource that rejects any fencing token lower than the highest that \
         it has seen. Once a later owner has written, the resource rejects every former owner. It \

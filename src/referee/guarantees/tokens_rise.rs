@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::{Operation, RegisterResult};
 use crate::run::workload::resources::TokenOrder;
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "tokens-rise",
+    id: GuaranteeId::TokensRise,
     title: "Fencing tokens always increase",
     rule: "A new grant of a name has a higher fencing token than every grant of that name that was \
         acknowledged before the new one was requested. No two grants of a name have the same \

@@ -9,6 +9,7 @@ use std::fmt;
 use serde::Serialize;
 use serde::ser::SerializeStruct;
 
+use super::id::GuaranteeId;
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
@@ -41,8 +42,7 @@ impl Verdict {
 /// A property that a history can contradict.
 #[derive(Clone, Copy)]
 pub(super) struct Guarantee {
-    /// Stable identifier for scripts.
-    pub id: &'static str,
+    pub id: GuaranteeId,
     /// Sentence of at most 40 characters, without a full stop.
     pub title: &'static str,
     /// Exactly what is checked, in a sentence or two.
@@ -143,8 +143,7 @@ impl GuaranteeResult {
 /// A guarantee with its verdict in one run.
 #[derive(Clone, Debug)]
 pub struct CheckedGuarantee {
-    /// Stable identifier for scripts.
-    pub id: &'static str,
+    pub id: GuaranteeId,
     pub title: &'static str,
     /// Exactly what is checked.
     pub rule: &'static str,
@@ -219,7 +218,7 @@ impl CheckedGuarantee {
 impl Serialize for CheckedGuarantee {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut json = serializer.serialize_struct("CheckedGuarantee", 11)?;
-        json.serialize_field("id", self.id)?;
+        json.serialize_field("id", &self.id)?;
         json.serialize_field("title", self.title)?;
         json.serialize_field("rule", self.rule)?;
         json.serialize_field("promised", &self.guaranteed)?;

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::{AckedGrant, GrantEnd};
 use crate::analysis::horizons::{Horizons, was_killed};
@@ -19,7 +19,7 @@ use crate::run::history::{EndResult, Operation};
 use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "watch-exact",
+    id: GuaranteeId::WatchExact,
     title: "Watchers get each change once, in order",
     rule: "A watcher starts from a correct state. It then receives every creation and deletion of \
         the watched keys exactly once, in order, with the right owner, fencing token and reason, \

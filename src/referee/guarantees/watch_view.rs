@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{Guarantee, GuaranteeResult, Violation};
+use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::horizons::fresh_grants;
@@ -19,7 +19,7 @@ use crate::run::history::View;
 use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
-    id: "watch-view",
+    id: GuaranteeId::WatchView,
     title: "A watcher’s state matches its server’s",
     rule: "A watcher that applies its events to its initial state has the same names and members \
         as its server, each time the server is sampled. An event may be delayed until a later \

@@ -11,7 +11,7 @@ use super::rows::TwoOwners;
 use crate::analysis::faults::ms;
 use crate::analysis::ops::ClientOutcome;
 use crate::analysis::timeline::Timeline;
-use crate::guarantees::{CheckedGuarantee, Violation};
+use crate::guarantees::{CheckedGuarantee, GuaranteeId, Violation};
 use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Process};
 use crate::saved::HISTORY_FILE;
@@ -87,7 +87,7 @@ pub(super) fn of(
             let number = two_owners
                 .iter()
                 .find(is_this)
-                .filter(|_| guarantee.id == "one-owner")
+                .filter(|_| guarantee.id == GuaranteeId::OneOwner)
                 .map(|(period, _)| period.2);
             list.add(guarantee, violation, number);
         }
@@ -129,10 +129,7 @@ impl Lister<'_> {
         let calls: Vec<usize> =
             wanted.iter().take(CALLS_MAX).filter_map(|op| self.cite(*op)).collect();
         let history = format!("{}/{HISTORY_FILE}", self.run.header.system);
-        let is_of_checker = matches!(
-            guarantee.id,
-            "linearizable-names" | "linearizable-groups" | "linearizable-registers"
-        );
+        let is_of_checker = guarantee.id.is_linearizability();
         self.made.list.push(Anomaly {
             kind: guarantee.title.to_owned(),
             key: violation.key.clone(),

@@ -17,32 +17,33 @@ use crate::analysis::losses;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
-use crate::guarantees::{CheckedGuarantee, Verdict, Violation};
+use crate::guarantees::GuaranteeId::*;
+use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict, Violation};
+use crate::run::facts::FactKind;
 use crate::run::history::Operation;
 use crate::run::registers::ReadResult;
-use crate::run::system::interruption_fact;
 
 /// Something that went wrong in a run, and that no earlier problem explains.
 #[derive(Clone, Debug, Serialize)]
 pub struct Problem {
     /// Id of the violated guarantee.
     #[serde(rename = "promise")]
-    pub guarantee: &'static str,
+    pub guarantee: GuaranteeId,
     /// Title of that guarantee.
     pub title: &'static str,
     /// One sentence that begins with the name of the system.
     pub sentence: String,
     pub counterexample: ShortestCounterexample,
     /// Ids of the other violated guarantees that this problem explains.
-    pub consequences: Vec<&'static str>,
+    pub consequences: Vec<GuaranteeId>,
 }
 
 /// One interpretation of a violated guarantee.
 struct Symptom {
-    guarantee: &'static str,
+    guarantee: GuaranteeId,
     wording: Wording,
     /// Lists of the guarantees that the same bug can violate as well.
-    explains: &'static [&'static [&'static str]],
+    explains: &'static [&'static [GuaranteeId]],
 }
 
 enum Wording {
@@ -56,35 +57,35 @@ enum Wording {
 type Evidence = (String, ShortestCounterexample);
 
 /// Guarantees that a wrong response to a read can violate.
-const READS: &[&str] = &[
-    "linearizable-names",
-    "linearizable-groups",
-    "linearizable-registers",
-    "fresh-reads",
-    "durable",
-    "nothing-lost",
-    "nothing-resurrected",
-    "never-goes-back",
+const READS: &[GuaranteeId] = &[
+    LinearizableNames,
+    LinearizableGroups,
+    LinearizableRegisters,
+    FreshReads,
+    Durable,
+    NothingLost,
+    NothingResurrected,
+    NeverGoesBack,
 ];
 /// Further guarantees that fail when servers hold a wrong state.
-const STATE: &[&str] = &[
-    "linearizable-writes",
-    "one-owner",
-    "one-certain-owner",
-    "tokens-rise",
-    "stale-owners-fenced",
-    "agreement",
-    "no-early-expiry",
-    "digests-match",
-    "watch-exact",
-    "watch-view",
+const STATE: &[GuaranteeId] = &[
+    LinearizableWrites,
+    OneOwner,
+    OneCertainOwner,
+    TokensRise,
+    StaleOwnersFenced,
+    Agreement,
+    NoEarlyExpiry,
+    DigestsMatch,
+    WatchExact,
+    WatchView,
 ];
 
 impl Symptom {
     const fn always(
-        guarantee: &'static str,
+        guarantee: GuaranteeId,
         words: &'static str,
-        explains: &'static [&[&str]],
+        explains: &'static [&[GuaranteeId]],
     ) -> Self {
         Self { guarantee, wording: Wording::Always(words), explains }
     }
@@ -92,123 +93,111 @@ impl Symptom {
 
 const SYMPTOMS: &[Symptom] = &[
     Symptom {
-        guarantee: "nothing-lost",
+        guarantee: NothingLost,
         wording: Wording::Checked(split_commit),
         explains: &[READS, STATE],
     },
     Symptom {
-        guarantee: "nothing-lost",
+        guarantee: NothingLost,
         wording: Wording::Checked(permanent_loss),
         explains: &[READS, STATE],
     },
+    Symptom::always(AnswersFit, "sent a response that does not match its request", &[READS, STATE]),
+    Symptom::always(NoEarlyExpiry, "expired a lease too early", &[READS, STATE]),
     Symptom::always(
-        "answers-fit",
-        "sent a response that does not match its request",
-        &[READS, STATE],
-    ),
-    Symptom::always("no-early-expiry", "expired a lease too early", &[READS, STATE]),
-    Symptom::always(
-        "one-owner",
+        OneOwner,
         "gave one name to two owners at the same time (split brain)",
         &[READS, STATE],
     ),
     Symptom::always(
-        "nothing-invented",
+        NothingInvented,
         "returned data that no accepted request can have written",
         &[READS, STATE],
     ),
-    Symptom::always("tokens-rise", "issued fencing tokens that do not increase", &[READS, STATE]),
+    Symptom::always(TokensRise, "issued fencing tokens that do not increase", &[READS, STATE]),
     Symptom::always(
-        "no-lease-revives",
+        NoLeaseRevives,
         "revived a lease that had expired or was revoked",
         &[READS, STATE],
     ),
     Symptom::always(
-        "linearizable-writes",
+        LinearizableWrites,
         "is not linearizable: its writes contradict each other",
         &[READS, STATE],
     ),
+    Symptom { guarantee: FreshReads, wording: Wording::Checked(stale_reads), explains: &[READS] },
     Symptom {
-        guarantee: "fresh-reads",
-        wording: Wording::Checked(stale_reads),
-        explains: &[READS],
-    },
-    Symptom {
-        guarantee: "linearizable-registers",
+        guarantee: LinearizableRegisters,
         wording: Wording::Checked(lost_values),
         explains: &[READS],
     },
     Symptom {
-        guarantee: "linearizable-registers",
+        guarantee: LinearizableRegisters,
         wording: Wording::Checked(stale_values),
         explains: &[READS],
     },
     Symptom {
-        guarantee: "linearizable-registers",
+        guarantee: LinearizableRegisters,
         wording: Wording::Checked(no_valid_order),
         explains: &[READS],
     },
     Symptom {
-        guarantee: "linearizable-names",
+        guarantee: LinearizableNames,
         wording: Wording::Checked(no_valid_order),
         explains: &[READS],
     },
     Symptom {
-        guarantee: "linearizable-groups",
+        guarantee: LinearizableGroups,
         wording: Wording::Checked(no_valid_order),
         explains: &[READS],
     },
-    Symptom::always("minority-refuses", "responded to writes without a majority", &[]),
+    Symptom::always(MinorityRefuses, "responded to writes without a majority", &[]),
     Symptom::always(
-        "nothing-lost",
+        NothingLost,
         "lost a write on at least one server, or did not replicate it in time",
         &[READS, STATE],
     ),
-    Symptom::always("durable", "lost an acknowledged write", &[READS, STATE]),
+    Symptom::always(Durable, "lost an acknowledged write", &[READS, STATE]),
     Symptom::always(
-        "nothing-resurrected",
+        NothingResurrected,
         "showed an entry after it had been deleted or missing",
         &[READS, STATE],
     ),
-    Symptom::always("never-goes-back", "let a server go back to an older state", &[]),
+    Symptom::always(NeverGoesBack, "let a server go back to an older state", &[]),
+    Symptom::always(OneCertainOwner, "let two clients be certain that they own one name", &[STATE]),
     Symptom::always(
-        "one-certain-owner",
-        "let two clients be certain that they own one name",
-        &[STATE],
-    ),
-    Symptom::always(
-        "stale-owners-fenced",
+        StaleOwnersFenced,
         "issued fencing tokens that did not protect a resource",
         &[],
     ),
-    Symptom::always("granted-once", "granted a name twice although no fault was near", &[]),
-    Symptom::always("no-member-twice", "listed a group member twice", &[]),
+    Symptom::always(GrantedOnce, "granted a name twice although no fault was near", &[]),
+    Symptom::always(NoMemberTwice, "listed a group member twice", &[]),
     Symptom::always(
-        "agreement",
+        Agreement,
         "did not converge: its servers kept disagreeing",
-        &[&["one-record-per-loser"]],
+        &[&[OneRecordPerLoser]],
     ),
     Symptom::always(
-        "one-record-per-loser",
+        OneRecordPerLoser,
         "has missing or wrong conflict records",
-        &[&["losers-notified"]],
+        &[&[LosersNotified]],
     ),
-    Symptom::always("losers-notified", "did not correctly notify the loser of a conflict", &[]),
-    Symptom::always("digests-match", "misreported what a lease holds", &[]),
-    Symptom::always("watch-exact", "sent a watcher a wrong sequence of events", &[&["watch-view"]]),
-    Symptom::always("watch-view", "let a watcher's state differ from that of its server", &[]),
-    Symptom::always("no-late-expiry", "expired a lease too late", &[]),
+    Symptom::always(LosersNotified, "did not correctly notify the loser of a conflict", &[]),
+    Symptom::always(DigestsMatch, "misreported what a lease holds", &[]),
+    Symptom::always(WatchExact, "sent a watcher a wrong sequence of events", &[&[WatchView]]),
+    Symptom::always(WatchView, "let a watcher's state differ from that of its server", &[]),
+    Symptom::always(NoLateExpiry, "expired a lease too late", &[]),
     Symptom::always(
-        "serves-again",
+        ServesAgain,
         "had a server that was unavailable while no fault was active",
-        &[&["all-answer"]],
+        &[&[AllAnswer]],
     ),
     Symptom::always(
-        "majority-goes-on",
+        MajorityGoesOn,
         "failed writes although a majority of its servers was connected",
         &[],
     ),
-    Symptom::always("all-answer", "failed requests at a server that was up", &[]),
+    Symptom::always(AllAnswer, "failed requests at a server that was up", &[]),
 ];
 
 /// Returns the problems of a run, the most fundamental one first.
@@ -260,7 +249,7 @@ fn split_commit(timeline: &Timeline, losses: &CheckedGuarantee) -> Option<Eviden
     let splits =
         registrations.iter().filter_map(|InterruptedRegistration { name, owner, outcome }| {
             let InterruptionOutcome::Split { committed, aborted } = outcome else { return None };
-            let interruption = timeline.run.fact(&interruption_fact(name, owner))?;
+            let interruption = timeline.run.fact(FactKind::interruption(name, owner))?;
             let of_name = losses.violations.iter().filter(|violation| violation.key == *name);
             let mut counterexample = ShortestCounterexample::among(timeline, of_name)?;
             counterexample.explain(interruption);

@@ -18,7 +18,7 @@ use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::owners::{self, Duplicates};
 use crate::analysis::stale::{self, StaleReads};
 use crate::analysis::timeline::Timeline;
-use crate::guarantees::{self, CheckedGuarantee, Verdict};
+use crate::guarantees::{self, CheckedGuarantee, GuaranteeId, Verdict};
 use crate::run::faults::actions::ActionName;
 use crate::run::finished::FinishedRun;
 use crate::run::history::FaultState;
@@ -94,18 +94,18 @@ pub struct RecordCount {
 
 impl Findings {
     /// Returns the guarantee with this id, or `None` if it does not apply to the system.
-    pub fn guarantee(&self, id: &str) -> Option<&CheckedGuarantee> {
+    pub fn guarantee(&self, id: GuaranteeId) -> Option<&CheckedGuarantee> {
         self.guarantees.iter().find(|guarantee| guarantee.id == id)
     }
 
     /// Returns whether the system claims the guarantee with that id.
-    pub fn claims(&self, id: &str) -> bool {
+    pub fn claims(&self, id: GuaranteeId) -> bool {
         self.guarantee(id).is_some_and(|guarantee| guarantee.guaranteed)
     }
 
     /// Returns whether the system orders its writes, but allows reads to lag behind them.
     pub fn allows_lagging_reads(&self) -> bool {
-        self.claims("linearizable-writes") && !self.claims("fresh-reads")
+        self.claims(GuaranteeId::LinearizableWrites) && !self.claims(GuaranteeId::FreshReads)
     }
 
     /// Returns whether any fault was attempted, even one that may not have taken effect.
@@ -114,13 +114,13 @@ impl Findings {
     }
 
     pub fn has_names(&self) -> bool {
-        self.guarantee("one-owner").is_some()
+        self.guarantee(GuaranteeId::OneOwner).is_some()
     }
 
     /// Returns whether reads of groups were claimed and verified to be linearizable. If so,
     /// differences between servers are only replication lag, which clients never see.
     pub fn serves_no_old_list(&self) -> bool {
-        self.guarantee("linearizable-groups")
+        self.guarantee(GuaranteeId::LinearizableGroups)
             .is_some_and(|guarantee| guarantee.counts() && guarantee.verdict == Verdict::Holds)
     }
 }

@@ -9,7 +9,8 @@ use super::findings::Findings;
 use super::opening::Opening;
 use super::{CheckedRuns, prose};
 use crate::guarantees::Verdict;
-use crate::run::finished::{Bounds, Fact, SkippedSystem};
+use crate::run::facts::Fact;
+use crate::run::finished::{Bounds, SkippedSystem};
 
 #[derive(Serialize)]
 struct Report<'a> {

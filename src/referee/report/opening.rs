@@ -13,11 +13,11 @@ use super::findings::{FaultFound, Findings};
 use super::impact::server_list;
 use crate::analysis::impact::{Downtime, EVERYWHERE, NO_MAJORITY};
 use crate::analysis::words::{enumerate, plural};
-use crate::guarantees::Verdict;
+use crate::guarantees::{GuaranteeId, Verdict};
+use crate::run::facts::FactKind;
 use crate::run::faults::actions::ActionName;
 use crate::run::finished::FinishedRun;
 use crate::run::history::{FaultState, Header};
-use crate::run::system::SERVERS;
 
 /// Maximum number of different faults for which the summary says which servers they hit.
 const FAULTS_DETAILED: usize = 3;
@@ -46,7 +46,7 @@ impl Opening {
         };
         let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
         for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
-            let servers = run.fact(SERVERS);
+            let servers = run.fact(FactKind::Servers);
             let servers = servers
                 .map(|count| format!("ran on only {count} of them with clients on the others"));
             let caveats = servers.into_iter().chain(fewer_faults(found, most));
@@ -226,8 +226,9 @@ fn fewer_faults(found: &Findings, most: &Findings) -> Option<String> {
 /// Describes the worst that a system's clients noticed, as phrases that follow the system's name.
 pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
     let mut clauses = Vec::new();
-    if let Some(registers) =
-        found.guarantee("linearizable-registers").filter(|_| found.verdict == Verdict::Holds)
+    if let Some(registers) = found
+        .guarantee(GuaranteeId::LinearizableRegisters)
+        .filter(|_| found.verdict == Verdict::Holds)
     {
         clauses.push(format!("was linearizable on all {}", plural(registers.cases, "key")));
     }

@@ -21,10 +21,10 @@ use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::{connectivity, latency, outages, spans};
-use crate::guarantees::{CheckedGuarantee, Verdict};
+use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict};
 use crate::run::deployment::Regions;
-use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
-use crate::run::system::ABOUT;
+use crate::run::facts::{Fact, FactKind};
+use crate::run::finished::{FinishedRun, SkippedSystem};
 
 const PAGE: &str = include_str!("assets/page.html");
 const STYLE: &str = include_str!("assets/page.css");
@@ -82,7 +82,7 @@ struct Page<'a> {
     facts: &'a [Fact],
     skipped: &'a [SkippedSystem],
     /// Ids and titles of guarantees, in the order of the verdict's rows.
-    rows: Vec<(&'a str, &'a str)>,
+    rows: Vec<(GuaranteeId, &'a str)>,
     figures: Vec<FigureRow>,
     /// Names that the timeline offers, and whether each was contested.
     names: Vec<(&'a str, bool)>,
@@ -198,7 +198,7 @@ fn system<'a>(
     let viewed_name = key.filter(|key| !timeline.showing(key).is_empty());
     System {
         name: &found.system,
-        about: run.fact(ABOUT).unwrap_or(about(&found.system)),
+        about: run.fact(FactKind::About).unwrap_or(about(&found.system)),
         decides: found.decides,
         verdict: found.verdict,
         problems: &found.problems,
@@ -249,8 +249,8 @@ fn system<'a>(
 }
 
 /// Returns the id and title of every guarantee that any system was checked for.
-fn titles(checked: &CheckedRuns) -> Vec<(&'static str, &'static str)> {
-    let mut titles: Vec<(&'static str, &'static str)> = Vec::new();
+fn titles(checked: &CheckedRuns) -> Vec<(GuaranteeId, &'static str)> {
+    let mut titles: Vec<(GuaranteeId, &'static str)> = Vec::new();
     for found in &checked.findings {
         let mut after = 0;
         for guarantee in &found.guarantees {

@@ -8,8 +8,8 @@ use super::opening::{behaviour, join_clauses};
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::{plural, servers};
 use crate::guarantees::{CheckedGuarantee, Verdict};
+use crate::run::facts::FactKind;
 use crate::run::finished::FinishedRun;
-use crate::run::system::{ADAPTER_TIME, MODEL, interruption_fact};
 
 /// Returns the claimed and tested guarantees that have this verdict.
 pub(super) fn with_verdict(
@@ -53,8 +53,7 @@ pub(super) fn guarantee_counts(found: &Findings) -> String {
 /// Says whether all reads and writes of a run were linearizable, and whether the system claims
 /// that.
 pub(super) fn linearizability(found: &Findings) -> &'static str {
-    let ids = ["linearizable-names", "linearizable-groups", "linearizable-registers"];
-    let guarantees = ids.into_iter().filter_map(|id| found.guarantee(id));
+    let guarantees = found.guarantees.iter().filter(|it| it.id.is_linearizability());
     let worst =
         guarantees.filter(|guarantee| guarantee.tested).max_by_key(|guarantee| guarantee.verdict);
     match worst.map(|guarantee| (guarantee.verdict, guarantee.guaranteed)) {
@@ -102,13 +101,14 @@ pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
     let grouping = (found.is_broadcast && found.verdict == Verdict::Violated).then(|| {
         "The referee checks the messages in groups, named room-1, room-2 and so on.".to_owned()
     });
-    let adapter =
-        run.fact(ADAPTER_TIME).map(|time| format!("Its adapter adds {time} to a request."));
+    let adapter = run
+        .fact(FactKind::AdapterTime)
+        .map(|time| format!("Its adapter adds {time} to a request."));
     [doubts, stalls, grouping, adapter, interrupted(run, found)].into_iter().flatten().collect()
 }
 
 pub(super) fn is_teaching_model(run: &FinishedRun) -> bool {
-    run.fact(MODEL).is_some()
+    run.fact(FactKind::Model).is_some()
 }
 
 /// Describes what partitions did to registrations of a teaching model, with an example of each
@@ -150,7 +150,7 @@ fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
             }
         });
     let sentences = sentences.zip(&examples).map(|(sentence, example)| {
-        match run.fact(&interruption_fact(&example.name, &example.owner)) {
+        match run.fact(FactKind::interruption(&example.name, &example.owner)) {
             Some(message) => format!("{sentence} {message}"),
             None => sentence,
         }

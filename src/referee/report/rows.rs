@@ -12,6 +12,7 @@ use crate::analysis::member_lists::GAP_NS;
 use crate::analysis::ops::{ClientOp, ClientOutcome};
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
+use crate::guarantees::GuaranteeId;
 use crate::run::history::{ObjectKey, Operation, Side};
 use crate::run::workload::applications::ELECTION;
 use crate::run::workload::contest::CONTESTED;
@@ -159,7 +160,7 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     };
     // Violations have their own timeline. The page therefore opens on the demonstration name,
     // unless only other names show that a system allows two owners.
-    let permissive = timelines.iter().filter(|(_, found)| !found.claims("one-owner"));
+    let permissive = timelines.iter().filter(|(_, found)| !found.claims(GuaranteeId::OneOwner));
     let duplicates: Vec<&Duplicate> =
         permissive.flat_map(|(_, found)| &found.duplicates.list).collect();
     let has_two_owners = duplicates.iter().any(|duplicate| duplicate.name == demonstration);

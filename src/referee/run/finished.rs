@@ -6,12 +6,9 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::facts::{Fact, FactKind};
 use super::history::{Header, HistoryEvent};
-use super::system::{Capabilities, Guarantees, MAELSTROM_NAMES};
-
-/// Name of the fact whose presence says that a debug build made the runs. Its value is the caveat
-/// that every report shows with its figures.
-pub const DEBUG_BUILD: &str = "debug build";
+use super::system::{Capabilities, Guarantees};
 
 /// All runs of one comparison, made under one resolved schedule.
 #[derive(Clone, Debug)]
@@ -36,7 +33,7 @@ pub struct RunSet {
 impl RunSet {
     /// Returns a warning about the figures, if a debug build made these runs.
     pub(crate) fn caveat(&self) -> Option<&str> {
-        let fact = self.facts.iter().find(|fact| fact.what == DEBUG_BUILD)?;
+        let fact = self.facts.iter().find(|fact| fact.kind == Some(FactKind::DebugBuild))?;
         Some(&fact.value)
     }
 }
@@ -69,8 +66,14 @@ pub struct FinishedRun {
 }
 
 impl FinishedRun {
-    pub fn fact(&self, what: &str) -> Option<&str> {
-        self.facts.iter().find(|fact| fact.what == what).map(|fact| fact.value.as_str())
+    /// Returns the values of the facts of one kind.
+    pub fn facts_of(&self, kind: FactKind) -> impl Iterator<Item = &str> {
+        let kind = Some(kind);
+        self.facts.iter().filter(move |fact| fact.kind == kind).map(|fact| fact.value.as_str())
+    }
+
+    pub(crate) fn fact(&self, kind: FactKind) -> Option<&str> {
+        self.facts_of(kind).next()
     }
 
     /// Returns whether the run used Maelstrom's broadcast workload, which is recorded as groups
@@ -80,7 +83,7 @@ impl FinishedRun {
     }
 
     pub(crate) fn naming(&self) -> ServerNaming {
-        if self.fact(MAELSTROM_NAMES).is_some() {
+        if self.fact(FactKind::MaelstromNames).is_some() {
             ServerNaming::Maelstrom
         } else {
             ServerNaming::Numbered
@@ -106,18 +109,6 @@ impl ServerNaming {
             Self::Numbered => format!("server {node}"),
             Self::Maelstrom => format!("n{}", node.saturating_sub(1)),
         }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fact {
-    pub what: String,
-    pub value: String,
-}
-
-impl Fact {
-    pub fn new(what: impl Into<String>, value: impl Into<String>) -> Self {
-        Self { what: what.into(), value: value.into() }
     }
 }
 

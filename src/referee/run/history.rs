@@ -17,6 +17,10 @@ use super::faults::actions::ActionName;
 use super::registers::{CasResult, ReadResult, RegisterKey};
 use super::watched::WatcherEvent;
 
+/// The format of the histories that this release writes. Format 1 had only texts for the causes of
+/// failures, so its operations can still be read, but its runs cannot be judged.
+pub const HISTORY_FORMAT: u32 = 2;
+
 /// Identity of a run. The first line of a history file begins with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
@@ -63,6 +67,9 @@ pub struct HistoryEvent {
     pub side: Option<Side>,
     /// Why the operation failed, or why its outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<FailureCause>,
+    /// The same for people. Nothing is decided by this text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Index of the invocation that this event completes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,6 +83,37 @@ pub enum EventKind {
     Ok,
     Fail,
     Info,
+}
+
+/// The reason why an operation has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FailureCause {
+    /// The node responded with an error, or refused the connection.
+    Rejected,
+    /// A teaching model rejected the operation, because an undecided transaction holds the name.
+    Locked,
+    /// The operation timed out, or lost its connection.
+    NoResponse,
+    /// A fault dropped the response, which is not held against the system.
+    ResponseDropped,
+    /// The system's API does not allow this response to this request.
+    Mismatch,
+}
+
+impl FailureCause {
+    /// Returns a failure with this cause, and a message for people.
+    pub fn with(self, message: impl ToString) -> OpFailure {
+        OpFailure { cause: self, message: message.to_string() }
+    }
+}
+
+/// The failure of an operation.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct OpFailure {
+    pub cause: FailureCause,
+    pub message: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -462,6 +500,8 @@ pub struct FaultEvent {
     pub state: FaultState,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_starts: Vec<FailedStart>,
 }
 
 /// Whether the beginning or the end of a fault has taken effect.
@@ -473,19 +513,23 @@ pub enum FaultState {
     Indeterminate,
 }
 
-/// The error of an operation whose response was dropped by a fault, which is not held against the
-/// system. The analysis matches this text in saved histories, so it must not change.
-pub const RESPONSE_DROPPED: &str = "the answer was lost on its way to the client";
+/// A server that exited when the end of a fault restarted it, and is down for the rest of the run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedStart {
+    pub node: NodeId,
+    /// True if the fault had corrupted the server's files. The server is then right to exit, but
+    /// the rest of the run proves less.
+    pub is_corrupted: bool,
+    pub last_message: String,
+}
 
-/// The error prefix for a response that the system's API does not allow for the request. The
-/// analysis matches this text in saved histories, so it must not change.
-pub const MISFIT: &str = "the answer does not fit the call";
-
-/// Words in the details of a fault's end if a server exited when it was restarted.
-pub const NOT_STARTED: &str = "did not start again";
-/// Words in the details of a fault's end if a server keeps rejecting its corrupted files. The
-/// server is right to do so, but the rest of the run proves less.
-pub const NOT_REPAIRED: &str = "could not be repaired";
+impl FailedStart {
+    /// Returns the words that follow the server's name in a sentence.
+    pub fn describe(&self) -> String {
+        let what = if self.is_corrupted { "could not be repaired" } else { "did not start again" };
+        format!("{what}: {}", self.last_message)
+    }
+}
 
 /// The local state of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

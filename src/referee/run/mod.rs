@@ -7,9 +7,10 @@
 //!   lifetimes
 //! - [`registers`]: the keys and results of `lin-kv` in a history
 //! - [`toml_file`]: reads the files that describe a scenario or a system
-//! - [`finished`]: a finished run, which is the input of the analysis
+//! - [`finished`], [`facts`]: a finished run, which is the input of the analysis
 
 pub mod deployment;
+pub mod facts;
 pub mod faults;
 pub mod finished;
 pub mod history;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::facts::{Fact, FactKind};
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
 use super::faults::execute::NemesisError;
@@ -14,8 +15,8 @@ use super::faults::nemesis::{carry_out, end_all};
 use super::faults::plan::FaultPlan;
 use super::faults::schedule::Schedule;
 use super::finished::Bounds;
-use super::history::{Header, HistoryEvent, Operation};
-use super::system::{Capabilities, DOUBT, Running, System};
+use super::history::{HISTORY_FORMAT, Header, HistoryEvent, Operation};
+use super::system::{Capabilities, Running, System};
 use super::workload::applications::{ELECTION, SERVICE, run_application};
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
@@ -30,7 +31,7 @@ pub struct RunRecord {
     pub events: Vec<HistoryEvent>,
     pub schedule: Schedule,
     /// Facts that the system reports: program, version, settings.
-    pub facts: Vec<(String, String)>,
+    pub facts: Vec<Fact>,
     /// Problems that the report mentions, but that do not affect the verdict.
     pub warnings: Vec<String>,
     /// Time from the start of the system to the end of the run.
@@ -98,7 +99,7 @@ pub async fn run(
     let RunOutcome { schedule, mut warnings, doubts } = outcome?;
     context.recorder.nemesis(Operation::End);
     let header = Header {
-        format: 1,
+        format: HISTORY_FORMAT,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         system: name(),
         seed: plan.seed,
@@ -112,7 +113,7 @@ pub async fn run(
         .facts()
         .await
         .map_err(|reason| RunnerError::Breakdown { system: name(), reason })?;
-    facts.extend(doubts.into_iter().map(|doubt| (DOUBT.to_owned(), doubt)));
+    facts.extend(doubts.into_iter().map(|doubt| Fact::of(FactKind::Doubt, doubt)));
     let events = context.recorder.take();
     on_phase("stopping");
     // All tasks have ended, so nobody else holds the context.

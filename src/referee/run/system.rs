@@ -8,10 +8,11 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::facts::Fact;
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
 use super::faults::kinds::FaultChoice;
-use super::history::{Conflict, Operation, View};
+use super::history::{Conflict, OpFailure, Operation, View};
 use super::watched::WatcherEvent;
 
 /// The peers that responded to a node's probes.
@@ -32,12 +33,16 @@ pub enum Completion {
     /// The operation has a definite result, which is filled in. That includes "name taken".
     Ok(Operation),
     /// The operation has no effect, now or later. This includes reads without a response.
-    ///
-    /// If there was no response, the error must say "timed out" or "connection lost". The report
-    /// counts every other failure as a rejection.
-    Fail(String),
+    Fail(OpFailure),
     /// The outcome is unknown.
-    Info(String),
+    Info(OpFailure),
+}
+
+impl Completion {
+    /// Returns the completion of an operation that may have reached its node.
+    pub fn unknown(operation: &Operation, failure: OpFailure) -> Self {
+        if operation.is_read() { Self::Fail(failure) } else { Self::Info(failure) }
+    }
 }
 
 /// A client of one node. It performs one operation at a time, and never retries or follows a
@@ -55,36 +60,6 @@ pub enum CorruptionOutcome {
     /// The node serves requests.
     Runs(String),
 }
-
-/// Name of the fact that describes a teaching model's protocol, and marks the system as a model.
-pub const MODEL: &str = "teaching model";
-
-/// Returns the name of the fact in which a teaching model says, in a sentence, at which message a
-/// partition interrupted this registration.
-pub fn interruption_fact(name: &str, owner: &str) -> String {
-    format!("registration of {name} by {owner}")
-}
-
-/// Name of the facts about problems that violate no guarantee. The terminal shows them too.
-pub const WARNING: &str = "the referee warns";
-
-/// Name of facts that say why the run tested too little to be a pass.
-pub const DOUBT: &str = "the run is in doubt";
-
-/// Name of the fact with a short description of the system.
-pub const ABOUT: &str = "about";
-
-/// Name of the fact with the number of servers, if the other nodes are only their clients.
-pub const SERVERS: &str = "nodes that run a server";
-
-/// Name of the fact whose presence says that servers 1, 2, … are called `n0`, `n1`, ….
-pub const MAELSTROM_NAMES: &str = "node names as in Maelstrom";
-
-/// Name of the fact with the latency that an adapter adds to each operation.
-pub const ADAPTER_TIME: &str = "its adapter adds";
-
-/// Suffix of the error with which a teaching model rejects an operation on a locked name.
-pub const LOCKED: &str = "is locked: this site voted yes and does not know the outcome";
 
 /// Reason for actions that a system does not implement.
 pub const NOT_DONE: &str = "the referee does not support this fault for this system";
@@ -314,7 +289,7 @@ pub trait Running: Send + Sync {
     fn client(&self, node: NodeId) -> Box<dyn SystemClient>;
     /// Returns named details for the report, such as the program, its version and unusual settings.
     /// This is called at the end of a run, and an error aborts the run without a verdict.
-    async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
+    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
         Ok(Vec::new())
     }
     /// Waits until a program crashes or violates its protocol. The run is then aborted with the

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::run::history::{EndResult, MembersResult, Operation, RegisterResult, WhereisResult};
+use crate::run::history::{
+    EndResult, FailureCause, MembersResult, OpFailure, Operation, RegisterResult, WhereisResult,
+};
 use crate::run::system::Completion;
 
 /// The reason why an operation has no result.
@@ -10,10 +12,17 @@ use crate::run::system::Completion;
 pub enum CallError {
     /// The operation has no effect, now or later.
     #[error("{0}")]
-    NotApplied(String),
+    NotApplied(OpFailure),
     /// The operation may have taken effect, or may do so later.
     #[error("{0}")]
-    Unknown(String),
+    Unknown(OpFailure),
+}
+
+impl CallError {
+    /// Returns the error for an operation that the system does not have.
+    pub fn unsupported(message: impl ToString) -> Self {
+        Self::NotApplied(FailureCause::Rejected.with(message))
+    }
 }
 
 pub type CallResult<T> = Result<T, CallError>;
@@ -23,8 +32,7 @@ pub fn completion(operation: &Operation, result: CallResult<Operation>) -> Compl
     match result {
         Ok(operation) => Completion::Ok(operation),
         Err(CallError::NotApplied(reason)) => Completion::Fail(reason),
-        Err(CallError::Unknown(reason)) if operation.is_read() => Completion::Fail(reason),
-        Err(CallError::Unknown(reason)) => Completion::Info(reason),
+        Err(CallError::Unknown(reason)) => Completion::unknown(operation, reason),
     }
 }
 

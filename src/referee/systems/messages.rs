@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::calls::CallError;
 use super::lock;
 use super::program::{OutputLine, Program, shorten};
-use crate::run::history::MISFIT;
+use crate::run::history::FailureCause;
 
 const TIMEOUT: u64 = 0;
 pub const NOT_SUPPORTED: u64 = 10;
@@ -73,7 +73,7 @@ pub enum RequestError {
     NotSent,
     /// The response is well formed, but belongs to another type of request. A Raft leader sends
     /// such a response if it overlooks that the request's log entry was replaced.
-    #[error("{MISFIT}: the response was {0}")]
+    #[error("the response was {0}")]
     Mismatched(String),
     /// The response was malformed, so the run is aborted.
     #[error("an invalid response")]
@@ -83,17 +83,17 @@ pub enum RequestError {
 impl From<RequestError> for CallError {
     fn from(error: RequestError) -> Self {
         match error {
-            RequestError::NotSent => Self::NotApplied(error.to_string()),
+            RequestError::NotSent => Self::NotApplied(FailureCause::Rejected.with(error)),
             RequestError::Responded { code, .. } if DEFINITE.contains(&code) => {
-                Self::NotApplied(error.to_string())
+                Self::NotApplied(FailureCause::Rejected.with(error))
             }
-            RequestError::Responded { code: TIMEOUT, text } => {
-                Self::Unknown(format!("timed out: {text}"))
+            RequestError::Responded { code: TIMEOUT, .. } | RequestError::TimedOut => {
+                Self::Unknown(FailureCause::NoResponse.with(error))
             }
-            RequestError::Responded { .. }
-            | RequestError::TimedOut
-            | RequestError::Mismatched(_)
-            | RequestError::Rejected => Self::Unknown(error.to_string()),
+            RequestError::Mismatched(_) => Self::Unknown(FailureCause::Mismatch.with(error)),
+            RequestError::Responded { .. } | RequestError::Rejected => {
+                Self::Unknown(FailureCause::Rejected.with(error))
+            }
         }
     }
 }

@@ -14,7 +14,7 @@ export const isCompact = report.systems.length + report.skipped.length > ROOMY_S
 /** The label of each request outcome, by its name in the report's data. */
 export const OUTCOME_LABELS = { answered: "served", refused: "rejected", unknown: "unknown", no_answer: "no response" };
 
-export const isTeachingModel = (system) => system.facts.some((fact) => fact.what === "teaching model");
+export const isTeachingModel = (system) => system.facts.some((fact) => fact.kind === "model");
 
 export const faultEnd = (fault) => fault.to_ms ?? report.end;
 export const feltFaults = (system) => system.faults.filter((fault) => fault.state !== "skipped");

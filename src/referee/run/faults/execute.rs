@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::actions::FaultAction;
 use super::active::BrokenLinks;
 use super::schedule::Fault;
-use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED};
+use crate::run::history::{FailedStart, FaultState};
 use crate::run::system::{CorruptionOutcome, StartFailure};
 use crate::run::workload::context::RunContext;
 
@@ -22,8 +22,20 @@ const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to retry before aborting the run. A busy node may not accept link faults immediately.
 const RETRY_FOR: Duration = Duration::from_secs(5);
 
-/// A flag for whether the action certainly took effect, and details for the history.
-type ActionResult = Result<(FaultState, String), NemesisError>;
+/// The outcome of the beginning or the end of an action, as the history records it.
+pub(super) struct ActionOutcome {
+    pub state: FaultState,
+    pub detail: String,
+    pub failed_starts: Vec<FailedStart>,
+}
+
+impl ActionOutcome {
+    pub fn new(state: FaultState, detail: impl Into<String>) -> Self {
+        Self { state, detail: detail.into(), failed_starts: Vec::new() }
+    }
+}
+
+pub(super) type ActionResult = Result<ActionOutcome, NemesisError>;
 
 /// A fault that could not begin or end. That is a failure of the referee, not of the system.
 #[derive(Debug, thiserror::Error)]
@@ -160,14 +172,14 @@ async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 
 /// Restarts killed nodes concurrently, because a node may need the others to become ready.
 ///
-/// A node that exits instead stays down for the rest of the run, and the details say so. The others
-/// may then never serve, so they get only a few more seconds.
+/// A node that exits instead stays down for the rest of the run. The others may then never serve,
+/// so they get only a few more seconds.
 async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     let restart = async |node: NodeId| {
         (node, within(run.settings.restart_within, run.running.restart(node)).await)
     };
     let mut restarts = nodes.iter().copied().map(restart).collect::<FuturesUnordered<_>>();
-    let mut failures = Vec::new();
+    let mut failed_starts = Vec::new();
     let mut limit = Duration::MAX;
     while let Ok(Some((node, result))) = timeout(limit, restarts.next()).await {
         let Err(error) = result else { continue };
@@ -175,10 +187,10 @@ async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
             .downcast()
             .map_err(|error| NemesisError::new(format!("restarting node {node}"), error))?;
         run.active_faults().set_failed(node);
-        failures.push(format!("server {node} {NOT_STARTED}: {last_message}"));
+        failed_starts.push(FailedStart { node, is_corrupted: false, last_message });
         limit = TIMEOUT;
     }
-    installed(failures.join("; "))
+    Ok(ActionOutcome { failed_starts, ..installed("")? })
 }
 
 /// Applies the active faults to the clocks of these nodes.
@@ -220,8 +232,7 @@ async fn fail_power(run: &RunContext, nodes: &[NodeId], before_sync: bool) -> Ac
 async fn empty_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     let empty = |node| run.running.empty_disk(node);
     let last_messages = on_each(nodes, "emptying the disk of", TIMEOUT, empty).await?;
-    let (state, failures) = restart(run, nodes).await?;
-    Ok((state, if failures.is_empty() { last_messages.join("; ") } else { failures }))
+    Ok(ActionOutcome { detail: last_messages.join("; "), ..restart(run, nodes).await? })
 }
 
 async fn corrupt_disks(run: &RunContext, nodes: &[NodeId], seed: u64) -> ActionResult {
@@ -242,16 +253,16 @@ async fn repair_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     // A node that started successfully may have exited later, when it read the corrupted data.
     let has_ended = |node: &NodeId| !run.active_faults().is_up(*node) || !run.running.runs(*node);
     let ended = nodes.iter().copied().filter(has_ended).collect::<Vec<_>>();
-    let mut failures = Vec::new();
+    let mut failed_starts = Vec::new();
     for node in ended {
         let Err(error) = within(REPLACE_TIMEOUT, run.running.repair(node)).await else { continue };
         let StartFailure(last_message) = error
             .downcast()
             .map_err(|error| NemesisError::new(format!("repairing node {node}"), error))?;
         run.active_faults().set_failed(node);
-        failures.push(format!("server {node} {NOT_REPAIRED}: {last_message}"));
+        failed_starts.push(FailedStart { node, is_corrupted: true, last_message });
     }
-    installed(failures.join("; "))
+    Ok(ActionOutcome { failed_starts, ..installed("")? })
 }
 
 async fn set_disks(run: &RunContext, nodes: &[NodeId], fault: DiskFault) -> ActionResult {
@@ -261,11 +272,11 @@ async fn set_disks(run: &RunContext, nodes: &[NodeId], fault: DiskFault) -> Acti
 }
 
 fn installed(detail: impl Into<String>) -> ActionResult {
-    Ok((FaultState::Installed, detail.into()))
+    Ok(ActionOutcome::new(FaultState::Installed, detail))
 }
 
 fn uncertain(detail: impl Into<String>) -> ActionResult {
-    Ok((FaultState::Indeterminate, detail.into()))
+    Ok(ActionOutcome::new(FaultState::Indeterminate, detail))
 }
 
 /// Applies `call` to each node in turn, and stops at the first error.

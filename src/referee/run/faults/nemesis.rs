@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::actions::{ActionName, NodeEffect};
-use super::execute::{self, NemesisError, set_links};
+use super::execute::{self, ActionOutcome, ActionResult, NemesisError, set_links};
 use super::plan::FaultPlan;
 use super::probes::{self, ProbedPartition};
 use super::schedule::{FORMAT, Fault, Schedule};
@@ -171,7 +171,7 @@ impl Injection<'_> {
         self.record(true, FaultState::Indeterminate, "under way");
         // Requests to a node that is being stopped must not count as requests to a healthy node.
         run.active_faults().begin(fault);
-        let (state, detail) = execute::begin(run, fault).await?;
+        let ActionOutcome { state, detail, .. } = execute::begin(run, fault).await?;
         self.record(true, state, &detail);
         let active = run.active_faults().clone();
         run.contest().began(fault, &active, run.now());
@@ -191,8 +191,7 @@ impl Injection<'_> {
     async fn end(self) -> Result<(), NemesisError> {
         let Self { run, fault, .. } = self;
         self.record(false, FaultState::Indeterminate, "under way");
-        let (state, detail) = undo(run, fault).await?;
-        self.record(false, state, &detail);
+        self.record_outcome(false, undo(run, fault).await?);
         run.contest().ended(fault, run.now());
         if fault.action.name() == ActionName::Partition
             && let Err(difference) = probes::probe(run, &[], None).await
@@ -203,6 +202,11 @@ impl Injection<'_> {
     }
 
     fn record(self, begins: bool, state: FaultState, detail: &str) {
+        self.record_outcome(begins, ActionOutcome::new(state, detail));
+    }
+
+    fn record_outcome(self, begins: bool, outcome: ActionOutcome) {
+        let ActionOutcome { state, detail, failed_starts } = outcome;
         let Self { run, fault, leader } = self;
         run.recorder.nemesis(Operation::Fault(FaultEvent {
             id: fault.id,
@@ -214,12 +218,13 @@ impl Injection<'_> {
             nodes: fault.action.nodes(),
             leader,
             state,
-            detail: detail.to_owned(),
+            detail,
+            failed_starts,
         }));
     }
 }
 
-async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, String), NemesisError> {
+async fn undo(run: &Arc<RunContext>, fault: &Fault) -> ActionResult {
     let result = execute::end(run, fault).await?;
     run.active_faults().end(fault.id);
     // Nodes that were stopped have forgotten or missed the faults of their links.

@@ -387,6 +387,7 @@ mod tests {
     use crate::run::faults::actions::Partition;
     use crate::run::faults::kinds::{FaultKind, FaultKinds};
     use crate::run::faults::plan::FaultPlan;
+    use crate::run::history::FailureCause;
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -460,16 +461,31 @@ mod tests {
             })
         };
         let first = next(&mut contest, 2_520).unwrap();
-        contest.learn(1, first.clone(), &Completion::Fail("no leader".to_owned()), ms(3_000));
+        contest.learn(
+            1,
+            first.clone(),
+            &Completion::Fail(FailureCause::Rejected.with("no leader")),
+            ms(3_000),
+        );
         let second = next(&mut contest, 3_500).unwrap();
         assert_eq!(second.operation, first.operation);
-        contest.learn(1, second, &Completion::Info("timed out".to_owned()), ms(4_000));
+        contest.learn(
+            1,
+            second,
+            &Completion::Info(FailureCause::NoResponse.with("timed out")),
+            ms(4_000),
+        );
         let third = next(&mut contest, 4_500).unwrap();
         assert!(
             matches!(&third.operation, Operation::Register { owner, .. } if owner == "alice-2"),
             "{third:?}"
         );
-        contest.learn(1, third, &Completion::Fail("no leader".to_owned()), ms(6_900));
+        contest.learn(
+            1,
+            third,
+            &Completion::Fail(FailureCause::Rejected.with("no leader")),
+            ms(6_900),
+        );
         assert_eq!(next(&mut contest, 8_000), None);
     }
 

@@ -17,7 +17,7 @@ use super::throttle::Throttle;
 use crate::run::deployment::{DEFAULT_TTL_MS, Regions};
 use crate::run::faults::active::ActiveFaults;
 use crate::run::faults::plan::FaultPlan;
-use crate::run::history::{Operation, Process, RESPONSE_DROPPED, Side};
+use crate::run::history::{FailureCause, Operation, Process, Side};
 use crate::run::system::{Completion, Running, SystemClient};
 
 /// How long the referee waits beyond an operation's deadline for the client to return.
@@ -193,15 +193,16 @@ impl RunContext {
         let response =
             tokio::time::timeout_at(deadline + MARGIN, caller.client.call(operation, deadline))
                 .await;
-        let nothing_known = |reason: &str| match operation.is_read() {
-            true => Completion::Fail(reason.to_owned()),
-            false => Completion::Info(reason.to_owned()),
-        };
-        let mut completion =
-            response.unwrap_or_else(|_| nothing_known("timed out: the client never returned"));
+        let mut completion = response.unwrap_or_else(|_| {
+            Completion::unknown(
+                operation,
+                FailureCause::NoResponse.with("the client never returned"),
+            )
+        });
         if matches!(completion, Completion::Ok(_)) && self.drops_response(caller.node) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
-            completion = nothing_known(RESPONSE_DROPPED);
+            let failure = FailureCause::ResponseDropped.with("a fault dropped the response");
+            completion = Completion::unknown(operation, failure);
         }
         if let Completion::Info(_) = completion {
             // The operation may take effect at any later time, so its process number is retired.

@@ -277,6 +277,7 @@ enum Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::run::history::FailureCause;
     use crate::run::history::RegisterResult;
 
     /// Generates operations, and completes each of them immediately.
@@ -367,7 +368,8 @@ mod tests {
 
     #[test]
     fn a_name_with_too_many_unknown_outcomes_retires() {
-        let (calls, generator) = run(5, 3_000, |_| Completion::Info("timeout".to_owned()));
+        let (calls, generator) =
+            run(5, 3_000, |_| Completion::Info(FailureCause::NoResponse.with("timeout")));
         let mut per_name = BTreeMap::new();
         for operation in &calls {
             if let ObjectKey::Name(name) = operation.key() {

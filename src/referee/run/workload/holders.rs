@@ -497,6 +497,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::run::history::FailureCause;
 
     /// Runs a holder for `ms` milliseconds, and returns its steps with their times.
     fn run_holder(ms: u64, respond: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {
@@ -596,7 +597,9 @@ mod tests {
     #[test]
     fn a_lease_without_responses_is_abandoned() {
         let done = run_holder(20_000, |operation| match operation {
-            Operation::KeepAlive { .. } => Completion::Fail("no leader".to_owned()),
+            Operation::KeepAlive { .. } => {
+                Completion::Fail(FailureCause::Rejected.with("no leader"))
+            }
             other => granted(other),
         });
         let created = done.iter().filter(|(_, s)| {

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::context::RunContext;
-use crate::run::history::{Conflict, Operation, Process, View};
+use crate::run::history::{Conflict, FailureCause, Operation, Process, View};
 use crate::run::system::Completion;
 
 const OBSERVATION_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -82,7 +82,9 @@ async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
             Some(view)
         }
         Err(error) => {
-            run.recorder.complete(pending, Completion::Fail(format!("{error:#}")));
+            let other = |error| FailureCause::NoResponse.with(format!("{error:#}"));
+            run.recorder
+                .complete(pending, Completion::Fail(error.downcast().unwrap_or_else(other)));
             None
         }
     }

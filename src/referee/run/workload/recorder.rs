@@ -64,7 +64,7 @@ impl Recorder {
     }
 
     pub fn complete(&self, pending: PendingCall, completion: Completion) {
-        let (kind, operation, error) = match completion {
+        let (kind, operation, failure) = match completion {
             Completion::Ok(operation) => (EventKind::Ok, operation, None),
             Completion::Fail(error) => (EventKind::Fail, pending.operation, Some(error)),
             Completion::Info(error) => (EventKind::Info, pending.operation, Some(error)),
@@ -74,7 +74,8 @@ impl Recorder {
             process: pending.process,
             operation,
             node: Some(pending.node),
-            error,
+            cause: failure.as_ref().map(|failure| failure.cause),
+            error: failure.map(|failure| failure.message),
             end_of: Some(pending.index),
             ..event
         });
@@ -136,6 +137,7 @@ impl Recorder {
             operation: Operation::Conflicts { records: Vec::new() },
             node: None,
             side: None,
+            cause: None,
             error: None,
             end_of: None,
         });

@@ -191,9 +191,7 @@ impl AdapterClient {
                 *result = Some(members_result(members));
             }
             _ => {
-                return Err(CallError::NotApplied(
-                    "adapters do not support this operation".to_owned(),
-                ));
+                return Err(CallError::unsupported("adapters do not support this operation"));
             }
         }
         Ok(operation)

@@ -38,12 +38,13 @@ use super::environment::{TestEnvironment, create_dir};
 use super::network::{self, Network};
 use super::process::{ChildSpawner, run_tool, shell_word};
 use super::program::Program;
+use crate::run::facts::{Fact, FactKind};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, ADAPTER_TIME, Capabilities, CorruptionOutcome, Guarantees, NOT_DONE, Pace, Reach,
-    Running, SERVERS, StartFailure, System, SystemClient, WARNING,
+    Capabilities, CorruptionOutcome, Guarantees, NOT_DONE, Pace, Reach, Running, StartFailure,
+    System, SystemClient,
 };
 
 /// The first port of a node that has an address of its own.
@@ -377,7 +378,7 @@ impl Running for ExternalCluster {
     }
 
     /// Merges the facts of all adapters. Numbers are summed, and for texts the first value wins.
-    async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
+    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
         let mut merged = BTreeMap::<String, Value>::new();
         let mut echoes = Vec::new();
         for node in self.running() {
@@ -390,22 +391,23 @@ impl Running for ExternalCluster {
             }
         }
         self.check_programs()?;
-        let mut facts =
-            Vec::from_iter(self.system.file.about.clone().map(|about| (ABOUT.to_owned(), about)));
+        let mut facts = Vec::from_iter(
+            self.system.file.about.clone().map(|about| Fact::of(FactKind::About, about)),
+        );
         let servers = self.servers().count();
         facts.extend(
-            (servers < self.nodes.len()).then(|| (SERVERS.to_owned(), servers.to_string())),
+            (servers < self.nodes.len()).then(|| Fact::of(FactKind::Servers, servers.to_string())),
         );
         let least =
             echoes.iter().min().map(|time| format!("at least {:.2} ms", time.as_secs_f64() * 1e3));
-        facts.extend(least.map(|time| (ADAPTER_TIME.to_owned(), time)));
+        facts.extend(least.map(|time| Fact::of(FactKind::AdapterTime, time)));
         let text = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        facts.extend(merged.into_iter().map(|(what, value)| (what, text(value))));
+        facts.extend(merged.into_iter().map(|(what, value)| Fact::new(what, text(value))));
         for node in self.servers() {
             let warning = node
                 .exit_message()
                 .map(|message| format!("server {} is down, because {message}", node.id));
-            facts.extend(warning.map(|warning| (WARNING.to_owned(), warning)));
+            facts.extend(warning.map(|warning| Fact::of(FactKind::Warning, warning)));
         }
         Ok(facts)
     }

@@ -83,7 +83,7 @@ impl BroadcastClient {
                     .strip_prefix(MESSAGE_PREFIX)
                     .and_then(|number| number.parse::<u64>().ok());
                 let number = number
-                    .ok_or_else(|| CallError::NotApplied(format!("{member} is not a message")))?;
+                    .ok_or_else(|| CallError::unsupported(format!("{member} is not a message")))?;
                 lock(&self.sent).insert(number, group.clone());
                 self.client
                     .request::<IgnoredAny>(
@@ -101,7 +101,7 @@ impl BroadcastClient {
                 ));
             }
             _ => {
-                return Err(CallError::NotApplied("broadcast has only joins and lists".to_owned()));
+                return Err(CallError::unsupported("broadcast has only joins and lists"));
             }
         }
         Ok(operation)

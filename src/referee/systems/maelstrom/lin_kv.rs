@@ -79,9 +79,7 @@ impl KvClient {
                 });
             }
             _ => {
-                return Err(CallError::NotApplied(
-                    "lin-kv has only read, write and cas".to_owned(),
-                ));
+                return Err(CallError::unsupported("lin-kv has only read, write and cas"));
             }
         }
         Ok(operation)

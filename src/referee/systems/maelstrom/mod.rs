@@ -27,12 +27,13 @@ use super::environment::{TestEnvironment, create_dir};
 use super::lock;
 use super::process::{ChildSpawner, shell_word};
 use super::program::{Program, first_breakdown};
+use crate::run::facts::{Fact, FactKind};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, Capabilities, Guarantees, NOT_DONE, Pace, Reach, Running, System, SystemClient, WARNING,
+    Capabilities, Guarantees, NOT_DONE, Pace, Reach, Running, System, SystemClient,
 };
 
 /// Clients on each node for `lin-kv`: enough that some are free while others time out.
@@ -247,28 +248,27 @@ impl Running for MaelstromCluster {
         first_breakdown(self.router.nodes.values().map(Arc::as_ref).collect()).await
     }
 
-    async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
-        let mut facts = vec![("program", self.command.clone())];
-        facts.push((
-            crate::run::system::MAELSTROM_NAMES,
-            "n0 is node 1 in the history and the schedule".to_owned(),
-        ));
-        facts.push(("its links are cut", "by the referee, which routes all messages".to_owned()));
+    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
+        let mut facts = vec![
+            Fact::new("program", &self.command),
+            Fact::of(FactKind::MaelstromNames, "n0 is node 1 in the history and the schedule"),
+            Fact::new("its links are cut", "by the referee, which routes all messages"),
+        ];
         match self.workload {
             MaelstromWorkload::Broadcast => {
-                facts.push((ABOUT, "a node for Maelstrom's broadcast".to_owned()))
+                facts.push(Fact::of(FactKind::About, "a node for Maelstrom's broadcast"))
             }
             MaelstromWorkload::LinKv => facts.extend([
-                (ABOUT, "a node for Maelstrom's lin-kv".to_owned()),
-                (
+                Fact::of(FactKind::About, "a node for Maelstrom's lin-kv"),
+                Fact::new(
                     "leader",
-                    "a guess: the node that last exchanged messages with a majority".to_owned(),
+                    "a guess: the node that last exchanged messages with a majority",
                 ),
             ]),
         }
         facts.push(match lock(&self.router.trace).flush() {
-            Ok(saved) => ("messages between nodes", saved),
-            Err(error) => (WARNING, error),
+            Ok(saved) => Fact::new("messages between nodes", saved),
+            Err(error) => Fact::of(FactKind::Warning, error),
         });
         for (node, program) in &self.router.nodes {
             program.check()?;
@@ -276,10 +276,10 @@ impl Running for MaelstromCluster {
             if silence >= SILENCE {
                 let error =
                     format!("it has been silent for the last {} s of the run", silence.as_secs());
-                facts.push((WARNING, program.error(error).to_string()));
+                facts.push(Fact::of(FactKind::Warning, program.error(error).to_string()));
             }
         }
-        Ok(facts.into_iter().map(|(what, value)| (what.to_owned(), value)).collect())
+        Ok(facts)
     }
 
     async fn leader(&self) -> Option<NodeId> {

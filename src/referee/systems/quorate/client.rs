@@ -1,25 +1,26 @@
 //! The referee's client for a Quorate node. Each operation is exactly one request, and its outcome
 //! is recorded as definite only if the response proves that. A response that the API does not allow
-//! for the request is recorded as an error that begins with [`MISFIT`].
+//! for the request is recorded as a [mismatch](FailureCause::Mismatch).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Condition, ConflictRecord, Consistency, Contender, DeleteOutcome, Entry, Group, Holder,
-    LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, QueryResult, RecordId,
-    Rejection, Reply, Revision, Token,
+    Action, Condition, ConflictRecord, Consistency, Contender, DeleteOutcome, Entry, FailureReason,
+    Group, Holder, LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, QueryResult,
+    RecordId, Rejection, Reply, Revision, Token,
 };
 use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::run::history::{
-    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MISFIT, MembersResult,
-    Operation, RegisterResult, View, WhereisResult,
+    Conflict, CreateLeaseResult, EndResult, FailureCause, JoinResult, KeepAliveResult,
+    MembersResult, OpFailure, Operation, RegisterResult, View, WhereisResult,
 };
 use crate::run::system::{Completion, SystemClient};
 use crate::systems::calls::members_result;
@@ -71,13 +72,15 @@ impl RegistryClient {
             Ok(Reply { value: QueryResult::Entries { entries, next: Some(_) }, .. })
                 if entries.len() == PAGE_LIMIT_MAX =>
             {
-                Completion::Fail("the group has more members than one page holds".to_owned())
+                Completion::Fail(
+                    FailureCause::Rejected.with("the group has more members than one page holds"),
+                )
             }
             Ok(reply) => match with_response(operation, &reply) {
                 Some(operation) => Completion::Ok(operation),
                 None => Completion::Fail(misfit(&reply.value)),
             },
-            Err(cause) => Completion::Fail(describe(cause)),
+            Err(cause) => Completion::Fail(to_failure(cause)),
         }
     }
 
@@ -86,7 +89,9 @@ impl RegistryClient {
         let (id, records) = match (lease.parse::<LeaseId>(), records) {
             (Ok(id), Ok(records)) => (id, records),
             // Nothing was sent.
-            (Err(reason), _) | (_, Err(reason)) => return Completion::Fail(reason.to_string()),
+            (Err(reason), _) | (_, Err(reason)) => {
+                return Completion::Fail(FailureCause::Rejected.with(reason));
+            }
         };
         let result = match self
             .caller
@@ -120,29 +125,36 @@ fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
         matches!(reply.value, Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before));
     match reply.provenance.acks {
         // Too few nodes have the write, but it is not rolled back (protocol A8).
-        Some((have, wanted)) if have < wanted && !wrote_nothing => {
-            Completion::Info(format!("{have} of {wanted} servers have it"))
-        }
+        Some((have, wanted)) if have < wanted && !wrote_nothing => Completion::Info(
+            FailureCause::Rejected.with(format!("{have} of {wanted} servers have it")),
+        ),
         _ => Completion::Ok(responded),
     }
 }
 
 fn without_outcome(error: CommandError) -> Completion {
     match error {
-        CommandError::NotApplied(cause) => Completion::Fail(describe(cause)),
-        CommandError::Unknown(cause) => Completion::Info(describe(cause)),
+        CommandError::NotApplied(cause) => Completion::Fail(to_failure(cause)),
+        CommandError::Unknown(cause) => Completion::Info(to_failure(cause)),
     }
 }
 
-fn misfit(response: impl Serialize) -> String {
-    format!("{MISFIT}: {}", serde_json::to_string(&response).unwrap_or_default())
+fn misfit(response: impl Serialize) -> OpFailure {
+    FailureCause::Mismatch.with(serde_json::to_string(&response).unwrap_or_default())
 }
 
-fn describe(cause: Cause) -> String {
-    match cause {
-        Cause::InvalidResponse(reason) => format!("{MISFIT}: {reason}"),
-        other => other.to_string(),
-    }
+fn to_failure(cause: Cause) -> OpFailure {
+    let kind = match &cause {
+        Cause::InvalidResponse(_) => FailureCause::Mismatch,
+        Cause::TimedOut | Cause::Lost(_) | Cause::Server(FailureReason::Timeout) => {
+            FailureCause::NoResponse
+        }
+        Cause::Unreachable(error) if error.kind() == ErrorKind::TimedOut => {
+            FailureCause::NoResponse
+        }
+        _ => FailureCause::Rejected,
+    };
+    kind.with(cause)
 }
 
 /// Returns whether an entry belongs to this name.
@@ -198,7 +210,7 @@ impl SystemClient for RegistryClient {
             Ok(Request::Command(action)) => self.command(operation, action, &options).await,
             Ok(Request::Query(query)) => self.query(operation, query, &options).await,
             // Nothing was sent.
-            Err(error) => Completion::Fail(format!("{error:#}")),
+            Err(error) => Completion::Fail(FailureCause::Rejected.with(format!("{error:#}"))),
         }
     }
 }
@@ -418,7 +430,10 @@ pub async fn read_view(
     for entry in reader.entries(|page| Query::Names { page }).await? {
         let Holder::Owner(name, owner) = &entry.holder else { bail!(misfit(entry)) };
         let earlier = names.insert(name.to_string(), (owner.to_string(), entry.token.to_string()));
-        ensure!(earlier.is_none(), "{MISFIT}: the list of names has {name} twice");
+        ensure!(
+            earlier.is_none(),
+            FailureCause::Mismatch.with(format!("the list has {name} twice"))
+        );
     }
     let mut groups = BTreeMap::new();
     for group in reader.groups().await? {
@@ -528,7 +543,7 @@ impl Reader<'_> {
         let options =
             CallOptions { timeout, consistency: Some(consistency), ..CallOptions::default() };
         let reply = self.caller.call(Call::query(self.mode, &query), &options).await;
-        Ok(reply.map_err(|cause| anyhow!(describe(cause)))?.value)
+        Ok(reply.map_err(to_failure)?.value)
     }
 }
 
@@ -604,7 +619,7 @@ mod tests {
         for other in [register("job", "bob"), register("other", "alice")] {
             assert!(matches!(
                 to_completion(&other, &held),
-                Completion::Info(reason) if reason.starts_with(MISFIT)
+                Completion::Info(OpFailure { cause: FailureCause::Mismatch, .. })
             ));
         }
         let whereis = |name: &str| Operation::Whereis { name: name.to_owned(), result: None };

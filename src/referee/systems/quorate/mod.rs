@@ -179,7 +179,7 @@ impl System for Quorate {
             let cluster = self.start_nodes(nodes)?;
             match cluster.wait_until_ready().await {
                 Ok(()) => return Ok(Box::new(cluster)),
-                Err(error) if starts == STARTS_MAX || !error.to_string().contains("in use") => {
+                Err(error) if starts == STARTS_MAX || !is_port_taken(&error.to_string()) => {
                     return Err(error);
                 }
                 Err(_) => drop(cluster),
@@ -328,6 +328,11 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
     }
 }
 
+/// Returns whether a node's last message quotes the system's error for an address that is in use.
+fn is_port_taken(message: &str) -> bool {
+    message.contains(&std::io::Error::from_raw_os_error(libc::EADDRINUSE).to_string())
+}
+
 /// Returns whether a node rejects one of its peers, or is rejected by one.
 async fn is_rejected(node: &Node) -> bool {
     let status =
@@ -416,7 +421,7 @@ impl Running for Cluster {
             if node.process.exit_status()?.is_some() {
                 let last_line = node.process.last_log_line();
                 // The node is not to blame if another program has taken its port.
-                ensure!(!last_line.contains("cannot listen"), last_line);
+                ensure!(!is_port_taken(&last_line), last_line);
                 return Err(StartFailure(last_line).into());
             }
             sleep(POLL_PERIOD).await;

@@ -18,10 +18,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::protocol::{CallId, ClientResponse, Outbox, Protocol, TICK};
+use crate::run::facts::{Fact, FactKind};
 use crate::run::faults::actions::DirectedLink;
 use crate::run::faults::active::BrokenLinks;
-use crate::run::history::{Conflict, Operation, View};
-use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient, interruption_fact};
+use crate::run::history::{Conflict, FailureCause, Operation, View};
+use crate::run::system::{Completion, Reach, Running, SystemClient};
 use crate::systems::calls::{Change, with_result};
 
 /// Number of points at which a partition can interrupt a registration. The longest protocol has a
@@ -55,8 +56,8 @@ struct Network<M> {
     inboxes: BTreeMap<NodeId, UnboundedSender<Input<M>>>,
     partition: BTreeSet<DirectedLink>,
     calls: CallId,
-    /// All registrations, each with the name of the fact that would report its interruption.
-    registrations: BTreeMap<CallId, String>,
+    /// All registrations, each with the kind of fact that would report its interruption.
+    registrations: BTreeMap<CallId, FactKind>,
     /// Number and name of the first message that each interrupted registration lost.
     first_dropped: BTreeMap<CallId, (u32, &'static str)>,
     /// True while the partition is still selecting registrations to interrupt.
@@ -77,7 +78,7 @@ impl<M> Network<M> {
     ) {
         self.calls += 1;
         if let Change::Register(owner) = &change {
-            self.registrations.insert(self.calls, interruption_fact(name, owner));
+            self.registrations.insert(self.calls, FactKind::interruption(name, owner));
         }
         let _ = match self.inboxes.get(&node) {
             Some(inbox) => inbox
@@ -230,9 +231,11 @@ impl<P: Protocol> Running for Cluster<P> {
         Box::new(NodeClient { network: self.network.clone(), node })
     }
 
-    async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
-        let mut facts =
-            vec![(MODEL.to_owned(), format!("{}; in memory, for teaching only", self.about))];
+    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
+        let mut facts = vec![Fact::of(
+            FactKind::Model,
+            format!("{}; in memory, for teaching only", self.about),
+        )];
         let network = lock(&self.network);
         for (call, (place, kind)) in &network.first_dropped {
             let last = place - 1;
@@ -240,7 +243,7 @@ impl<P: Protocol> Running for Cluster<P> {
                 "The partition began after message {last}, so message {place} ({kind}) did not \
                  cross it."
             );
-            facts.push((network.registrations[call].clone(), text));
+            facts.push(Fact::of(network.registrations[call].clone(), text));
         }
         Ok(facts)
     }
@@ -330,19 +333,22 @@ struct NodeClient<M> {
 impl<M: Send + 'static> SystemClient for NodeClient<M> {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
         let Some((name, change)) = Change::of(operation) else {
-            return Completion::Fail("the model supports only names".to_owned());
+            return Completion::Fail(FailureCause::Rejected.with("the model supports only names"));
         };
         let (sender, response) = oneshot::channel();
         lock(&self.network).call(self.node, name, change, sender);
-        let unknown = |reason: String| {
-            if operation.is_read() { Completion::Fail(reason) } else { Completion::Info(reason) }
-        };
+        let unknown = |failure| Completion::unknown(operation, failure);
         match timeout_at(deadline, response).await {
             Ok(Ok(ClientResponse::Done(holder))) => Completion::Ok(with_result(operation, holder)),
-            Ok(Ok(ClientResponse::NotDone(reason))) => Completion::Fail(reason),
-            Ok(Ok(ClientResponse::Unknown(reason))) => unknown(reason),
-            Ok(Err(_)) => unknown("connection lost: the node was killed".to_owned()),
-            Err(_) => unknown("timed out".to_owned()),
+            Ok(Ok(ClientResponse::NotDone(reason))) => {
+                Completion::Fail(FailureCause::Rejected.with(reason))
+            }
+            Ok(Ok(ClientResponse::Locked)) => Completion::Fail(FailureCause::Locked.with(format!(
+                "{name} is locked: this site voted yes and does not know the outcome"
+            ))),
+            Ok(Ok(ClientResponse::Unknown(reason))) => unknown(FailureCause::Rejected.with(reason)),
+            Ok(Err(_)) => unknown(FailureCause::NoResponse.with("the node was killed")),
+            Err(_) => unknown(FailureCause::NoResponse.with("timed out")),
         }
     }
 }

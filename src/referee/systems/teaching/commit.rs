@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::NodeId;
 
 use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
-use crate::run::system::LOCKED;
 use crate::systems::calls::{Change, Holder};
 
 /// Ticks that a coordinator waits for votes, and for acknowledgements of a pre-commit.
@@ -223,7 +222,7 @@ impl Site {
                 out.respond(read.call, ClientResponse::Done(self.names.get(&read.name).cloned()))
             }
             Some(_) if read.age < READ_WAITS => self.reads.push(read),
-            Some(_) => out.respond(read.call, ClientResponse::NotDone(locked(&read.name))),
+            Some(_) => out.respond(read.call, ClientResponse::Locked),
         }
     }
 
@@ -245,10 +244,6 @@ impl Site {
             Phases::Two | Phases::Three => {}
         }
     }
-}
-
-fn locked(name: &str) -> String {
-    format!("{name} {LOCKED}")
 }
 
 impl Protocol for Site {
@@ -276,7 +271,7 @@ impl Protocol for Site {
         if change == Change::Whereis {
             self.read(Read { call, name: name.to_owned(), age: 0 }, out);
         } else if self.lock(name).is_some() {
-            out.respond(call, ClientResponse::NotDone(locked(name)));
+            out.respond(call, ClientResponse::Locked);
         } else if value == found {
             out.respond(call, ClientResponse::Done(found));
         } else {

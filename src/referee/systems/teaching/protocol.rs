@@ -21,6 +21,8 @@ pub(super) enum ClientResponse {
     Done(Holder),
     /// The operation has no effect, now or later.
     NotDone(String),
+    /// Like `NotDone`, because an undecided transaction holds the name.
+    Locked,
     /// The change may have been applied, or may be applied later.
     Unknown(String),
 }

@@ -62,7 +62,9 @@ impl<P: Protocol> Simulation<P> {
             let operation = &self.calls[call as usize];
             let (kind, operation) = match response {
                 ClientResponse::Done(holder) => (EventKind::Ok, with_result(operation, holder)),
-                ClientResponse::NotDone(_) => (EventKind::Fail, operation.clone()),
+                ClientResponse::NotDone(_) | ClientResponse::Locked => {
+                    (EventKind::Fail, operation.clone())
+                }
                 ClientResponse::Unknown(_) => (EventKind::Info, operation.clone()),
             };
             self.note(call, kind, operation);
@@ -77,6 +79,7 @@ impl<P: Protocol> Simulation<P> {
         let error = None;
         let end_of = None;
         self.events.push(HistoryEvent {
+            cause: None,
             index,
             time: index,
             kind,
