@@ -126,7 +126,7 @@ async fn run_all(
             settings.timeout += distance_allowance(&plan);
             // A scenario may start a server long before the others that it needs.
             settings.restart_within += plan.length();
-            settings.application_ttl = Some(Duration::from_millis(deployment.ttl_ms));
+            settings.application_ttl = Duration::from_millis(deployment.ttl_ms);
         }
         // A failure to converge can only be proved by views taken after the convergence deadline.
         let convergence = pace.convergence.unwrap_or_default();

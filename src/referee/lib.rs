@@ -60,7 +60,7 @@ mod systems;
 pub use quorate_check::jepsen::{CheckedHistory, HistoryModel, InitialValue, JepsenHistory};
 pub use quorate_check::{CheckResult, export};
 
-pub use crate::analysis::impact::{Downtime, LatencyChange, LostWrites, PlaceImpact};
+pub use crate::analysis::impact::{Downtime, LatencyChange, LockImpact, LostWrites, PlaceImpact};
 pub use crate::analysis::words::plural;
 pub use crate::check::{
     CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results,
@@ -84,6 +84,7 @@ pub use crate::run::history::{
     FaultState, HISTORY_FORMAT, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult,
     OpFailure, Operation, Process, RegisterResult, Side, View, WhereisResult,
 };
+pub use crate::run::noticed::{ApplicationEvent, ApplicationHost, Noticed, RequestKind};
 pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::scenario::{SCENARIOS, ScenarioError, unknown_word};

@@ -4,7 +4,7 @@ use quorate_referee::FailureCause::{Locked, Rejected};
 use quorate_referee::Side::{Majority, Whole};
 use quorate_referee::Verdict::{self, Holds, Violated};
 use quorate_referee::internals::analysis::InterruptionOutcome;
-use quorate_referee::{EventKind, Findings, GuaranteeId, analyse};
+use quorate_referee::{EventKind, Findings, GuaranteeId, WatcherEvent, analyse};
 
 use crate::history_builder::{
     AP, CP, Log, join, leave, members, record, register, unregister, whereis,
@@ -256,4 +256,19 @@ fn a_registration_without_a_response_is_finished_or_overwritten() {
         [InterruptionOutcome::Overwritten { by: "b".to_owned() }]
     );
     assert_eq!(interrupted(EventKind::Ok, finished), []);
+}
+
+#[test]
+fn a_stream_that_is_busy_with_the_changes_of_applications_is_not_idle() {
+    let judge = |event: WatcherEvent| {
+        let mut log = Log::default();
+        log.watched(0, 0.0, WatcherEvent::Begun { after: None, prefix: None });
+        log.watched(0, 1.0, WatcherEvent::State { revision: None, entries: Vec::new() });
+        log.ok(1, 1, Whole, 100.0, 101.0, register("x", "a", "1"));
+        log.view(1, 200.0, &[("x", "a", "1")]);
+        (1..8).for_each(|nth| log.watched(0, f64::from(nth) * 300.0, event.clone()));
+        verdict(&ap(log), "watch-view")
+    };
+    assert_eq!(judge(WatcherEvent::Progress { revision: None }), Violated);
+    assert_ne!(judge(WatcherEvent::Change { revision: None, changes: Vec::new() }), Violated);
 }

@@ -416,34 +416,36 @@ fn the_outages_and_the_lost_writes_match_the_history() {
 fn the_summary_the_page_and_the_terminal_show_the_figures_of_report_json() {
     let (page, histories) = page_and_histories();
     let [cp, ap] = &histories[..] else { panic!("two") };
-    let outage = |place: usize, field: &str| {
-        time(cp.report["impact"][place]["no_writes"][field].as_f64().unwrap())
+    let outage = |place: usize, figure: &str, field: &str| {
+        time(cp.report["impact"][place][figure][field].as_f64().unwrap())
     };
-    let lost =
-        list(&ap.report["impact"]).iter().map(|place| number(&place["lost_writes"]["count"]));
-    let (names, longest) = ap.two_owners().expect("both sides granted names");
+    let [majority, minority] = [0, 1].map(|place| outage(place, "write_outage", "longest_ms"));
+    let two_owners = time(ap.two_owners().expect("both sides granted names").1);
     let opening = format!(
         "Three servers, with a partition that cut off the leader, a kill of the leader, and a \
-         partition into 2 and 1. cp had write outages of up to {} in the majority and {} in the \
-         minority, and lost no acknowledged write. ap had no write outage, lost {} acknowledged \
-         writes, and gave {names} names two owners for up to {}.",
-        outage(0, "longest_ms"),
-        outage(1, "longest_ms"),
-        lost.sum::<u64>(),
-        time(longest),
+         partition into 2 and 1. cp blocked writes for up to {majority} in the majority and \
+         {minority} in the minority. ap kept accepting writes, and gave names two owners for up to \
+         {two_owners}."
     );
     assert_eq!(page_and_json(checked()).1["summary"], opening);
 
-    let note = format!("longest {}", outage(1, "longest_ms"));
-    let cell = &page["systems"][0]["impact"][1]["cells"][0];
-    assert_eq!(*cell, json!({ "value": outage(1, "total_ms"), "note": note }));
+    // These histories have no applications, so their rows are left out.
+    let cells =
+        json!([{ "text": minority, "rating": "worse" }, { "text": "never", "rating": "spared" }]);
+    assert_eq!(page["overview"][1]["cells"], cells);
+    let [total, longest] = ["total_ms", "longest_ms"].map(|field| outage(1, "no_writes", field));
+    let of_servers = page["place_figures"][0]["values"][0]["value"].as_str().unwrap();
+    assert!(
+        of_servers.ends_with(&format!("minority: {total} (longest {longest})")),
+        "{of_servers}"
+    );
     let terminal = terminal_words(checked());
     for words in [
         &opening,
-        &format!("minority: {} ({note})", outage(1, "total_ms")),
-        "This run was ┆ linearizable ┆ not linearizable",
-        // These histories are older than the applications.
-        "Two leaders ┆ not measured ┆ not measured",
+        &format!("Writes were blocked ┆ {minority} ▲ ┆ never"),
+        &format!("one free name ┆ never ┆ {two_owners} ▲"),
+        "the leader of cp was server 1.",
+        "The run was linearizable. ap is made for discovery.",
     ] {
         assert!(terminal.contains(words), "{words} is not in {terminal}");
     }

@@ -42,6 +42,13 @@ async fn the_finished_page_in_docs_shows_the_difference() {
     if let Ok(file) = std::env::var("QUORATE_PICTURE") {
         std::fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
     }
+
+    // On a phone, both modes are still beside each other on the first screen.
+    browser.set_viewport(390, 800).await;
+    let table =
+        browser.eval("document.getElementById('impact').getBoundingClientRect().toJSON()").await;
+    assert!(table["right"].as_f64() <= Some(390.0) && table["bottom"].as_f64() <= Some(800.0));
+    assert_eq!(browser.eval("document.querySelectorAll('#impact tbody td').length").await, 16);
     browser.close().await;
 }
 
@@ -95,8 +102,8 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     let files = report_files(&check_runs(set));
     let summary = files.json["summary"].as_str().expect("a text");
     assert!(
-        summary.contains(" cp and etcd had write outages ")
-            && summary.contains(" ap had no write outage"),
+        summary.contains(" cp and etcd blocked writes ")
+            && summary.contains(" ap kept accepting writes"),
         "{summary}"
     );
 }
@@ -106,7 +113,7 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
 fn blocked_run(system: &str, splits: bool) -> FinishedRun {
     let mut log = Log::default();
     log.partition(1_000.0, 4_000.0);
-    for (node, side) in [(1, Minority), (4, Majority)] {
+    for (node, side) in (1..).zip([Minority, Minority, Majority, Majority, Majority]) {
         log.ok(node, node, side, 1_100.0, 1_101.0, whereis("scheduler", None));
         log.call(
             node,
@@ -137,9 +144,9 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
     assert_eq!(
         files.json["summary"],
         "3pc returned data that no accepted request can have written. Inconclusive for 2pc. Five \
-         servers, with a partition into 3 and 2. 2pc had write outages of up to 120 ms at server \
-         4 and 120 ms at server 1. 3pc had write outages of up to 120 ms at server 4 and 120 ms at \
-         server 1, and ended with servers that differed on 1 key."
+         servers, with a partition into 3 and 2. 2pc blocked writes everywhere for up to 120 ms. \
+         3pc blocked writes everywhere for up to 120 ms, \
+         and ended with servers that differed on 1 key."
     );
     let terminal = terminal_table(&checked, 120);
     assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");

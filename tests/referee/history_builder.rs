@@ -362,6 +362,7 @@ fn without_result(operation: &Operation) -> Operation {
         | Operation::Fault(_)
         | Operation::Probe { .. }
         | Operation::Stall { .. }
+        | Operation::Noticed(_)
         | Operation::End
         | Operation::View(_)
         | Operation::Conflicts { .. } => {}

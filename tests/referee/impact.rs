@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use quorate_referee::ApplicationEvent::{
+    self, Blocked, InstanceCrashed, InstanceStarted, Listed, LockAcquired, LockLost,
+};
 use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    CheckedRuns, Downtime, EventKind, FinishedRun, GuaranteeId, Operation, PlaceImpact, Region,
-    Regions, RunSet, Side, analyse, check_runs,
+    CheckedRuns, Downtime, EventKind, FinishedRun, GuaranteeId, Noticed, Operation, PlaceImpact,
+    Region, Regions, RequestKind, RunSet, Side, analyse, check_runs,
 };
 
-use crate::history_builder::{
-    AP, CP, Log, alive, between, claim, create_lease, join, members, register, whereis,
-};
+use crate::history_builder::{AP, CP, Log, between, join, register, whereis};
 use crate::report::{comparison, terminal_words};
 
 /// Adds a write at each server every 100 ms for ten seconds. `side` returns the side of a server at
@@ -50,7 +51,7 @@ fn sides(majority: f64, minority: f64) -> Vec<(String, f64)> {
 }
 
 #[test]
-fn a_server_that_serves_nothing_is_named_although_it_reaches_a_majority() {
+fn a_server_that_serves_nothing_is_named_but_its_clients_fail_over() {
     let mut log = Log::default();
     log.fault("bridge", 2_000.0, 6_000.0, between(&[1, 2], &[4, 5]), Vec::new(), Installed);
     add_writes(&mut log, |node, at| match at {
@@ -61,7 +62,7 @@ fn a_server_that_serves_nothing_is_named_although_it_reaches_a_majority() {
     let expected = Downtime { total_ms: 3_910.0, longest_ms: 3_910.0, only_at: vec![2] };
     assert_eq!(by_place(&run, |it| it.no_writes), [("all servers".to_owned(), expected)]);
     let text = terminal_words(&checked(run));
-    let summary = "with a partial partition. db had write outages of up to 3.9 s at server 2.";
+    let summary = "with a partial partition. db kept accepting writes.";
     assert!(text.contains(summary), "{text}");
 }
 
@@ -163,50 +164,99 @@ fn a_write_that_all_servers_forget_is_lost_even_if_the_system_does_not_claim_dur
     assert_eq!(verdict(GuaranteeId::Durable), Some((Violated, false)));
     assert_eq!(verdict(GuaranteeId::NothingLost), Some((Holds, true)));
     let text = terminal_words(&checked);
-    assert!(text.contains("lost 2 acknowledged writes"), "{text}");
-}
-
-/// Adds a request of the application beside a server, which takes no time.
-fn ask(log: &mut Log, home: u64, at: u32, operation: Operation) {
-    log.ok(home - 1, home, Whole, at.into(), at.into(), operation);
+    assert!(text.contains("lost acknowledged writes"), "{text}");
+    assert_eq!(checked.findings[0].lost_writes().map(|lost| lost.count), Some(2));
 }
 
 #[test]
-fn leaders_are_counted_by_what_the_candidates_know_and_by_who_can_reach_them() {
+fn failed_writes_are_no_outage_of_reads() {
     let mut log = Log::default();
-    log.partition(2_000.0, 8_000.0);
-    ask(&mut log, 1, 0, create_lease("candidate-1-1", 3_000));
-    ask(&mut log, 1, 100, claim("app-leader", "candidate-1-1", "1"));
-    ask(&mut log, 1, 2_500, alive("candidate-1-1"));
-    ask(&mut log, 1, 4_000, alive("candidate-1-1"));
-    ask(&mut log, 3, 5_000, create_lease("candidate-3-1", 3_000));
-    ask(&mut log, 3, 6_000, claim("app-leader", "candidate-3-1", "2"));
-    ask(&mut log, 3, 7_500, alive("candidate-3-1"));
-    ask(&mut log, 3, 9_000, alive("candidate-3-1"));
-    ask(&mut log, 1, 6_500, create_lease("candidate-1-2", 3_000));
-    let run = log.run("gossip", AP);
-    // The first candidate starts again before its lease expires. The partition ends at 8.001 s.
-    assert_eq!(totals(&run, |it| it.no_leader), sides(4_000.0, 1_501.0));
-    assert_eq!(totals(&run, |it| it.two_leaders), sides(500.0, 500.0));
-}
-
-#[test]
-fn a_client_keeps_its_last_list_of_services_while_it_gets_no_other() {
-    let mut log = Log::default();
-    log.partition(2_000.0, 8_000.0);
-    for lease in ["candidate-1-1", "healthy-1-1", "crashing-1-1-1"] {
-        ask(&mut log, 1, 0, create_lease(lease, 3_000));
+    log.partition(2_000.0, 6_000.0);
+    for at in (2_000..6_000).step_by(500).map(f64::from) {
+        log.ok(1, 1, Minority, at, at + 1.0, whereis("x", None));
+        let end = Some((at + 490.0, EventKind::Fail));
+        log.call(1, 1, Minority, at + 2.0, register("x", "a", "1"), end);
     }
-    let list = |listed| members("app-service", listed, None);
-    for home in [1, 3] {
-        ask(&mut log, home, 500, list(&["healthy-1-1", "crashing-1-1-1"]));
-    }
-    ask(&mut log, 3, 5_000, list(&[]));
-    for home in [1, 3] {
-        ask(&mut log, home, 8_500, list(&["healthy-1-2"]));
-    }
-    ask(&mut log, 1, 9_000, alive("candidate-1-1"));
     let run = log.run("db", CP);
-    assert_eq!(totals(&run, |it| it.service_missing), sides(3_500.0, 0.0));
-    assert_eq!(totals(&run, |it| it.dead_listed), sides(3_000.0, 6_500.0));
+    assert_eq!(totals(&run, |it| it.no_writes), sides(0.0, 3_988.0));
+    assert_eq!(totals(&run, |it| it.no_reads), sides(0.0, 0.0));
+}
+
+#[test]
+fn a_server_whose_clients_are_all_blocked_in_reads_does_not_hide_an_outage_of_writes() {
+    let mut log = Log::default();
+    log.partition(2_000.0, 6_000.0);
+    for (node, operation) in [(1, register("x", "a", "1")), (2, whereis("x", None))] {
+        log.call(node, node, Minority, 2_100.0, operation, Some((3_000.0, EventKind::Fail)));
+    }
+    assert_eq!(totals(&log.run("db", CP), |it| it.write_outage), sides(0.0, 900.0));
+}
+
+#[test]
+fn a_client_fails_over_only_to_the_servers_on_its_side() {
+    for (failing, expected) in [(&[1][..], 0.0), (&[1, 2], 3_910.0), (&[1, 3, 4], 0.0)] {
+        let mut log = Log::default();
+        log.partition(2_000.0, 6_000.0);
+        add_writes(&mut log, |node, at| {
+            (Whole, !(failing.contains(&node) && (2_000..6_000).contains(&at)))
+        });
+        assert_eq!(totals(&log.run("db", CP), |it| it.write_outage), sides(0.0, expected));
+    }
+}
+
+/// Returns a run with these events of the applications, and a partition from 2 s to 8.001 s.
+fn applications(system: &str, events: Vec<(u32, u64, ApplicationEvent)>) -> FinishedRun {
+    let mut log = Log::default();
+    log.partition(2_000.0, 8_000.0);
+    for (at, home, event) in events.into_iter().chain([(12_000, 1, ApplicationEvent::Stopped)]) {
+        log.nemesis(at.into(), Operation::Noticed(Noticed { home, event }));
+    }
+    log.run(system, CP)
+}
+
+#[test]
+fn the_lock_is_counted_by_the_events_of_the_candidates_and_the_worse_result_is_marked() {
+    let runs = [("early", 4_500), ("late", 8_500)].map(|(system, lost)| {
+        applications(
+            system,
+            vec![
+                (100, 2, LockAcquired { lock: 2 }),
+                (lost, 2, LockLost { lock: 2 }),
+                (6_000, 3, LockAcquired { lock: 2 }),
+                (100, 4, LockAcquired { lock: 4 }),
+                (9_500, 5, Blocked { request: RequestKind::Read, since: 9_000_000_000 }),
+            ],
+        )
+    });
+    let text = terminal_words(&check_runs(RunSet { runs: runs.into(), ..comparison() }));
+    for words in [
+        "second holder ┆ never ┆ 2.5 s ▲",
+        "vacant ┆ 1.5 s ┆ never",
+        "Reads were blocked ┆ 3.0 s ┆ 3.0 s",
+    ] {
+        assert!(text.contains(words), "{words} is not in {text}");
+    }
+}
+
+#[test]
+fn a_service_behind_a_partition_is_missing_but_not_reachable() {
+    let list =
+        |names: &[&str]| Listed { instances: names.iter().map(|it| it.to_string()).collect() };
+    let start = |name: &str, in_fault| InstanceStarted { instance: name.to_owned(), in_fault };
+    let mut events = vec![
+        (0, 1, start("steady", false)),
+        (0, 1, start("old", false)),
+        (2_000, 1, InstanceCrashed { instance: "old".to_owned() }),
+        (2_000, 1, start("new", true)),
+        (5_000, 3, list(&[])),
+    ];
+    for home in 1..=5 {
+        events.push((500, home, list(&["steady", "old"])));
+        events.push((8_501, home, list(&["steady", "new"])));
+    }
+    let run = applications("db", events);
+    assert_eq!(totals(&run, |it| it.service_missing), sides(3_501.0, 0.0));
+    assert_eq!(totals(&run, |it| it.reachable_service_missing), sides(500.0, 0.0));
+    assert_eq!(totals(&run, |it| it.new_service_invisible), sides(500.0, 6_501.0));
+    assert_eq!(totals(&run, |it| it.dead_listed), sides(6_501.0, 6_501.0));
 }

@@ -187,7 +187,7 @@ async fn stale_reads_and_unacknowledged_or_blocked_writes_are_drawn_although_the
     assert_eq!(browser.eval("document.getElementById('problems').hidden").await, true);
     let text = browser.eval("document.body.innerText").await.to_string();
     for words in [
-        "served 1 stale read",
+        "served stale reads",
         "stale reads, up to 990 ms old",
         "but never acknowledged",
         "writes blocked",

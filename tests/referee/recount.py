@@ -5,6 +5,7 @@ with report.json. It shares no code with the referee, and assumes that faults do
     recount.py HISTORIES [REPORT]
 """
 
+import itertools
 import json
 import math
 import statistics
@@ -79,11 +80,18 @@ class History:
             within = [request for request in troubled if begin <= request["sent"] < end]
             if any(map(is_chosen, within)):
                 last = min(end, max(request["time"] for request in within))
-                outage.update(milliseconds(within[0]["sent"], last))
+                if last - within[0]["sent"] >= 100 * MS:
+                    outage.update(milliseconds(within[0]["sent"], last))
         return outage
 
+    def outages(self, is_chosen):
+        """Returns each server's outage. Failures of another kind count while the chosen kind fails somewhere."""
+        own = {node: self.outage_ms(node, is_chosen) for node in self.nodes}
+        anywhere = set().union(*(own[node] - self.down_ms(node) for node in self.nodes))
+        return {node: own[node] | (self.outage_ms(node, lambda _: True) & anywhere) for node in self.nodes}
+
     def downtime_ms(self, place, is_chosen):
-        outages = {node: self.outage_ms(node, is_chosen) | self.outage_ms(node, lambda _: True) for node in self.nodes}
+        outages = self.outages(is_chosen)
         stopped = {node: self.down_ms(node) for node in self.nodes}
         total = 0
         for ms in set().union(*outages.values()):
@@ -91,6 +99,33 @@ class History:
             down = [node for node in here if ms in outages[node]]
             total += bool(down) and (down == here or not all(ms in stopped[node] for node in down))
         return total
+
+    def is_cut(self, link, ms):
+        cuts = (fault["times"] for fault in self.faults if link in fault.get("cut", []))
+        return any(times[0] <= ms * MS < times[-1] for times in cuts)
+
+    def failover_downtime_ms(self, place, is_chosen):
+        """Counts the milliseconds in which some client of a place reached no server that served it."""
+        outages = self.outages(is_chosen)
+        down = set()
+        for home in self.nodes:
+            stuck = [ms for ms in outages[home] if all(ms in outages[to] or self.is_cut([home, to], ms) for to in self.nodes)]
+            for _, numbered in itertools.groupby(enumerate(sorted(stuck)), lambda pair: pair[1] - pair[0]):
+                period = [ms for _, ms in numbered]
+                down.update(ms for ms in period if len(period) >= 100 and self.place(home, ms * MS) == place)
+        return len(down)
+
+    def writer_downtime_ms(self, place):
+        """Counts the milliseconds in which a writer of a place was blocked, or would have been."""
+        noticed = [{**event["value"], "time": event["time"]} for event in self.events if event["f"] == "noticed"]
+        if not noticed:
+            return self.failover_downtime_ms(place, is_write)
+        down = set()
+        for home in self.nodes:
+            own = [it for it in noticed if it["home"] == home and (it.get("request") == "write" or it["event"] == "stopped")]
+            for begin, end in zip(own[::2], own[1::2]):
+                down.update(ms for ms in milliseconds(begin["since"], end["time"]) if self.place(home, ms * MS) == place)
+        return len(down)
 
     def lost_writes(self, place):
         """Counts the entries without a lease that no request can have deleted, and that no last view has."""
@@ -131,6 +166,7 @@ def main(histories, report=None):
             for what, reported, counted, tolerance in [
                 ("ms without writes", figures["no_writes"]["total_ms"], history.downtime_ms(place, is_write), 20),
                 ("ms without reads", figures["no_reads"]["total_ms"], history.downtime_ms(place, is_read), 20),
+                ("ms despite failover", figures["write_outage"]["total_ms"], history.writer_downtime_ms(place), 20),
                 ("lost writes", figures["lost_writes"]["count"], history.lost_writes(place), 0),
             ]:
                 is_wrong = abs(reported - counted) > tolerance

@@ -376,6 +376,7 @@ impl Table {
             | Operation::Fault(_)
             | Operation::Probe { .. }
             | Operation::Stall { .. }
+            | Operation::Noticed(_)
             | Operation::End
             | Operation::View(_)
             | Operation::Read { .. }

@@ -178,13 +178,13 @@ fn a_system_that_skipped_faults_is_not_reported_as_having_had_all() {
         (
             FaultState::Skipped,
             &["halves", "kill"][..],
-            " ap experienced none of these faults, had ",
+            " ap experienced none of these faults, kept ",
         ),
-        (FaultState::Skipped, &["halves"], " ap experienced only 1 of these 3 faults, had "),
+        (FaultState::Skipped, &["halves"], " ap experienced only 1 of these 3 faults, kept "),
         (
             FaultState::Indeterminate,
             &["halves"],
-            " ap is known to have experienced only 1 of these 3 faults, had ",
+            " ap is known to have experienced only 1 of these 3 faults, kept ",
         ),
     ] {
         let mut set = comparison();

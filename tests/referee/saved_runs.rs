@@ -53,7 +53,7 @@ fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
         ["--systems", "ap,caspaxos", "--nodes", "3", "--seconds-per-system", "8", "--rate", "50"];
     let (code, report, printed) = compare_in_child(out.path(), &args);
     let page = fs::read_to_string(out.path().join("index.html")).unwrap();
-    for text in [&printed, &page, &report.to_string()] {
+    for text in [&page, &report.to_string()] {
         assert_eq!(text.contains(CAVEAT), cfg!(debug_assertions), "{printed}");
     }
     for system in ["ap", "caspaxos"] {
@@ -73,8 +73,10 @@ fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
 #[test]
 fn the_build_that_checks_a_saved_run_adds_no_caveat_about_its_latencies() {
     let run = temporary();
-    let (_, printed) = check(&[&copy(run.path(), "ap", |_| {})]);
-    assert!(printed.contains("Write latency") && !printed.contains(CAVEAT), "{printed}");
+    let dir = copy(run.path(), "ap", |_| {});
+    check(&[&dir]);
+    let page = fs::read_to_string(dir.join("index.html")).unwrap();
+    assert!(page.contains("Write latency") && !page.contains(CAVEAT));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_referee::internals::systems::disk;
-use quorate_referee::{network, write_report};
+use quorate_referee::{SCENARIOS, network, write_report};
 use serde_json::Value;
 use test_support::{skipped, temporary};
 
@@ -50,7 +50,7 @@ fn a_mistake_in_a_scenario_is_reported_before_anything_starts() {
     std::fs::write(dir.path().join("mine.toml"), text.replace("kill us-east", "kill us-eats"))
         .unwrap();
     for (args, expected) in [
-        (&["mine.toml"][..], "mine.toml: line 9: unknown server or region \"us-eats-1\": did you"),
+        (&["mine.toml"][..], "mine.toml: line 10: unknown server or region \"us-eats-1\": did you"),
         (&["two-region"], "unknown scenario \"two-region\": did you mean two-regions?"),
         (&["two-regions", "--systems", "cp,etcd"], "etcd cannot run with latency between regions"),
         (&["rolling-restart", "--systems", "2pc"], "2pc does not support the step \"4s restart\""),
@@ -64,7 +64,7 @@ fn a_mistake_in_a_scenario_is_reported_before_anything_starts() {
 #[test]
 fn the_scenario_of_the_guide_is_a_built_in_one() {
     let guide = include_str!("../../docs/guides/scenarios.md");
-    assert!(guide.contains(quorate_referee::SCENARIOS[0].1));
+    assert!(guide.contains(SCENARIOS[0].1));
 }
 
 #[test]
@@ -87,15 +87,36 @@ fn the_documented_jq_line_fails_on_a_slow_failover() {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn between_two_regions_cp_needs_the_larger_one_and_ap_elects_a_leader_in_each() {
+fn between_two_regions_cp_needs_the_larger_one_and_ap_has_a_holder_in_each() {
     let [cp, ap] = &run("two-regions", &[])[..] else { panic!("two systems") };
-    for region in [0, 1] {
-        assert!(figure(cp, region, "/no_writes/longest_ms") > 9_000.0, "{}", cp["impact"]);
-        assert_eq!(figure(cp, region, "/two_leaders/total_ms"), 0.0);
-        assert!(figure(ap, region, "/two_leaders/total_ms") > 3_000.0, "{}", ap["impact"]);
-        assert!(figure(ap, region, "/service_missing/total_ms") > 3_000.0, "{}", ap["impact"]);
+    for (region, what) in
+        [0, 1].into_iter().flat_map(|at| [(at, "write_outage"), (at, "new_service_invisible")])
+    {
+        let [cp, ap] =
+            [cp, ap].map(|system| figure(system, region, &format!("/{what}/longest_ms")));
+        assert!(cp > 9_000.0 && ap < 5_000.0, "{what} in region {region}: {cp} and {ap}");
     }
-    assert_eq!(figure(ap, 1, "/no_writes/total_ms"), 0.0);
+    let lock = |system: &Value, what: &str| system["lock"][what]["total_ms"].as_f64().unwrap();
+    assert!(lock(cp, "held_twice") == 0.0 && lock(cp, "vacant") > 5_000.0, "{}", cp["lock"]);
+    assert!(lock(ap, "held_twice") > 3_000.0, "{}", ap["lock"]);
+    // The library keeps the members that it knows while its server is unsure.
+    assert!(figure(ap, 0, "/service_missing/total_ms") > 3_000.0, "{}", ap["impact"]);
+    assert_eq!(figure(ap, 1, "/service_missing/total_ms"), 0.0);
+}
+
+#[test]
+#[ignore = "long: two comparisons"]
+fn a_broken_link_stops_the_servers_opposite_the_leader_but_not_their_clients() {
+    let dir = temporary();
+    let file = dir.path().join("mine.toml");
+    let (_, text) = SCENARIOS.into_iter().find(|(name, _)| *name == "broken-link").unwrap();
+    for (leader, opposite) in [(2, 1), (3, 0)] {
+        std::fs::write(&file, text.replace("\"east\"", &leader.to_string())).unwrap();
+        let cp = &run(file.to_str().unwrap(), &["--systems", "cp"])[0];
+        assert_eq!(cp["first_leader"], leader);
+        assert!((9_000.0..20_000.0).contains(&figure(cp, opposite, "/no_writes/longest_ms")));
+        assert!(figure(cp, opposite, "/write_outage/longest_ms") < 5_000.0, "{}", cp["impact"]);
+    }
 }
 
 #[test]

@@ -144,8 +144,8 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     // In the terminal, lines can break between any two words.
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
-        ", and lost no acknowledged write. ap had no write outage, lost ",
-        " 2pc had write outages of up to ",
+        " ap kept accepting writes, ",
+        " 2pc blocked writes ",
         " ended with servers that differed on ",
         " 2pc: A partition left the registration of ",
         "✗ 3pc had a split brain: ",

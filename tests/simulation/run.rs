@@ -132,8 +132,6 @@ async fn run_workload(
         settings: Settings {
             rate: scenario.rate,
             view_period: Duration::from_millis(500),
-            // The candidates above are real clients, and need no stand-ins.
-            application_ttl: None,
             ..Settings::default()
         },
         out: out.to_owned(),

@@ -1,5 +1,4 @@
-//! The times in which the [long-lived applications](crate::run::workload::applications) had no
-//! leader or two, and a wrong list of services. Everything follows from their own responses.
+//! The troubles of the applications, according to their own [events](crate::run::noticed).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,160 +6,155 @@ use quorate_api::NodeId;
 
 use super::connectivity;
 use super::faults::{Span, ns};
-use super::leased;
-use super::ops::ClientOp;
-use super::spans::{difference, intersection, union};
+use super::spans::{SpansByNode, difference, intersection, union};
 use super::timeline::Timeline;
 use crate::run::history::Operation;
-use crate::run::workload::applications::{CANDIDATE, CRASHING, ELECTION, HEALTHY, SERVICE};
+use crate::run::noticed::{ApplicationEvent, Noticed, RequestKind};
 
-/// Periods for the applications beside each server.
-pub type SpansByNode = BTreeMap<NodeId, Vec<Span>>;
-
-pub struct ApplicationTroubles {
+/// Everything that the applications of a run have recorded.
+#[derive(Default)]
+pub struct ApplicationLog<'a> {
     pub ttl_ms: u64,
-    /// No leader was on the application's side of a partition, or there was none at all.
-    pub no_leader: SpansByNode,
-    /// A leader was on the application's side, and another candidate led at the same time.
-    pub two_leaders: SpansByNode,
-    /// The application's latest list lacked a healthy instance.
-    pub service_missing: SpansByNode,
-    /// The application's latest list had an instance that had crashed.
-    pub dead_listed: SpansByNode,
+    end: u64,
+    /// For each lock, the periods in which the candidate beside each server held it.
+    terms: BTreeMap<NodeId, SpansByNode>,
+    blocked: BTreeMap<(RequestKind, NodeId), Vec<Span>>,
+    instances: BTreeMap<&'a str, Instance>,
+    /// The states of the local copy beside each server, each with the time at which it began.
+    lists: BTreeMap<NodeId, Vec<(u64, &'a BTreeSet<String>)>>,
 }
 
-/// Returns `None` if the run had no applications.
-pub fn find(timeline: &Timeline) -> Option<ApplicationTroubles> {
-    let mut of_candidates = timeline.ops.iter().filter(|op| is_of(op, CANDIDATE));
-    let first = of_candidates.next()?;
-    let Operation::CreateLease { ttl_ms, .. } = *first.operation else { return None };
-    // The applications stop before the final reads. The first election is not an outage.
-    let from = timeline.names.of(ELECTION).first().map_or(first.invoked, |grant| grant.acked);
-    let running = Span { from, to: of_candidates.next_back()?.invoked };
-
-    let leading = leading(timeline, running);
-    let terms: Vec<&Vec<Span>> = leading.values().collect();
-    let overlaps = (0..terms.len())
-        .flat_map(|at| terms[..at].iter().map(move |other| (at, other)))
-        .flat_map(|(at, other)| intersection(terms[at], other));
-    let overlaps = union(overlaps);
-
-    let periods = connectivity::periods(timeline);
-    let instances = Instances::of(timeline);
-    let mut found = ApplicationTroubles {
-        ttl_ms,
-        no_leader: BTreeMap::new(),
-        two_leaders: BTreeMap::new(),
-        service_missing: BTreeMap::new(),
-        dead_listed: BTreeMap::new(),
-    };
-    for node in timeline.run.header.nodes.iter().copied() {
-        let in_reach = periods.iter().flat_map(|(span, state)| {
-            let side = state.side_of(node);
-            let here = leading.iter().filter(move |(home, _)| side.contains(home));
-            here.flat_map(|(_, terms)| intersection(terms, &[*span]))
-        });
-        let in_reach = union(in_reach);
-        found.no_leader.insert(node, difference(&[running], &in_reach));
-        found.two_leaders.insert(node, intersection(&overlaps, &in_reach));
-
-        let lists = lists(timeline, node, running.to);
-        let missing = lists.iter().filter_map(|(span, listed)| instances.missing(*span, listed));
-        found.service_missing.insert(node, union(missing));
-        let dead = lists.iter().filter_map(|(span, listed)| instances.dead(*span, listed));
-        found.dead_listed.insert(node, union(dead));
-    }
-    Some(found)
+struct Instance {
+    home: NodeId,
+    alive: Span,
+    started_in_fault: bool,
 }
 
-fn is_of(op: &ClientOp, prefix: &str) -> bool {
-    op.operation.lease().is_some_and(|lease| lease.starts_with(prefix))
+/// The periods in which the local copy beside one server was wrong.
+#[derive(Default)]
+pub struct ListErrors {
+    /// It had lost a running instance.
+    pub missing: Vec<Span>,
+    /// It had lost a running instance that no partition separated from the application.
+    pub reachable_missing: Vec<Span>,
+    /// It did not have a reachable instance yet that had started during a fault.
+    pub new_invisible: Vec<Span>,
+    /// It had an instance that had crashed.
+    pub dead_listed: Vec<Span>,
 }
 
-/// Returns the instance to which a lease or a member belongs.
-fn instance_of(lease: &str) -> &str {
-    lease.rsplit_once('-').map_or(lease, |(instance, _)| instance)
-}
-
-/// Returns when the candidate beside each server was sure to be the leader.
-fn leading(timeline: &Timeline, running: Span) -> SpansByNode {
-    let leases = leased::all(timeline);
-    let mut leading = SpansByNode::new();
-    for grant in timeline.names.of(ELECTION) {
-        let home = timeline.run.header.home_of(timeline.ops[grant.op].process);
-        // A candidate that has lost its name or its lease immediately creates another lease.
-        let next_lease = timeline.ops[grant.op..].iter().find(|op| {
-            matches!(op.operation, Operation::CreateLease { lease, .. }
-                if instance_of(lease) == instance_of(grant.owner))
-        });
-        let until = Span { to: next_lease.map_or(running.to, |op| op.invoked), ..running };
-        let terms = intersection(&leased::certain(timeline, &leases, grant), &[until]);
-        leading.entry(home).or_default().extend(terms);
-    }
-    leading
-}
-
-/// Returns each list of instances that the client beside a server got, with the period in which it
-/// was the latest. The client keeps its last list while its lookups fail.
-fn lists<'t>(timeline: &'t Timeline, node: NodeId, end: u64) -> Vec<(Span, BTreeSet<&'t str>)> {
-    let mut lists = Vec::new();
-    let mut to = end;
-    for op in timeline.ops.iter().rev().filter(|op| timeline.run.header.home_of(op.process) == node)
-    {
-        if let Operation::Members { group, result: Some(list) } = op.operation
-            && let Some(from) = op.acked().filter(|acked| group == SERVICE && *acked < to)
-        {
-            let listed = list.members.iter().map(|member| instance_of(member)).collect();
-            lists.push((Span { from, to }, listed));
-            to = from;
+impl<'a> ApplicationLog<'a> {
+    /// Returns `None` if the run had no applications.
+    pub fn of(timeline: &Timeline<'a>) -> Option<Self> {
+        let mut log = None;
+        for event in &timeline.run.events {
+            if let Operation::Noticed(noticed) = &event.operation {
+                let new = || Self { end: timeline.run_end(), ..Self::default() };
+                log.get_or_insert_with(new).add(noticed, event.time);
+            }
         }
+        log
     }
-    lists
-}
 
-/// The instances of the service.
-struct Instances<'t> {
-    /// The time from which each healthy instance should be in every list.
-    healthy_since: BTreeMap<&'t str, u64>,
-    crashed_at: BTreeMap<&'t str, u64>,
-}
-
-impl<'t> Instances<'t> {
-    fn of(timeline: &'t Timeline) -> Self {
-        let mut started = BTreeMap::new();
-        for op in timeline.ops.iter().filter(|op| is_of(op, HEALTHY) || is_of(op, CRASHING)) {
-            started
-                .entry(instance_of(op.operation.lease().unwrap_or_default()))
-                .or_insert(op.invoked);
-        }
-        let (healthy, crashing): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            started.into_iter().partition(|(instance, _)| instance.starts_with(HEALTHY));
-
-        // The first registration of an instance gets time to spread.
-        let joins = timeline.groups.of(SERVICE);
-        let due = |(instance, started)| {
-            let join = joins.iter().find(|join| instance_of(join.owner) == instance);
-            (
-                instance,
-                join.map_or(started, |join| join.acked) + ns(timeline.run.bounds.confirmation),
-            )
-        };
-        let crash = |(instance, started)| (instance, timeline.faults.next_begin(started));
-        Self {
-            healthy_since: healthy.into_iter().map(due).collect(),
-            crashed_at: crashing.into_iter().map(crash).collect(),
+    fn add(&mut self, Noticed { home, event }: &'a Noticed, time: u64) {
+        let from_now = Span { from: time, to: u64::MAX };
+        match event {
+            ApplicationEvent::Started { ttl_ms } => {
+                self.ttl_ms = *ttl_ms;
+                // A lock that nobody ever gets counts as vacant.
+                self.terms.entry(*home).or_default();
+            }
+            ApplicationEvent::LockAcquired { lock } => {
+                self.terms.entry(*lock).or_default().entry(*home).or_default().push(from_now);
+            }
+            ApplicationEvent::LockLost { lock } => {
+                end_last(self.terms.entry(*lock).or_default().get_mut(home), time);
+            }
+            ApplicationEvent::Blocked { request, since } => {
+                let span = Span { from: *since, ..from_now };
+                self.blocked.entry((*request, *home)).or_default().push(span);
+            }
+            ApplicationEvent::Unblocked { request } => {
+                end_last(self.blocked.get_mut(&(*request, *home)), time);
+            }
+            ApplicationEvent::InstanceStarted { instance, in_fault } => {
+                let started =
+                    Instance { home: *home, alive: from_now, started_in_fault: *in_fault };
+                self.instances.insert(instance, started);
+            }
+            ApplicationEvent::InstanceCrashed { instance } => {
+                self.instances.entry(instance).and_modify(|crashed| crashed.alive.to = time);
+            }
+            ApplicationEvent::Listed { instances } => {
+                self.lists.entry(*home).or_default().push((time, instances));
+            }
+            ApplicationEvent::Stopped => self.end = self.end.min(time),
         }
     }
 
-    /// Returns the part of the span in which the list lacked a healthy instance.
-    fn missing(&self, span: Span, listed: &BTreeSet<&str>) -> Option<Span> {
-        let missing = self.healthy_since.iter().filter(|(instance, _)| !listed.contains(*instance));
-        span.meet(Span { from: missing.map(|(_, since)| *since).min()?, to: u64::MAX })
+    /// Returns the periods in which the writer or the reader beside a server was blocked.
+    pub fn blocked(&self, request: RequestKind, home: NodeId) -> Vec<Span> {
+        intersection(self.blocked.get(&(request, home)).map_or(&[], Vec::as_slice), &self.since(0))
     }
 
-    /// Returns the part of the span in which the list had an instance that had crashed.
-    fn dead(&self, span: Span, listed: &BTreeSet<&str>) -> Option<Span> {
-        let crashes = listed.iter().filter_map(|instance| self.crashed_at.get(instance));
-        span.meet(Span { from: *crashes.min()?, to: u64::MAX })
+    /// Returns for each lock when nobody held it. The first election counts only if it is late.
+    pub fn locks_vacant(&self, timeline: &Timeline) -> impl Iterator<Item = Vec<Span>> {
+        self.terms.values().map(|by_home| {
+            let terms = union(by_home.values().flatten().copied());
+            let elected = terms.first().map_or(0, |term| term.from);
+            difference(&self.since(elected.min(ns(timeline.run.bounds.election))), &terms)
+        })
+    }
+
+    /// Returns for each lock when two candidates held it.
+    pub fn locks_held_twice(&self) -> impl Iterator<Item = Vec<Span>> {
+        self.terms.values().map(|by_home| {
+            let overlaps = by_home.iter().flat_map(|(home, own)| {
+                by_home.range(..home).flat_map(|(_, other)| intersection(own, other))
+            });
+            intersection(&union(overlaps), &self.since(0))
+        })
+    }
+
+    pub fn list_errors(&self, timeline: &Timeline, observer: NodeId) -> ListErrors {
+        let mut errors = ListErrors::default();
+        for (name, Instance { home, alive, started_in_fault }) in &self.instances {
+            let listed = self.listed(observer, name);
+            let unlisted = difference(&[Span { to: alive.to.min(self.end), ..*alive }], &listed);
+            let apart = connectivity::apart(timeline, observer, *home);
+
+            let mut known = listed.first().map_or(u64::MAX, |first| first.from);
+            if *started_in_fault {
+                let invisible = difference(&unlisted, &self.since(known));
+                errors.new_invisible.extend(difference(&invisible, &apart));
+            } else {
+                // The first instances get time to join, but count if they never do.
+                known = known.min(alive.from + ns(timeline.run.bounds.convergence));
+            }
+            let missing = intersection(&unlisted, &self.since(known));
+            errors.reachable_missing.extend(difference(&missing, &apart));
+            errors.missing.extend(missing);
+            errors.dead_listed.extend(intersection(&listed, &self.since(alive.to)));
+        }
+        errors
+    }
+
+    /// Returns the periods in which the local copy beside a server had an instance.
+    fn listed(&self, observer: NodeId, instance: &str) -> Vec<Span> {
+        let lists = self.lists.get(&observer).map_or(&[][..], Vec::as_slice);
+        let ends = lists.iter().skip(1).map(|(next, _)| *next).chain([u64::MAX]);
+        let with_instance = lists.iter().zip(ends).filter(|((_, list), _)| list.contains(instance));
+        union(with_instance.map(|((from, _), to)| Span { from: *from, to }))
+    }
+
+    /// Returns the period from this time until the applications stopped.
+    fn since(&self, from: u64) -> [Span; 1] {
+        [Span { from, to: self.end }]
+    }
+}
+
+fn end_last(spans: Option<&mut Vec<Span>>, time: u64) {
+    if let Some(last) = spans.and_then(|spans| spans.last_mut()) {
+        last.to = time;
     }
 }

@@ -57,7 +57,7 @@ impl<'t> Connectivity<'t> {
     }
 
     /// Returns the servers that are linked to this one, even if only indirectly.
-    pub fn side_of(&self, node: NodeId) -> BTreeSet<NodeId> {
+    fn side_of(&self, node: NodeId) -> BTreeSet<NodeId> {
         audience(node, |from| {
             self.nodes.iter().copied().filter(|to| self.is_linked(from, *to)).collect()
         })
@@ -97,4 +97,11 @@ pub fn steady_periods<'t>(timeline: &'t Timeline) -> Vec<(Span, Connectivity<'t>
 pub fn stopped(timeline: &Timeline, node: NodeId) -> Vec<Span> {
     let stops = timeline.faults.felt().filter(|fault| fault.stops_node(node));
     spans::union(stops.map(|fault| fault.felt(timeline.run_end())))
+}
+
+/// Returns the periods in which a partition may have blocked the link between two servers.
+pub fn apart(timeline: &Timeline, one: NodeId, other: NodeId) -> Vec<Span> {
+    let faults = timeline.faults.felt();
+    let cuts = faults.filter(|fault| !Connectivity::under(timeline, fault).is_linked(one, other));
+    spans::union(cuts.map(|fault| fault.felt(timeline.run_end())))
 }

@@ -1,21 +1,23 @@
 //! The impact of the faults on applications, in each place: a region, or a side of a partition.
-//! This is the table at the top of every report, and `impact` in `report.json`.
+//! This is `impact` and `lock` in `report.json`.
 
 use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 use serde::Serialize;
 
-use super::applications::{self, SpansByNode};
+use super::applications::{ApplicationLog, ListErrors};
 use super::availability::is_write;
 use super::connectivity::{self, Connectivity};
 use super::faults::{RecordedFault, Span, ms};
 use super::latency::Quantiles;
 use super::ops::ClientOp;
-use super::spans::{difference, intersection, total, union};
+use super::spans::{SpansByNode, difference, intersection, total, union};
 use super::timeline::Timeline;
 use super::{losses, outages};
 use crate::run::faults::actions::ActionName;
+use crate::run::history::Operation;
+use crate::run::noticed::RequestKind;
 
 /// The name of the only place of a run without regions and without sides.
 pub const EVERYWHERE: &str = "all servers";
@@ -28,15 +30,38 @@ const SAMPLES_MIN: usize = 5;
 #[derive(Clone, Debug, Serialize)]
 pub struct PlaceImpact {
     pub place: String,
+    /// For a client that fails over to any server that it reaches: an application, if there is one.
+    pub write_outage: Option<Downtime>,
+    pub read_outage: Option<Downtime>,
+    /// For a client that stays with its server while that server runs.
     pub no_writes: Option<Downtime>,
     pub no_reads: Option<Downtime>,
     pub write_latency: Option<LatencyChange>,
+    pub register_latency: Option<LatencyChange>,
+    pub join_latency: Option<LatencyChange>,
     pub read_latency: Option<LatencyChange>,
     pub lost_writes: Option<LostWrites>,
-    pub no_leader: Option<Downtime>,
-    pub two_leaders: Option<Downtime>,
+    /// An application's list had lost a running instance, even one behind a partition.
     pub service_missing: Option<Downtime>,
+    pub reachable_service_missing: Option<Downtime>,
+    pub new_service_invisible: Option<Downtime>,
     pub dead_listed: Option<Downtime>,
+}
+
+/// The figures of the applications' locks, each for the lock that fared worst.
+#[derive(Clone, Debug, Serialize)]
+pub struct LockImpact {
+    pub vacant: Downtime,
+    pub held_twice: Downtime,
+}
+
+impl LockImpact {
+    pub(crate) fn of(timeline: &Timeline, log: &ApplicationLog) -> Self {
+        Self {
+            vacant: Downtime::worst(log.locks_vacant(timeline)),
+            held_twice: Downtime::worst(log.locks_held_twice()),
+        }
+    }
 }
 
 /// The time in which something was wrong at one or more servers of a place.
@@ -48,6 +73,18 @@ pub struct Downtime {
     /// The servers that the longest period affected, if other running servers of the place were
     /// spared. Otherwise this is empty.
     pub only_at: Vec<NodeId>,
+}
+
+impl Downtime {
+    fn worst(all: impl Iterator<Item = Vec<Span>>) -> Self {
+        let worst = all.max_by_key(|periods| periods.iter().map(|span| span.len()).max());
+        Self::of(&worst.unwrap_or_default())
+    }
+
+    fn of(periods: &[Span]) -> Self {
+        let longest = periods.iter().map(|span| span.len()).max().unwrap_or(0);
+        Self { total_ms: ms(total(periods)), longest_ms: ms(longest), only_at: Vec::new() }
+    }
 }
 
 /// The latency of the requests that were served.
@@ -72,29 +109,35 @@ struct Place {
     members: SpansByNode,
 }
 
-/// Returns the figures of each place, and the TTL of the applications if the run had any.
-pub fn find(timeline: &Timeline) -> (Vec<PlaceImpact>, Option<u64>) {
+/// Returns the figures of each place.
+pub fn find(timeline: &Timeline, applications: Option<&ApplicationLog>) -> Vec<PlaceImpact> {
     let is_read = |op: &ClientOp| op.operation.is_read();
+    let is_grant =
+        |op: &ClientOp| is_write(op) && matches!(op.operation, Operation::Register { .. });
+    let is_join = |op: &ClientOp| is_write(op) && matches!(op.operation, Operation::Join { .. });
     let stopped = by_node(timeline, |node| outages::down(timeline, node));
-    // A server that serves nothing serves no write, even if all its clients are blocked in reads.
-    let outages = |is_chosen: fn(&ClientOp) -> bool| {
-        let spans = |node| {
-            let found = [is_chosen, |_| true].map(|kind| outages::find(timeline, node, kind));
-            let stops = timeline.faults.felt().filter(|fault| fault.stops_node(node));
-            let stops = stops.filter_map(|fault| fault.in_force(timeline.run_end()));
-            union(found.iter().flatten().map(|outage| outage.span).chain(stops))
-        };
-        timeline.ops.iter().any(is_chosen).then(|| by_node(timeline, spans))
-    };
-    let no_writes = outages(is_write);
-    let no_reads = outages(is_read);
+    let [no_writes, no_reads] = [is_write, is_read].map(|is_chosen: fn(&ClientOp) -> bool| {
+        timeline.ops.iter().any(is_chosen).then(|| outages::of_servers(timeline, is_chosen))
+    });
     let lasting = losses::lasting_grants(timeline);
-    let applications = applications::find(timeline);
-    let has_faults = timeline.faults.felt().next().is_some();
+    let lists = applications.map(|log| by_node(timeline, |node| log.list_errors(timeline, node)));
+    let lists_in_faults = timeline.faults.felt().next().and(lists.as_ref());
 
     let figures = |place: Place| {
-        let of_applications = |spans: fn(&applications::ApplicationTroubles) -> &SpansByNode| {
-            applications.as_ref().map(|all| place.downtime(spans(all), &SpansByNode::new()))
+        // Clients keep running while their server is stopped.
+        let of_clients = |spans: &dyn Fn(NodeId) -> Vec<Span>| {
+            place.downtime(&by_node(timeline, spans), &SpansByNode::new())
+        };
+        let with_failover =
+            |request, of_servers: &Option<SpansByNode>| match (applications, of_servers) {
+                (Some(log), _) => Some(of_clients(&|home| log.blocked(request, home))),
+                (None, Some(all)) => {
+                    Some(of_clients(&|home| outages::with_failover(timeline, home, all)))
+                }
+                (None, None) => None,
+            };
+        let of_lists = |lists: Option<&BTreeMap<_, _>>, spans: fn(&ListErrors) -> &[Span]| {
+            lists.map(|all| of_clients(&|home| spans(&all[&home]).to_vec()))
         };
         let here = lasting.iter().filter(|(grant, _)| place.has(grant.node, grant.invoked));
         let lost = here.filter(|(_, is_lost)| *is_lost).map(|(grant, _)| *grant);
@@ -103,24 +146,27 @@ pub fn find(timeline: &Timeline) -> (Vec<PlaceImpact>, Option<u64>) {
             in_conflicts: lost.filter(|grant| timeline.is_recorded_loser(grant)).count(),
         };
         PlaceImpact {
+            write_outage: with_failover(RequestKind::Write, &no_writes),
+            read_outage: with_failover(RequestKind::Read, &no_reads),
             no_writes: no_writes.as_ref().map(|outages| place.downtime(outages, &stopped)),
             no_reads: no_reads.as_ref().map(|outages| place.downtime(outages, &stopped)),
             write_latency: place.latency(timeline, is_write),
+            register_latency: place.latency(timeline, is_grant),
+            join_latency: place.latency(timeline, is_join),
             read_latency: place.latency(timeline, is_read),
             lost_writes: (!lasting.is_empty()).then_some(lost_writes),
-            no_leader: of_applications(|all| &all.no_leader),
-            two_leaders: of_applications(|all| &all.two_leaders),
-            service_missing: of_applications(|all| &all.service_missing),
-            dead_listed: of_applications(|all| &all.dead_listed).filter(|_| has_faults),
+            service_missing: of_lists(lists.as_ref(), |errors| &errors.missing),
+            reachable_service_missing: of_lists(lists.as_ref(), |errors| &errors.reachable_missing),
+            new_service_invisible: of_lists(lists_in_faults, |errors| &errors.new_invisible),
+            dead_listed: of_lists(lists_in_faults, |errors| &errors.dead_listed),
             place: place.name,
         }
     };
-    let places = places(timeline).into_iter().map(figures).collect();
-    (places, applications.map(|all| all.ttl_ms))
+    places(timeline).into_iter().map(figures).collect()
 }
 
-fn by_node(timeline: &Timeline, spans: impl Fn(NodeId) -> Vec<Span>) -> SpansByNode {
-    timeline.run.header.nodes.iter().map(|node| (*node, spans(*node))).collect()
+fn by_node<T>(timeline: &Timeline, value: impl Fn(NodeId) -> T) -> BTreeMap<NodeId, T> {
+    timeline.run.header.nodes.iter().map(|node| (*node, value(*node))).collect()
 }
 
 /// Returns the regions, or else the sides. A server stays on its side until the next fault
@@ -197,7 +243,7 @@ impl Place {
         if self.members.keys().filter(|node| covers_half(&running(node))).count() == only_at.len() {
             only_at.clear();
         }
-        Downtime { total_ms: ms(total(&periods)), longest_ms: ms(longest.len()), only_at }
+        Downtime { only_at, ..Downtime::of(&periods) }
     }
 
     fn latency(

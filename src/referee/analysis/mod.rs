@@ -10,7 +10,7 @@
 //!   watches share
 //! - [`connectivity`]: which servers and links were down when, as sets of [`spans`]
 //! - [`impact`]: what an application would have noticed, from [`outages`], [`losses`] and the
-//!   long-lived [`applications`]
+//!   [`applications`]
 //! - [`availability`], [`latency`], [`delays`], [`member_lists`]: further measurements
 //! - [`interrupted`]: what a partition did to registrations, for the teaching models
 //! - [`coverage`]: whether the run tested what it should

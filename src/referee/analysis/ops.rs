@@ -284,6 +284,7 @@ impl<'a> ClientOp<'a> {
             | Operation::Fault(_)
             | Operation::Probe { .. }
             | Operation::Stall { .. }
+            | Operation::Noticed(_)
             | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => self.f().to_owned(),
@@ -347,6 +348,7 @@ pub fn event_word(operation: &Operation) -> &'static str {
         Operation::Revoke { .. } => "revoke",
         Operation::GuardedWrite { .. } => "guarded-write",
         Operation::Watched(_) => "watched",
+        Operation::Noticed(_) => "noticed",
         Operation::Fault(_) => "fault",
         Operation::Probe { .. } => "probe",
         Operation::Stall { .. } => "stall",

@@ -6,6 +6,7 @@ use quorate_api::NodeId;
 use super::availability::OutcomeCount;
 use super::faults::Span;
 use super::ops::ClientOp;
+use super::spans::SpansByNode;
 use super::timeline::Timeline;
 use super::{connectivity, spans};
 use crate::run::history::FailureCause;
@@ -13,6 +14,8 @@ use crate::run::history::FailureCause;
 /// A request that takes longer than this, plus twice the median at its server, has waited for an
 /// outage to end.
 const SLOW_NS: u64 = 500_000_000;
+/// A shorter period is no outage, because any client would retry past it.
+const SHORTEST_NS: u64 = 100_000_000;
 
 /// A period in which a server served no request of some kind.
 pub struct ServerOutage {
@@ -58,9 +61,42 @@ pub fn find(
         within.iter().filter(|op| is_chosen(op)).for_each(|op| requests.add(op));
         let last = within.iter().map(|op| op.span().to).max()?;
         let span = Span { from: within[0].invoked, to: last.min(gap[1]) };
-        (requests.all() > 0).then_some(ServerOutage { span, requests })
+        (requests.all() > 0 && span.len() >= SHORTEST_NS).then_some(ServerOutage { span, requests })
     };
     served.windows(2).filter_map(outage).collect()
+}
+
+/// Returns the periods in which each server was certainly stopped, or served no chosen request.
+///
+/// All clients of a server may be blocked in requests of another kind. That counts only while the
+/// chosen kind fails at some running server, because stale reads work while writes fail.
+pub fn of_servers(timeline: &Timeline, is_chosen: fn(&ClientOp) -> bool) -> SpansByNode {
+    let found = |node, kind| Vec::from_iter(find(timeline, node, kind).iter().map(|it| it.span));
+    let nodes = timeline.run.header.nodes.iter();
+    let mut outages = SpansByNode::from_iter(nodes.map(|node| (*node, found(*node, is_chosen))));
+    let while_running =
+        outages.iter().flat_map(|(node, own)| spans::difference(own, &down(timeline, *node)));
+    let anywhere = spans::union(while_running);
+
+    for (node, own) in &mut outages {
+        own.extend(spans::intersection(&found(*node, |_| true), &anywhere));
+        let stops = timeline.faults.felt().filter(|fault| fault.stops_node(*node));
+        own.extend(stops.filter_map(|fault| fault.in_force(timeline.run_end())));
+        *own = spans::union(own.drain(..));
+    }
+    outages
+}
+
+/// Returns the outages of a client beside the server `home` that fails over without delay: the
+/// periods in which each server had an outage, or was behind a partition.
+pub fn with_failover(timeline: &Timeline, home: NodeId, of_servers: &SpansByNode) -> Vec<Span> {
+    let mut left = of_servers[&home].clone();
+    for (node, outages) in of_servers {
+        let useless = [outages.clone(), connectivity::apart(timeline, home, *node)].concat();
+        left = spans::intersection(&left, &useless);
+    }
+    left.retain(|span| span.len() >= SHORTEST_NS);
+    left
 }
 
 /// Returns the periods in which a server was stopped, or had requests that a stop had caught.

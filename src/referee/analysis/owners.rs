@@ -40,6 +40,13 @@ pub struct Duplicates {
     pub list: Vec<Duplicate>,
 }
 
+impl Duplicates {
+    /// Returns the periods in which the grants of both owners had been acknowledged.
+    pub fn acknowledged(&self) -> impl Iterator<Item = &Duplicate> + Clone {
+        self.list.iter().filter(|period| period.seen_by_clients)
+    }
+}
+
 /// Period in which an owner held a name, according to the owner or a node.
 struct Hold<'a> {
     owner: &'a str,

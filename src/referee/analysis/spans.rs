@@ -1,6 +1,12 @@
 //! Sets of times, as lists of [`Span`]s. Each result is sorted, and its spans do not touch.
 
+use std::collections::BTreeMap;
+
+use quorate_api::NodeId;
+
 use super::faults::Span;
+
+pub type SpansByNode = BTreeMap<NodeId, Vec<Span>>;
 
 /// Returns the times that are in any of the spans.
 pub fn union(spans: impl IntoIterator<Item = Span>) -> Vec<Span> {

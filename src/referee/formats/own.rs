@@ -307,6 +307,7 @@ fn op(operation: &Operation) -> Option<Op> {
         | Operation::Fault(_)
         | Operation::Probe { .. }
         | Operation::Stall { .. }
+        | Operation::Noticed(_)
         | Operation::End
         | Operation::View(_)
         | Operation::Conflicts { .. } => return None,

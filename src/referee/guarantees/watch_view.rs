@@ -219,7 +219,7 @@ impl<'t> WatcherCheck<'t> {
         let mut since = seen.at;
         later.iter().position(|received| {
             let silence = Span { from: since, to: timeline.stalls.after(since, ns(QUIET)) };
-            if !changes_of(received).is_empty() {
+            if matches!(received.event, WatcherEvent::Change { .. } | WatcherEvent::State { .. }) {
                 since = since.max(received.at);
             }
             changes_of(received).iter().any(is_newer)

@@ -1,5 +1,5 @@
-//! Figures that are measured on every system, but are not in the table of
-//! [`impact`](super::impact), and do not affect the verdict.
+//! Figures that are measured on every system, but belong to no region or side, and do not
+//! affect the verdict.
 //!
 //! Each figure is worded only here. The test
 //! `tests/referee/figures.rs` recomputes every figure from the history, and fails if it does not
@@ -13,6 +13,7 @@ use super::CheckedRuns;
 use super::findings::Findings;
 use crate::analysis::availability::OutcomeCount;
 use crate::analysis::latency::Quantiles;
+use crate::analysis::owners::Duplicate;
 use crate::analysis::stale::StaleReads;
 use crate::analysis::words::plural;
 
@@ -38,10 +39,10 @@ pub(super) struct Measured {
 
 #[derive(Serialize)]
 pub(super) struct FigureRow {
-    title: &'static str,
-    rule: &'static str,
+    pub title: &'static str,
+    pub rule: &'static str,
     /// In the order of the systems.
-    values: Vec<Option<Measured>>,
+    pub values: Vec<Option<Measured>>,
 }
 
 /// Measures all systems, and leaves out the figures that none of them has.
@@ -60,7 +61,7 @@ const FIGURES: &[Figure] = &[
         rule: "Names that had two owners at the same time, according to the clients or to the \
             servers’ local state, and the longest such period. The guarantees count periods, so a \
             name can appear there more than once.",
-        measure: |found| match time_with_two_owners(found) {
+        measure: |found| match time_with_two_owners(found, found.duplicates.list.iter()) {
             _ if !found.has_names() => None,
             None => measured("none", ""),
             Some(time) => measured(found.duplicates.names, time),
@@ -153,7 +154,7 @@ fn quantiles(Quantiles { count, p50_ms, p99_ms, .. }: Quantiles, noun: &str) -> 
     measured(format!("median {}", duration(p50_ms)), note)
 }
 
-fn longest(times: impl Iterator<Item = f64>) -> Option<f64> {
+pub(super) fn longest(times: impl Iterator<Item = f64>) -> Option<f64> {
     times.max_by(f64::total_cmp)
 }
 
@@ -165,14 +166,16 @@ fn lasts_until_the_end(found: &Findings, key: &str, to_ms: f64) -> bool {
 }
 
 /// Says how long names had two owners: "for up to 3.7 s", "until the end".
-pub(super) fn time_with_two_owners(found: &Findings) -> Option<String> {
-    let periods = &found.duplicates.list;
-    let longest = longest(periods.iter().map(|period| period.to_ms - period.from_ms))?;
-    let lasting =
-        periods.iter().filter(|period| lasts_until_the_end(found, &period.name, period.to_ms));
+pub(super) fn time_with_two_owners<'a>(
+    found: &Findings,
+    periods: impl Iterator<Item = &'a Duplicate> + Clone,
+) -> Option<String> {
+    let names = BTreeSet::from_iter(periods.clone().map(|period| &period.name)).len();
+    let longest = longest(periods.clone().map(|period| period.to_ms - period.from_ms))?;
+    let lasting = periods.filter(|period| lasts_until_the_end(found, &period.name, period.to_ms));
     Some(match lasting.map(|period| &period.name).collect::<BTreeSet<_>>().len() {
         0 => format!("for up to {}", duration(longest)),
-        all if all == found.duplicates.names => UNTIL_THE_END.to_owned(),
+        all if all == names => UNTIL_THE_END.to_owned(),
         some => format!("({some} of them {UNTIL_THE_END})"),
     })
 }

@@ -6,13 +6,14 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::diagnosis::{self, Problem};
+use crate::analysis::applications::ApplicationLog;
 use crate::analysis::conflicts::{self, ConflictFindings};
 use crate::analysis::connectivity::Connectivity;
 use crate::analysis::convergence::{self, Convergence};
 use crate::analysis::coverage;
 use crate::analysis::delays::{self, WatchDelays};
 use crate::analysis::faults::ms;
-use crate::analysis::impact::{self, PlaceImpact};
+use crate::analysis::impact::{self, LockImpact, LostWrites, PlaceImpact};
 use crate::analysis::interrupted::{self, InterruptedRegistration};
 use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::owners::{self, Duplicates};
@@ -39,7 +40,11 @@ pub struct Findings {
     pub doubts: Vec<String>,
     /// The figures that an application would have noticed, for each region or side.
     pub impact: Vec<PlaceImpact>,
-    /// The TTL of the long-lived applications, or `None` if the run had none.
+    /// `None` if the run had no applications.
+    pub lock: Option<LockImpact>,
+    /// The leader just before the first fault or, without one, in the first view.
+    pub first_leader: Option<NodeId>,
+    /// The TTL of the applications.
     pub ttl_ms: Option<u64>,
     /// Number of client operations.
     pub operations: usize,
@@ -108,6 +113,14 @@ impl Findings {
         self.claims(GuaranteeId::LinearizableWrites) && !self.claims(GuaranteeId::FreshReads)
     }
 
+    /// Returns the lost writes of all places together.
+    pub fn lost_writes(&self) -> Option<LostWrites> {
+        self.impact.iter().filter_map(|place| place.lost_writes).reduce(|sum, more| LostWrites {
+            count: sum.count + more.count,
+            in_conflicts: sum.in_conflicts + more.in_conflicts,
+        })
+    }
+
     /// Returns whether any fault was attempted, even one that may not have taken effect.
     pub fn has_faults(&self) -> bool {
         self.faults.iter().any(|fault| fault.state != FaultState::Skipped)
@@ -167,7 +180,8 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         stops: fault.stops(),
         leader: fault.leader,
     });
-    let (impact, ttl_ms) = impact::find(&timeline);
+    let applications = ApplicationLog::of(&timeline);
+    let viewed_leader = timeline.views.iter().find_map(|seen| seen.view.leader);
     Findings {
         system: run.header.system.clone(),
         decides: run.decides,
@@ -175,8 +189,10 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         problems: diagnosis::problems(&timeline, &guarantees),
         guarantees,
         doubts,
-        impact,
-        ttl_ms,
+        impact: impact::find(&timeline, applications.as_ref()),
+        lock: applications.as_ref().map(|log| LockImpact::of(&timeline, log)),
+        first_leader: timeline.faults.all.first().and_then(|fault| fault.leader).or(viewed_leader),
+        ttl_ms: applications.map(|log| log.ttl_ms),
         operations: timeline.ops.len(),
         faults: faults.collect(),
         stalls_ms: timeline

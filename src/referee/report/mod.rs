@@ -3,7 +3,8 @@
 //! - [`check_runs`] analyses all runs once, and `findings` holds the results of one run
 //! - `diagnosis`, `counterexample`: what went wrong, and the few requests that show it
 //! - `opening`, `prose`: the summary, and each system's verdict as text
-//! - `impact`, `figures`: the table of what an application would have noticed, and further figures
+//! - `overview`: the table of the first screen
+//! - `impact`, `figures`: further figures, for each region or side and for the whole run
 //! - `table`: the terminal output
 //! - `json`: `report.json`, for scripts
 //! - `page`: `index.html` and its data, with `rows` (who owned a name, who was in a group) and
@@ -18,6 +19,7 @@ mod findings;
 mod impact;
 mod json;
 mod opening;
+mod overview;
 mod page;
 mod prose;
 mod rows;

@@ -11,7 +11,8 @@ use super::CheckedRuns;
 use super::figures::{duration, time_with_two_owners};
 use super::findings::{FaultFound, Findings};
 use super::impact::server_list;
-use crate::analysis::impact::{Downtime, EVERYWHERE, NO_MAJORITY};
+use super::overview::CLEAR_DIFFERENCE_MS;
+use crate::analysis::impact::{Downtime, EVERYWHERE, LostWrites, NO_MAJORITY};
 use crate::analysis::words::{enumerate, plural};
 use crate::guarantees::{GuaranteeId, Verdict};
 use crate::run::facts::FactKind;
@@ -186,7 +187,15 @@ fn describe(header: &Header, fault: &FaultFound, all: &[Findings]) -> (&'static 
             let noun = if fault.is_one_way { "one-way partition" } else { "partition" };
             let sizes = fault.sides.iter().rev().map(|side| side.len().to_string());
             match (&fault.sides[..], name) {
-                ([], _) => ("partial partition", String::new()),
+                ([], _) => {
+                    let ends = BTreeSet::from_iter(fault.partition.iter().map(|(from, _)| *from));
+                    match header.regions.names_of(&Vec::from_iter(ends)).as_deref() {
+                        Some([one, other]) => {
+                            ("broken link", format!(" between {one} and {other}"))
+                        }
+                        _ => ("partial partition", String::new()),
+                    }
+                }
                 ([small, large], Some(name)) if small.len() < large.len() => {
                     (noun, format!(" that cut off {name}"))
                 }
@@ -233,18 +242,26 @@ pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
         clauses.push(format!("was linearizable on all {}", plural(registers.cases, "key")));
     }
     clauses.push(longest_outages(run, found));
-    let lost = found.impact.iter().filter_map(|place| place.lost_writes).map(|lost| lost.count);
-    clauses.extend(lost.reduce(|sum, more| sum + more).map(|lost| match lost {
-        0 => "lost no acknowledged write".to_owned(),
-        _ => format!("lost {}", plural(lost, "acknowledged write")),
-    }));
-    if found.stale_reads.stale > 0 && found.allows_lagging_reads() {
-        let reads = plural(found.stale_reads.stale, "stale read");
-        clauses
-            .push(format!("served {reads} (up to {} old)", duration(found.stale_reads.age_max_ms)));
+    let two_owners = time_with_two_owners(found, found.duplicates.acknowledged());
+    match found.lost_writes() {
+        None | Some(LostWrites { count: 0, .. }) => {}
+        // The clause about two owners covers these.
+        Some(lost) if lost.count == lost.in_conflicts && two_owners.is_some() => {}
+        Some(_) => clauses.push("lost acknowledged writes".to_owned()),
     }
-    if let Some(time) = time_with_two_owners(found) {
-        clauses.push(format!("gave {} two owners {time}", plural(found.duplicates.names, "name")));
+    if found.stale_reads.stale > 0 && found.allows_lagging_reads() {
+        let age = duration(found.stale_reads.age_max_ms);
+        clauses.push(format!("served stale reads (up to {age} old)"));
+    }
+    if let Some(time) = two_owners {
+        clauses.push(format!("gave names two owners {time}"));
+    } else if let Some(lock) = found.lock.as_ref().filter(|it| it.held_twice.longest_ms > 0.0) {
+        let time = duration(lock.held_twice.longest_ms);
+        clauses.push(format!("gave a lock two holders for up to {time}"));
+    }
+    let vacant = found.lock.as_ref().map(|lock| lock.vacant.longest_ms);
+    if let Some(ms @ CLEAR_DIFFERENCE_MS..) = vacant {
+        clauses.push(format!("left a lock vacant for {}", duration(ms)));
     }
     if let differing @ 1.. = found.convergence.differing_at_end.len() {
         clauses.push(format!("ended with servers that differed on {}", plural(differing, "key")));
@@ -254,13 +271,14 @@ pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
 
 /// Describes the longest write outage of each place that had one.
 fn longest_outages(run: &FinishedRun, found: &Findings) -> String {
-    let measured = found.impact.iter().filter_map(|it| Some((&it.place, it.no_writes.as_ref()?)));
+    let measured =
+        found.impact.iter().filter_map(|it| Some((&it.place, it.write_outage.as_ref()?)));
     let (spared, hit): (Vec<_>, Vec<_>) = measured.partition(|(_, time)| time.longest_ms == 0.0);
     let phrase = |(place, time): &(&String, &Downtime)| {
         let length = duration(time.longest_ms);
         match place.as_str() {
             _ if !time.only_at.is_empty() => {
-                format!("{length} at {}", server_list(run, &time.only_at))
+                format!("{length} beside {}", server_list(run, &time.only_at))
             }
             EVERYWHERE => length,
             NO_MAJORITY => format!("{length} without a majority"),
@@ -269,13 +287,15 @@ fn longest_outages(run: &FinishedRun, found: &Findings) -> String {
         }
     };
     let phrases: Vec<String> = hit.iter().map(phrase).collect();
+    let mut lengths = hit.iter().map(|(_, time)| time.longest_ms);
+    let worst = lengths.clone().fold(0.0, f64::max);
     match (&phrases[..], spared.is_empty()) {
         ([], true) => "received no write".to_owned(),
-        ([], false) => "had no write outage".to_owned(),
-        (_, true) => format!("had write outages of up to {}", enumerate(&phrases)),
-        (_, false) => {
-            format!("had write outages of up to {} but nowhere else", enumerate(&phrases))
+        ([], false) => "kept accepting writes".to_owned(),
+        ([_, _, ..], true) if lengths.all(|ms| ms > worst * 0.75) => {
+            format!("blocked writes everywhere for up to {}", duration(worst))
         }
+        _ => format!("blocked writes for up to {}", enumerate(&phrases)),
     }
 }
 

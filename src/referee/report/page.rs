@@ -10,10 +10,10 @@ use super::anomalies::{self, Anomalies};
 use super::diagnosis::Problem;
 use super::figures::FigureRow;
 use super::findings::{FaultFound, Findings};
-use super::impact::{self, COLUMNS, ImpactColumn, ImpactRow};
 use super::opening::Opening;
+use super::overview::{self, OverviewRow};
 use super::rows::{self, GroupRows, NameRows};
-use super::{CheckedRuns, figures, prose};
+use super::{CheckedRuns, figures, impact, prose};
 use crate::analysis::availability::{self, Second};
 use crate::analysis::convergence::Point;
 use crate::analysis::faults::{Span, ms};
@@ -74,8 +74,8 @@ struct Page<'a> {
     command: &'a str,
     started_at: &'a str,
     opening: Opening,
-    impact_columns: &'static [ImpactColumn],
-    impact_caption: String,
+    overview: Vec<OverviewRow>,
+    caption: String,
     caveat: Option<&'a str>,
     /// End of the longest run, in milliseconds.
     end: f64,
@@ -83,6 +83,7 @@ struct Page<'a> {
     skipped: &'a [SkippedSystem],
     /// Ids and titles of guarantees, in the order of the verdict's rows.
     rows: Vec<(GuaranteeId, &'a str)>,
+    place_figures: Vec<FigureRow>,
     figures: Vec<FigureRow>,
     /// Names that the timeline offers, and whether each was contested.
     names: Vec<(&'a str, bool)>,
@@ -99,10 +100,10 @@ struct System<'a> {
     problems: &'a [Problem],
     /// The servers' views of the name in the first problem's counterexample, if there are any.
     counterexample_rows: Option<NameRows<'a>>,
+    claims: &'static str,
     kept: String,
     headline: String,
     notes: Vec<String>,
-    impact: Vec<ImpactRow>,
     nodes: &'a [u64],
     regions: &'a Regions,
     /// Names of `nodes`, in the same order.
@@ -164,13 +165,14 @@ fn page_data(checked: &CheckedRuns) -> Page<'_> {
         command: &set.command,
         started_at: &set.started_at,
         opening: Opening::of(checked),
-        impact_columns: &COLUMNS,
-        impact_caption: impact::caption(checked),
+        overview: overview::rows(checked),
+        caption: overview::caption(checked),
         caveat: set.caveat(),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,
         skipped: &set.skipped,
         rows: titles(checked),
+        place_figures: impact::rows(checked),
         figures: figures::rows(checked),
         names: wanted.iter().map(|name| (*name, contested(name))).collect(),
         systems: set
@@ -204,10 +206,10 @@ fn system<'a>(
         problems: &found.problems,
         counterexample_rows: viewed_name
             .map(|name| rows::rows_of(timeline, found, name, &two_owners)),
+        claims: prose::claims(run),
         kept: prose::guarantee_counts(found),
         headline: prose::headline(found),
         notes: prose::notes(run, found),
-        impact: impact::rows(run, found),
         nodes: &run.header.nodes,
         regions: &run.header.regions,
         server_names: run.header.nodes.iter().map(|node| run.server_name(*node)).collect(),

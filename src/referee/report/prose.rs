@@ -10,6 +10,7 @@ use crate::analysis::words::{plural, servers};
 use crate::guarantees::{CheckedGuarantee, Verdict};
 use crate::run::facts::FactKind;
 use crate::run::finished::FinishedRun;
+use crate::run::system::Guarantees;
 
 /// Returns the claimed and tested guarantees that have this verdict.
 pub(super) fn with_verdict(
@@ -50,19 +51,40 @@ pub(super) fn guarantee_counts(found: &Findings) -> String {
     format!("{sign} {}", parts.join(", "))
 }
 
-/// Says whether all reads and writes of a run were linearizable, and whether the system claims
-/// that.
-pub(super) fn linearizability(found: &Findings) -> &'static str {
-    let guarantees = found.guarantees.iter().filter(|it| it.id.is_linearizability());
-    let worst =
-        guarantees.filter(|guarantee| guarantee.tested).max_by_key(|guarantee| guarantee.verdict);
-    match worst.map(|guarantee| (guarantee.verdict, guarantee.guaranteed)) {
-        Some((Verdict::Holds, true)) => "linearizable",
-        Some((Verdict::Holds, false)) => "linearizable\nnot claimed",
-        Some((Verdict::Violated, true)) => "not linearizable",
-        Some((Verdict::Violated, false)) => "not linearizable\nnot claimed",
-        Some((Verdict::Unknown, _)) | None => "possibly linearizable",
+/// Says what a system claims and what it allows, in words that follow its name. Without these, a
+/// check mark would seem to deny the harm that the system did.
+pub(super) fn claims(run: &FinishedRun) -> &'static str {
+    let Guarantees { linearizable, one_order, available, converges, .. } = run.guarantees;
+    // Only leases make a name a lock, and a group a list of live services.
+    let has_leases = run.capabilities.leases;
+    if linearizable && has_leases {
+        "is made for locks. It claims one owner and durable writes, and may stop without a \
+         majority."
+    } else if linearizable {
+        "claims to be linearizable, and may fail requests during a fault."
+    } else if one_order {
+        "claims one order of all writes, and may serve stale reads or fail writes."
+    } else if available && has_leases {
+        "is made for discovery. It claims that running servers keep serving, and may allow two \
+         owners and lose writes."
+    } else if available {
+        "claims that running servers keep serving, and may let them disagree."
+    } else if converges {
+        "claims that its servers agree in the end, and may fail requests or disagree meanwhile."
+    } else {
+        "claims neither consistency nor availability."
     }
+}
+
+/// Says whether the claims held, and whether all reads and writes of the run were linearizable.
+pub(super) fn outcome_of_claims(found: &Findings) -> String {
+    let tested = found.guarantees.iter().filter(|it| it.id.is_linearizability() && it.tested);
+    let linearizability = match tested.map(|guarantee| guarantee.verdict).max() {
+        Some(Verdict::Holds) => " The run was linearizable.",
+        Some(Verdict::Violated) => " The run was not linearizable.",
+        Some(Verdict::Unknown) | None => "",
+    };
+    format!("These claims: {}.{linearizability}", guarantee_counts(found))
 }
 
 /// Describes the verdict in a few words.

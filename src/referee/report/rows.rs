@@ -14,8 +14,7 @@ use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::GuaranteeId;
 use crate::run::history::{ObjectKey, Operation, Side};
-use crate::run::workload::applications::ELECTION;
-use crate::run::workload::contest::CONTESTED;
+use crate::run::workload::contest::{CONTESTED, FIRST_KEPT};
 
 /// Maximum number of names on the page. The most interesting ones come first.
 const NAMES_MAX: usize = 30;
@@ -124,7 +123,7 @@ struct Rank {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    /// The first name that `alice` and `bob` compete for, or else the long-lived election.
+    /// The first name that `alice` and `bob` compete for, or else one that should outlast the run.
     Demonstration,
     TwoOwnersInPartition,
     TwoOwners,
@@ -152,7 +151,7 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
         }
     }
     // Without a partition, `alice` and `bob` compete for nothing.
-    let demonstration = if ranks.contains_key(CONTESTED[0]) { CONTESTED[0] } else { ELECTION };
+    let demonstration = if ranks.contains_key(CONTESTED[0]) { CONTESTED[0] } else { FIRST_KEPT };
     let mut put = |name: &str, class: Class| {
         if let Some(rank) = ranks.get_mut(name) {
             rank.class = rank.class.min(class);
@@ -164,7 +163,7 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     let duplicates: Vec<&Duplicate> =
         permissive.flat_map(|(_, found)| &found.duplicates.list).collect();
     let has_two_owners = duplicates.iter().any(|duplicate| duplicate.name == demonstration);
-    if demonstration == ELECTION || duplicates.is_empty() || has_two_owners {
+    if demonstration == FIRST_KEPT || duplicates.is_empty() || has_two_owners {
         put(demonstration, Class::Demonstration);
     }
     for (timeline, found) in timelines {

@@ -2,14 +2,13 @@
 
 use std::ops::Range;
 
-use comfy_table::presets::UTF8_FULL;
+use comfy_table::presets::UTF8_FULL_CONDENSED;
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table};
 
 use super::counterexample::CitedRequest;
 use super::diagnosis::Problem;
-use super::figures::Measured;
-use super::impact::{self, COLUMNS, ImpactRow, NEVER, NOT_MEASURED};
 use super::opening::Opening;
+use super::overview::{self, OverviewCell, OverviewRow, Rating};
 use super::{CheckedRuns, prose};
 use crate::analysis::words::plural;
 use crate::guarantees::Verdict;
@@ -17,7 +16,9 @@ use crate::guarantees::Verdict;
 /// Maximum length of a line of text, regardless of the terminal's width.
 const TEXT_MAX: u16 = 100;
 /// Minimum width of a column. Systems that do not fit go into another table.
-const COLUMN_MIN: u16 = 24;
+const COLUMN_MIN: u16 = 16;
+/// The width of the column with the titles.
+const TITLES_WIDTH: u16 = 47;
 const NO_BREAK_SPACE: char = '\u{a0}';
 const INDENT: &str = "  ";
 
@@ -30,13 +31,17 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
     }
     lines.extend([wrap(&Opening::of(checked).sentence(), text_width), String::new()]);
     let systems = checked.findings.len();
-    let tables = systems.div_ceil(usize::from((width / COLUMN_MIN).max(2) - 1));
+    let tables =
+        systems.div_ceil(usize::from((width.saturating_sub(TITLES_WIDTH) / COLUMN_MIN).max(2)));
     for nth in 0..tables {
         let columns = (nth * systems).div_ceil(tables)..((nth + 1) * systems).div_ceil(tables);
-        lines.extend([table(checked, columns, width), String::new()]);
+        lines.push(table(checked, columns, width));
     }
-    lines.push(wrap(&impact::caption(checked), text_width));
-    lines.extend(checked.set.caveat().map(|caveat| wrap(caveat, text_width)));
+    lines.extend([wrap(&overview::caption(checked), text_width), String::new()]);
+    for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
+        lines.push(wrap(&format!("{} {}", found.system, prose::claims(run)), text_width));
+        lines.push(wrap_after(INDENT, &prose::outcome_of_claims(found), text_width));
+    }
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         if found.verdict == Verdict::Unknown {
             lines.push(wrap(&format!("{}: {}", found.system, prose::headline(found)), text_width));
@@ -64,7 +69,7 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
 fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
     let mut table = Table::new();
     table
-        .load_preset(UTF8_FULL)
+        .load_preset(UTF8_FULL_CONDENSED)
         .set_content_arrangement(ContentArrangement::Dynamic)
         .set_width(width);
     let names = checked.set.runs[systems.clone()].iter().map(|run| {
@@ -72,24 +77,16 @@ fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
         Cell::new(format!("{}{note}", run.header.system)).add_attribute(Attribute::Bold)
     });
     table.set_header([Cell::new("")].into_iter().chain(names));
-    let guarantees = checked.findings[systems.clone()].iter().map(|found| {
-        Cell::new(prose::guarantee_counts(found)).fg(match found.verdict {
-            Verdict::Holds => Color::Green,
-            Verdict::Violated => Color::Red,
-            Verdict::Unknown => Color::Yellow,
-        })
-    });
-    table.add_row([Cell::new("Guarantees")].into_iter().chain(guarantees));
-    table.add_row(
-        ["This run was"]
-            .into_iter()
-            .chain(checked.findings[systems.clone()].iter().map(prose::linearizability)),
-    );
-    let runs = checked.set.runs[systems.clone()].iter().zip(&checked.findings[systems]);
-    let places: Vec<Vec<ImpactRow>> = runs.map(|(run, found)| impact::rows(run, found)).collect();
-    for (at, column) in COLUMNS.iter().enumerate() {
-        let cells = places.iter().map(|places| with_no_break_units(&cell(places, at)));
-        table.add_row([column.title.to_owned()].into_iter().chain(cells));
+    let mut last_topic = "";
+    for OverviewRow { topic, title, cells, .. } in overview::rows(checked) {
+        let label = if width < TITLES_WIDTH + 2 * COLUMN_MIN {
+            title.to_owned()
+        } else {
+            format!("{:10} {title}", if topic == last_topic { "" } else { topic })
+        };
+        last_topic = topic;
+        table
+            .add_row([Cell::new(label)].into_iter().chain(cells[systems.clone()].iter().map(cell)));
     }
     if std::env::var_os("NO_COLOR").is_some() {
         // Without this, the table would leave out colours but not bold text.
@@ -98,20 +95,14 @@ fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
     table.to_string().replace(NO_BREAK_SPACE, " ")
 }
 
-/// Returns one figure of a system, with a line for each place unless nothing happened anywhere.
-fn cell(places: &[ImpactRow], column: usize) -> String {
-    let text = |place: &ImpactRow| match &place.cells[column] {
-        None => NOT_MEASURED.to_owned(),
-        Some(Measured { value, note }) if note.is_empty() => value.clone(),
-        Some(Measured { value, note }) => format!("{value} ({note})"),
-    };
-    let first = places.first().map(text).unwrap_or_default();
-    let is_nothing = [NEVER, "0", NOT_MEASURED].contains(&first.as_str());
-    if places.len() == 1 || (is_nothing && places.iter().all(|place| text(place) == first)) {
-        return first;
+fn cell(figure: &Option<OverviewCell>) -> Cell {
+    let Some(OverviewCell { text, rating, .. }) = figure else { return Cell::new("not measured") };
+    let text = with_no_break_units(text);
+    match rating {
+        Rating::Spared => Cell::new(text),
+        Rating::Affected => Cell::new(text).fg(Color::Yellow),
+        Rating::Worse => Cell::new(format!("{text}{NO_BREAK_SPACE}▲")).fg(Color::Red),
     }
-    let lines = places.iter().map(|place| format!("{}: {}", place.place, text(place)));
-    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Describes a system's first problem with its counterexample, and the other problems briefly.

@@ -23,6 +23,9 @@ pub struct Deployment {
     pub regions: Regions,
     /// The TTL of the applications' leases, within [`TTL_MS`].
     pub ttl_ms: u64,
+    /// The server that leads first. The default is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<NodeId>,
 }
 
 /// The regions of a cluster. Either there are none, or each server is in exactly one.
@@ -44,6 +47,7 @@ impl Deployment {
         let mut placed: Vec<NodeId> = self.regions.servers().collect();
         placed.sort_unstable();
         (self.regions.is_empty() || placed == nodes)
+            && self.leader.is_none_or(|leader| nodes.contains(&leader))
             && TTL_MS.contains(&self.ttl_ms)
             && self.regions.longest_round_trip().as_millis() <= ROUND_TRIP_MS_MAX.into()
     }

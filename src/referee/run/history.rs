@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::deployment::Regions;
 use super::faults::actions::ActionName;
+use super::noticed::Noticed;
 use super::registers::{CasResult, ReadResult, RegisterKey};
 use super::watched::WatcherEvent;
 
@@ -38,13 +39,6 @@ pub struct Header {
     /// Number of concurrent processes. After an unknown outcome, a client adds this to its process
     /// number.
     pub concurrency: u64,
-}
-
-impl Header {
-    /// Returns the node beside which a client process runs, wherever it sends its requests.
-    pub fn home_of(&self, process: u64) -> NodeId {
-        self.nodes[(process % self.nodes.len() as u64) as usize]
-    }
 }
 
 /// One event, which is one line after the header.
@@ -127,6 +121,8 @@ pub enum Process {
     Watcher(u64),
     /// A fenced resource in the referee's memory. It decides and records each write atomically.
     Resource,
+    /// The applications, whose requests are not in the history.
+    Application,
 }
 
 /// Part of the cluster that a node was in.
@@ -253,6 +249,7 @@ pub enum Operation {
         greatest: Option<String>,
     },
     Watched(WatcherEvent),
+    Noticed(Noticed),
     /// Beginning or end of a fault.
     Fault(FaultEvent),
     /// The peers that each node reached after a partition began or healed.
@@ -315,6 +312,7 @@ impl Operation {
             | Operation::Fault(_)
             | Operation::Probe { .. }
             | Operation::Stall { .. }
+            | Operation::Noticed(_)
             | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => ObjectKey::Other,
@@ -346,6 +344,7 @@ impl Operation {
             | Operation::Conflicts { .. }
             | Operation::Probe { .. }
             | Operation::Stall { .. }
+            | Operation::Noticed(_)
             | Operation::End => true,
             // A keep-alive without a response may still have renewed the lease.
             Operation::Register { .. }
@@ -569,6 +568,7 @@ impl Serialize for Process {
             Process::Observer => serializer.serialize_str("observer"),
             Process::Watcher(id) => serializer.collect_str(&format_args!("watcher-{id}")),
             Process::Resource => serializer.serialize_str("resource"),
+            Process::Application => serializer.serialize_str("application"),
         }
     }
 }
@@ -590,6 +590,7 @@ impl<'de> Deserialize<'de> for Process {
             "nemesis" => Ok(Process::Nemesis),
             "observer" => Ok(Process::Observer),
             "resource" => Ok(Process::Resource),
+            "application" => Ok(Process::Application),
             _ => watcher().ok_or_else(|| {
                 serde::de::Error::custom(format!("{word:?} is not a valid process"))
             }),

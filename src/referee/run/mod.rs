@@ -3,8 +3,8 @@
 //! - [`system`]: the interface for sending operations to a system and injecting faults
 //! - [`runner`]: drives the run, with its [`workload`] and its [`faults`]
 //! - [`scenario`]: a file that plans the faults, and describes the [`deployment`]
-//! - [`history`]: the recorded events, with [`watched`] for watch events and [`leases`] for lease
-//!   lifetimes
+//! - [`history`]: the recorded events, with [`watched`] for watches, [`noticed`] for applications,
+//!   and [`leases`] for lease lifetimes
 //! - [`registers`]: the keys and results of `lin-kv` in a history
 //! - [`toml_file`]: reads the files that describe a scenario or a system
 //! - [`finished`], [`facts`]: a finished run, which is the input of the analysis
@@ -15,6 +15,7 @@ pub mod faults;
 pub mod finished;
 pub mod history;
 pub mod leases;
+pub mod noticed;
 pub mod registers;
 pub mod runner;
 pub mod scenario;

@@ -17,7 +17,6 @@ use super::faults::schedule::Schedule;
 use super::finished::Bounds;
 use super::history::{HISTORY_FORMAT, Header, HistoryEvent, Operation};
 use super::system::{Capabilities, Running, System};
-use super::workload::applications::{ELECTION, SERVICE, run_application};
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
@@ -131,7 +130,7 @@ async fn start(
     plan: &FaultPlan,
     nodes: usize,
 ) -> anyhow::Result<Box<dyn Running>> {
-    let running = system.start(nodes, plan.seed).await?;
+    let running = system.start_led_by(plan.first_leader(), nodes, plan.seed).await?;
     let latency = plan.regions().latency();
     if !latency.is_empty() {
         // Figures without the latency would not be comparable with those of other systems.
@@ -206,7 +205,7 @@ async fn run_phases(
     tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
-    let RunClients { random, writing, holding, reading, applications } =
+    let RunClients { random, writing, holding, reading } =
         clients::create_clients(context, capabilities);
     let clients = random.len();
     for caller in holding {
@@ -218,14 +217,10 @@ async fn run_phases(
             end,
         ));
     }
-    let mut held = UsedKeys::default();
-    if let Some(ttl) = context.settings.application_ttl {
-        for (role, caller) in applications {
-            tasks.applications.spawn(run_application(context.clone(), caller, role, ttl, end));
-            held.names.insert(ELECTION.to_owned());
-            held.groups.insert(SERVICE.to_owned());
-        }
-    }
+    let host = context.clone();
+    tasks
+        .applications
+        .spawn(async move { host.running.run_applications(host.clone(), host.instant(end)).await });
     let (finish, finished) = watch::channel(false);
     if capabilities.watch {
         for settings in watchers::for_nodes(&context.running.nodes(), holders::PREFIX) {
@@ -266,6 +261,7 @@ async fn run_phases(
     lifted.map_err(nemesis)?;
 
     let mut callers = Vec::new();
+    let mut held = UsedKeys::default();
     while let Some(done) = tasks.clients.join_next().await {
         callers.push(done.map_err(|reason| RunnerError::Died { system: name(), reason })?);
     }

@@ -1,6 +1,7 @@
 //! The interface to a system under test, for sending operations and injecting faults.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,6 +14,7 @@ use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
 use super::faults::kinds::FaultChoice;
 use super::history::{Conflict, OpFailure, Operation, View};
+use super::noticed::ApplicationHost;
 use super::watched::WatcherEvent;
 
 /// The peers that responded to a node's probes.
@@ -274,6 +276,15 @@ pub trait System: Send + Sync {
     }
     /// Starts nodes with the ids 1, 2, … and waits until they serve.
     async fn start(&self, nodes: usize, seed: u64) -> anyhow::Result<Box<dyn Running>>;
+    /// Starts the nodes so that this one is the first leader, if the system allows that choice.
+    async fn start_led_by(
+        &self,
+        _leader: NodeId,
+        nodes: usize,
+        seed: u64,
+    ) -> anyhow::Result<Box<dyn Running>> {
+        self.start(nodes, seed).await
+    }
 }
 
 /// The error of a node that exits when it is restarted, with its last message. Unlike other errors,
@@ -287,6 +298,8 @@ pub struct StartFailure(pub String);
 pub trait Running: Send + Sync {
     fn nodes(&self) -> Vec<NodeId>;
     fn client(&self, node: NodeId) -> Box<dyn SystemClient>;
+    /// Runs applications with the system's own client library until `end`, if it has any.
+    async fn run_applications(&self, _host: Arc<dyn ApplicationHost>, _end: Instant) {}
     /// Returns named details for the report, such as the program, its version and unusual settings.
     /// This is called at the end of a run, and an error aborts the run without a verdict.
     async fn facts(&self) -> anyhow::Result<Vec<Fact>> {

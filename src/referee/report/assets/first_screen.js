@@ -22,9 +22,9 @@ const clientOf = (owner) => {
 const withNoBreakUnits = (text) => text.replace(/(\d) (%|s\b|ms\b)/g, "$1\u00a0$2");
 
 /** Returns the cell of a figure: its value, and a note below it. */
-export function figureCell(measured, attributes) {
-  if (!measured) return html("td", attributes, html("span", { class: "aside" }, "not measured"));
-  return html("td", attributes, withNoBreakUnits(measured.value), html("small", {}, withNoBreakUnits(measured.note)));
+export function figureCell(measured) {
+  if (!measured) return html("td", {}, html("span", { class: "aside" }, "not measured"));
+  return html("td", {}, withNoBreakUnits(measured.value), html("small", {}, withNoBreakUnits(measured.note)));
 }
 
 export function showSummary() {
@@ -35,26 +35,26 @@ export function showSummary() {
   );
   byId("caveat").textContent = report.caveat;
   document.title = `Quorate: ${faults}`;
-  const heads = report.impact_columns.map(({ title, rule }) => html("th", { scope: "col", title: rule }, title));
-  byId("impact").append(
-    html("caption", {}, withNoBreakUnits(report.impact_caption)),
-    html("thead", {}, html("tr", {}, html("td", { colspan: 2 }), ...heads)),
-    ...report.systems.map(impactRows),
-  );
+  byId("impact").append(systemHeads(), html("tbody", {}, ...report.overview.map(overviewRow)));
+  byId("impact-caption").textContent = withNoBreakUnits(report.caption);
 }
 
-/** Returns a row for each region or side of a system. */
-function impactRows({ name, impact }) {
-  const rows = impact.map(({ place, cells }, nth) =>
-    html(
-      "tr",
-      {},
-      nth ? null : html("th", { scope: "rowgroup", rowspan: impact.length }, name),
-      html("th", { scope: "row" }, place),
-      ...cells.map((cell, at) => figureCell(cell, { "data-title": report.impact_columns[at].title })),
-    ),
+/** Returns a row of the systems' names, which break at their hyphens and not inside a word. */
+export function systemHeads() {
+  const breakable = (name) => name.split(/(?<=-)/).flatMap((part, at) => (at ? [html("wbr"), part] : [part]));
+  const heads = report.systems.map((system) => html("th", { scope: "col" }, ...breakable(system.name)));
+  return html("thead", {}, html("tr", {}, html("td"), ...heads));
+}
+
+function overviewRow({ topic, title, rule, cells }, at) {
+  const beginsTopic = topic !== report.overview[at - 1]?.topic;
+  const cellOf = (cell) => (cell ? html("td", { class: cell.rating }, withNoBreakUnits(cell.text)) : figureCell(null));
+  return html(
+    "tr",
+    { class: beginsTopic ? "topic" : "" },
+    html("th", { scope: "row", title: rule }, html("b", {}, beginsTopic ? topic : ""), title),
+    ...cells.map(cellOf),
   );
-  return html("tbody", { "data-system": name }, ...rows);
 }
 
 const cutsOf = (system) => feltFaults(system).filter((fault) => fault.cut.length);

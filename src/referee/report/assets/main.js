@@ -5,7 +5,7 @@ import { chartView, report } from "./data.js";
 import { setUpNames, showSummary } from "./first_screen.js";
 import { showProblems } from "./problems.js";
 import { copyButton, setUpAnomalies } from "./anomalies.js";
-import { showFigureTable, showKeptCounts, showPromiseTable, showSystemCards } from "./verdicts.js";
+import { showFigureTable, showClaims, showPromiseTable, showSystemCards } from "./verdicts.js";
 import { drawCharts, hideTooltip, setUpPointer, showRange, zoom } from "./chart_frame.js";
 import {
   addAvailabilityCharts,
@@ -87,7 +87,7 @@ function setUpControls() {
 showSummary();
 showProblems();
 setUpNames();
-showKeptCounts();
+showClaims();
 showPromiseTable();
 showSystemCards();
 showFigureTable();

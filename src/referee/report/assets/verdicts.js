@@ -3,7 +3,7 @@
 import { byId, html } from "../../../web/dom.js";
 import { plural } from "../../../web/format.js";
 import { isCompact, isTeachingModel, report } from "./data.js";
-import { figureCell } from "./first_screen.js";
+import { figureCell, systemHeads } from "./first_screen.js";
 import { anomalyCount, filterAnomalies } from "./anomalies.js";
 
 /** The symbol and label for each state of a guarantee, in the order of the legend. */
@@ -23,19 +23,18 @@ function stateOf({ promised, tested, verdict }) {
 
 const markOf = (state) => html("span", { class: `mark ${state}`, "aria-hidden": "true" }, STATES[state][0]);
 
-/** Shows how many guarantees held in each system. This is visible while the section is closed. */
-export function showKeptCounts() {
-  const kept = (name, verdict, text) =>
+/** Shows on the first screen what each system claims, and whether that held. */
+export function showClaims() {
+  const paragraph = ({ name, verdict, claims, kept }) =>
     html(
-      "span",
-      { class: `kept ${verdict}`, "data-system": name, "data-verdict": verdict },
+      "p",
+      { "data-system": name, "data-verdict": verdict },
       html("b", {}, name),
-      ` ${text}`,
+      ` ${claims} `,
+      kept && html("span", { class: `kept ${verdict}` }, `These claims: ${kept}`),
     );
-  byId("kept").append(
-    ...report.systems.map((system) => kept(system.name, system.verdict, system.kept)),
-    ...report.skipped.map((system) => kept(system.system, "skipped", "not run")),
-  );
+  const skipped = report.skipped.map(({ system }) => ({ name: system, verdict: "skipped", claims: "was not run.", kept: "" }));
+  byId("kept").append(...[...report.systems, ...skipped].map(paragraph));
   if (isCompact) document.documentElement.classList.add("compact");
 }
 
@@ -103,13 +102,6 @@ function promiseCell(system, promise) {
   return html("td", { "data-system": system.name, "data-promise": id, "data-verdict": verdict }, button);
 }
 
-/** Returns a row of the systems' names, which break at their hyphens and not inside a word. */
-function systemHeads() {
-  const breakable = (name) => name.split(/(?<=-)/).flatMap((part, at) => (at ? [html("wbr"), part] : [part]));
-  const heads = report.systems.map((system) => html("th", { scope: "col" }, ...breakable(system.name)));
-  return html("thead", {}, html("tr", {}, html("td"), ...heads));
-}
-
 export function showPromiseTable() {
   const rows = report.rows.map(([id, title]) => {
     const promises = report.systems.map((system) => system.promises.find((promise) => promise.id === id));
@@ -130,7 +122,7 @@ export function showPromiseTable() {
 }
 
 export function showFigureTable() {
-  const rows = report.figures.map(({ title, rule, values }) =>
+  const rows = [...report.place_figures, ...report.figures].map(({ title, rule, values }) =>
     html(
       "tr",
       {},
@@ -139,5 +131,5 @@ export function showFigureTable() {
     ),
   );
   byId("figures").append(systemHeads(), html("tbody", {}, ...rows));
-  byId("definitions").append(...report.impact_columns.flatMap(({ title, rule }) => [html("dt", {}, title), html("dd", {}, rule)]));
+  byId("definitions").append(...report.overview.flatMap(({ title, rule }) => [html("dt", {}, title), html("dd", {}, rule)]));
 }

@@ -44,18 +44,11 @@ pub struct ActiveFaults {
     running: BTreeSet<NodeId>,
     /// Nodes that failed to restart after a fault.
     failed: BTreeSet<NodeId>,
-    begun: u64,
 }
 
 impl ActiveFaults {
     pub fn new(nodes: Vec<NodeId>) -> Self {
-        Self {
-            nodes,
-            by_id: BTreeMap::new(),
-            running: BTreeSet::new(),
-            failed: BTreeSet::new(),
-            begun: 0,
-        }
+        Self { nodes, by_id: BTreeMap::new(), running: BTreeSet::new(), failed: BTreeSet::new() }
     }
 
     pub fn nodes(&self) -> &[NodeId] {
@@ -64,12 +57,6 @@ impl ActiveFaults {
 
     pub fn begin(&mut self, fault: &Fault) {
         self.by_id.insert(fault.id, fault.clone());
-        self.begun += 1;
-    }
-
-    /// Returns the number of faults that have begun, including those that have ended.
-    pub fn begun(&self) -> u64 {
-        self.begun
     }
 
     pub fn end(&mut self, id: u64) {

@@ -173,6 +173,7 @@ impl Injection<'_> {
         run.active_faults().begin(fault);
         let ActionOutcome { state, detail, .. } = execute::begin(run, fault).await?;
         self.record(true, state, &detail);
+        run.fault_began.send_replace(());
         let active = run.active_faults().clone();
         run.contest().began(fault, &active, run.now());
         if fault.action.name() == ActionName::Partition {

@@ -116,6 +116,11 @@ impl FaultPlan {
         self.deployment.as_ref().map(|deployment| deployment.regions.clone()).unwrap_or_default()
     }
 
+    /// Returns the server that should lead when a run begins.
+    pub fn first_leader(&self) -> NodeId {
+        self.deployment.as_ref().and_then(|deployment| deployment.leader).unwrap_or(1)
+    }
+
     /// Returns the actions that a system has to support. Latency needs the same support as a delay.
     pub fn actions(&self) -> Vec<ActionName> {
         let latency = (!self.regions().latency().is_empty()).then_some(ActionName::Delay);

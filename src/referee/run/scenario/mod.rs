@@ -21,9 +21,10 @@ use super::faults::plan::FaultPlan;
 use super::toml_file::{self, Mistake};
 
 /// The name and the file of each built-in scenario.
-pub const SCENARIOS: [(&str, &str); 4] = [
+pub const SCENARIOS: [(&str, &str); 5] = [
     ("two-regions", include_str!("files/two-regions.toml")),
     ("three-regions", include_str!("files/three-regions.toml")),
+    ("broken-link", include_str!("files/broken-link.toml")),
     ("rolling-restart", include_str!("files/rolling-restart.toml")),
     ("power-failure", include_str!("files/power-failure.toml")),
 ];
@@ -39,6 +40,7 @@ struct ScenarioFile {
     #[serde(default)]
     round_trip_ms: BTreeMap<Spanned<String>, RoundTrips>,
     ttl_ms: Option<Spanned<u64>>,
+    leader: Option<Spanned<toml::Value>>,
     #[serde(default)]
     steps: Vec<Spanned<String>>,
 }
@@ -72,6 +74,7 @@ impl ScenarioFile {
     fn compile(self, seed: u64) -> Result<FaultPlan, Mistake> {
         let count = self.count_servers()?;
         let regions = self.regions(count)?;
+        let leader = self.leader(count, &regions)?;
         let ttl_ms = match self.ttl_ms {
             None => DEFAULT_TTL_MS,
             Some(ttl_ms) if TTL_MS.contains(ttl_ms.get_ref()) => ttl_ms.into_inner(),
@@ -82,8 +85,25 @@ impl ScenarioFile {
         };
 
         let (faults, length_ms) = steps::compile(&self.steps, count, &regions, ttl_ms)?;
-        let deployment = Some(Deployment { regions, ttl_ms });
+        let deployment = Some(Deployment { regions, ttl_ms, leader });
         Ok(FaultPlan { seed, nodes: count as usize, length_ms, faults, deployment })
+    }
+
+    /// Returns the server that the key `leader` names. A region stands for its first server.
+    fn leader(&self, count: NodeId, regions: &Regions) -> Result<Option<NodeId>, Mistake> {
+        let Some(leader) = &self.leader else { return Ok(None) };
+        let server = match leader.get_ref() {
+            toml::Value::Integer(id) if (1..=count as i64).contains(id) => Ok(*id as NodeId),
+            toml::Value::String(name) if name.parse::<NodeId>().is_err() => {
+                let names = Vec::from_iter(regions.0.iter().map(|region| &region.name));
+                let region = regions.0.iter().find(|region| region.name == *name);
+                region.map(|it| it.servers[0]).ok_or_else(|| unknown_word("region", name, &names))
+            }
+            _ => Err(format!(
+                "give a region in quotes, or a number from 1 to {count} without quotes"
+            )),
+        };
+        server.map(Some).map_err(|reason| (leader.span(), reason))
     }
 
     /// Returns the size of the cluster, whose servers have to be numbered 1, 2, and so on.

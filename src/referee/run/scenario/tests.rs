@@ -36,6 +36,17 @@ fn a_region_means_its_servers_wherever_the_leader_is() {
 }
 
 #[test]
+fn the_first_leader_is_a_server_or_the_first_server_of_a_region() {
+    let leader = |line: &str| {
+        let plan = FaultPlan::of_scenario(&format!("{REGIONS}{line}"), 1);
+        plan.map(|plan| plan.first_leader()).map_err(|error| error.to_string())
+    };
+    assert_eq!(["", "leader = 5", "leader = 'west'"].map(leader), [Ok(1), Ok(5), Ok(4)]);
+    assert!(leader("leader = 'wets'").unwrap_err().contains("did you mean west?"));
+    assert!(leader("leader = 6").unwrap_err().contains("from 1 to 5"));
+}
+
+#[test]
 fn the_two_directions_of_a_link_add_up_to_the_round_trip() {
     let latency = compile("").unwrap().regions().latency();
     assert_eq!((latency[&(1, 4)], latency[&(4, 1)], latency.len()), (36, 35, 12));

@@ -10,7 +10,6 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::applications::ApplicationRole;
 use super::contest::PlannedKind;
 use super::context::{ClientProcess, RunContext};
 use super::holders::{HolderStep, HoldingClient};
@@ -39,21 +38,13 @@ pub struct RunClients {
     pub holding: Vec<ClientProcess>,
     /// One client on each node for planned reads.
     pub reading: Vec<ClientProcess>,
-    /// One client on each node for each role, if the run has applications.
-    pub applications: Vec<(ApplicationRole, ClientProcess)>,
 }
 
-/// Returns the number of all [`RunClients`]. It is a multiple of the number of nodes, so a process
-/// keeps its home when its number is retired.
+/// Returns the number of all [`RunClients`].
 pub fn count_clients(run: &RunContext, capabilities: Capabilities) -> usize {
     let holders = usize::from(capabilities.leases);
-    let per_node = run.settings.clients_per_node + 2 + holders + roles(run, capabilities).len();
+    let per_node = run.settings.clients_per_node + 2 + holders;
     run.running.nodes().len() * per_node
-}
-
-fn roles(run: &RunContext, capabilities: Capabilities) -> &'static [ApplicationRole] {
-    let is_possible = capabilities.leases && capabilities.names && capabilities.groups;
-    if is_possible && run.settings.application_ttl.is_some() { &ApplicationRole::ALL } else { &[] }
 }
 
 pub fn create_clients(run: &RunContext, capabilities: Capabilities) -> RunClients {
@@ -68,10 +59,6 @@ pub fn create_clients(run: &RunContext, capabilities: Capabilities) -> RunClient
         writing: on_each_node(1),
         holding: on_each_node(usize::from(capabilities.leases)),
         reading: on_each_node(1),
-        applications: roles(run, capabilities)
-            .iter()
-            .flat_map(|role| on_each_node(1).into_iter().map(|caller| (*role, caller)))
-            .collect(),
     }
 }
 

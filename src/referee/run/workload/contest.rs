@@ -26,6 +26,8 @@ pub const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
 /// know of the second, even in a one-way partition.
 const HEAD_START: Duration = Duration::from_millis(100);
 const KEPT: usize = 3;
+/// The name that is registered before the first fault, and is never released.
+pub const FIRST_KEPT: &str = "kept-1-c";
 /// TTL of the lease that every other contested name has. The lease outlives the fault.
 const LEASE_TTL_MS: u64 = 3_000;
 const KEEP_PERIOD: Duration = Duration::from_millis(600);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::contest::Contest;
@@ -18,6 +19,7 @@ use crate::run::deployment::{DEFAULT_TTL_MS, Regions};
 use crate::run::faults::active::ActiveFaults;
 use crate::run::faults::plan::FaultPlan;
 use crate::run::history::{FailureCause, Operation, Process, Side};
+use crate::run::noticed::{ApplicationHost, Noticed};
 use crate::run::system::{Completion, Running, SystemClient};
 
 /// How long the referee waits beyond an operation's deadline for the client to return.
@@ -43,8 +45,8 @@ pub struct Settings {
     pub agree_within: Duration,
     /// Time allowed for a restart. It outlasts any fault that may keep a node from becoming ready.
     pub restart_within: Duration,
-    /// The TTL of the long-lived applications, or `None` for a run without them.
-    pub application_ttl: Option<Duration>,
+    /// The TTL of the applications' leases.
+    pub application_ttl: Duration,
 }
 
 impl Default for Settings {
@@ -56,7 +58,7 @@ impl Default for Settings {
             view_period: Duration::from_millis(250),
             agree_within: Duration::from_secs(10),
             restart_within: Duration::from_secs(30),
-            application_ttl: Some(Duration::from_millis(DEFAULT_TTL_MS)),
+            application_ttl: Duration::from_millis(DEFAULT_TTL_MS),
         }
     }
 }
@@ -68,6 +70,8 @@ pub struct RunContext {
     pub regions: Regions,
     /// Held while links or clocks are set.
     pub turn: tokio::sync::Mutex<()>,
+    /// Notified when a fault has taken effect.
+    pub fault_began: watch::Sender<()>,
     active_faults: Mutex<ActiveFaults>,
     /// Chooses the responses that a fault drops.
     rng: Mutex<Xoshiro256PlusPlus>,
@@ -102,6 +106,7 @@ impl RunContext {
             settings,
             regions: plan.regions(),
             turn,
+            fault_began: watch::Sender::default(),
             active_faults,
             rng,
             dropped,
@@ -211,6 +216,32 @@ impl RunContext {
         }
         self.recorder.complete(invoked, completion.clone());
         completion
+    }
+}
+
+impl ApplicationHost for RunContext {
+    fn ttl(&self) -> Duration {
+        self.settings.application_ttl
+    }
+
+    fn regions(&self) -> &Regions {
+        &self.regions
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.now()
+    }
+
+    fn is_linked(&self, one: NodeId, other: NodeId) -> bool {
+        self.active_faults().is_linked(one, other)
+    }
+
+    fn faults(&self) -> watch::Receiver<()> {
+        self.fault_began.subscribe()
+    }
+
+    fn record(&self, noticed: Noticed) {
+        self.recorder.application(noticed);
     }
 }
 

@@ -4,13 +4,11 @@
 //! - [`clients`]: the client processes and their timing
 //! - [`generator`], [`contest`], [`holders`]: random operations, operations that are planned around
 //!   faults, and the operations of lease holders
-//! - [`applications`]: a long-lived election and a long-lived service
 //! - [`lin_kv`]: the random requests for a system that has registers, paced by [`throttle`]
 //! - [`resources`]: the fenced resources that lease holders write to
 //! - [`observer`], [`watchers`]: read the local state of every node, and watch its changes
 //! - [`recorder`]: writes the history
 
-pub mod applications;
 pub mod clients;
 pub mod contest;
 pub mod context;

@@ -10,6 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::context::RunContext;
 use crate::run::history::{Conflict, FailureCause, Operation, Process, View};
+use crate::run::noticed::APPLICATION_PREFIX;
 use crate::run::system::Completion;
 
 const OBSERVATION_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -60,7 +61,8 @@ pub async fn wait_for_agreement(run: &Arc<RunContext>, min_wait: Duration) -> bo
         sleep(RETRY_PERIOD).await;
     }
     for (node, records) in conflicts {
-        if let Some(Some(records)) = records {
+        if let Some(Some(mut records)) = records {
+            records.retain(|record| !record.name.starts_with(APPLICATION_PREFIX));
             run.recorder.conflicts(node, run.side(node), records);
         }
     }
@@ -77,7 +79,9 @@ async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
     let pending =
         run.recorder.invoke(Process::Observer, node, run.side(node), &Operation::View(nothing));
     match run.running.view(node, Instant::now() + OBSERVATION_TIMEOUT).await {
-        Ok(view) => {
+        Ok(mut view) => {
+            view.names.retain(|name, _| !name.starts_with(APPLICATION_PREFIX));
+            view.groups.retain(|group, _| !group.starts_with(APPLICATION_PREFIX));
             run.recorder.complete(pending, Completion::Ok(Operation::View(view.clone())));
             Some(view)
         }

@@ -6,6 +6,7 @@ use quorate_api::NodeId;
 use tokio::time::Instant;
 
 use crate::run::history::{Conflict, EventKind, HistoryEvent, Operation, Process, Side};
+use crate::run::noticed::Noticed;
 use crate::run::system::Completion;
 use crate::run::watched::WatcherEvent;
 
@@ -95,6 +96,11 @@ impl Recorder {
         let process = Process::Watcher(watcher);
         let operation = Operation::Watched(event);
         self.add(|event| HistoryEvent { kind, process, operation, node: Some(node), ..event });
+    }
+
+    pub fn application(&self, noticed: Noticed) {
+        let process = Process::Application;
+        self.add(|event| HistoryEvent { process, operation: Operation::Noticed(noticed), ..event });
     }
 
     pub fn resource(&self, operation: Operation) {

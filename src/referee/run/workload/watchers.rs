@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::context::RunContext;
+use crate::run::noticed::is_of_applications;
 use crate::run::system::Watcher;
 use crate::run::watched::{QUIET, WatcherEvent};
 
@@ -135,11 +136,12 @@ impl RunWatcher {
                     (began + STREAM_TIME + STAGGER * self.settings.id as u32, leave())
                 }
             };
-            let (event, position) = tokio::select! {
+            let (mut event, position) = tokio::select! {
                 () = sleep_until(until) => (at_the_end, None),
                 Ok(()) = self.finish.changed() => continue,
                 event = stream.next() => event,
             };
+            let has_changes = remove_applications(&mut event);
             self.record(event.clone());
             self.position = position.or(self.position.take());
             match event {
@@ -154,7 +156,7 @@ impl RunWatcher {
                     return last_change.map(|_| event);
                 }
             }
-            if self.settings.slow {
+            if self.settings.slow && has_changes {
                 sleep(SLOW_READ_TIME).await;
             }
         }
@@ -163,6 +165,18 @@ impl RunWatcher {
     fn record(&self, event: WatcherEvent) {
         self.run.recorder.watcher(self.settings.id, self.node, event);
     }
+}
+
+/// Removes the entries of the applications, and returns whether any other is left. An emptied event
+/// is still recorded, because the checks must not mistake a busy stream for an idle one.
+fn remove_applications(event: &mut WatcherEvent) -> bool {
+    let (WatcherEvent::State { entries: list, .. } | WatcherEvent::Change { changes: list, .. }) =
+        event
+    else {
+        return false;
+    };
+    list.retain(|change| !is_of_applications(change));
+    !list.is_empty()
 }
 
 fn next_of(nodes: &[NodeId], after: NodeId) -> NodeId {

@@ -269,6 +269,7 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
         | Operation::Fault(_)
         | Operation::Probe { .. }
         | Operation::Stall { .. }
+        | Operation::Noticed(_)
         | Operation::End
         | Operation::View(_)
         | Operation::Read { .. }

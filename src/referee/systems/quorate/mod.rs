@@ -6,7 +6,10 @@
 //! - [`power`]: the heavy writes before a power failure
 //! - [`client`]: the referee's operations
 //! - [`watch`]: the referee's watches
+//! - [`applications`]: locks and a service with the client library, behind [`application_network`]
 
+mod application_network;
+mod applications;
 pub mod client;
 mod members;
 mod node;
@@ -25,6 +28,7 @@ use quorate_client::{Call, CallOptions, ServerClient};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use self::applications::Applications;
 use self::client::{ConsistencyOptions, RegistryClient};
 use self::node::Node;
 use super::environment::create_dir;
@@ -33,6 +37,7 @@ use super::{TestEnvironment, disk, lock, network};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
+use crate::run::noticed::ApplicationHost;
 use crate::run::system::{
     Capabilities, CorruptionOutcome, Guarantees, Reach, Running, StartFailure, System,
     SystemClient, Watcher,
@@ -116,11 +121,15 @@ pub(super) struct Quorate {
 }
 
 impl Quorate {
-    fn start_nodes(&self, count: usize) -> anyhow::Result<Cluster> {
+    fn start_nodes(&self, leader: NodeId, count: usize) -> anyhow::Result<Cluster> {
         create_dir(&self.environment.dir)?;
         let addrs =
             self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
-        let seeds = addrs.values().map(|at| at[1].to_string()).collect::<Vec<_>>().join(",");
+        // The first seed becomes member 1, and leads first. A transfer would distort the run,
+        // because a leader that an operator has chosen does not hand over for a minute.
+        let mut addrs = Vec::from_iter(addrs);
+        addrs.swap(0, leader as usize - 1);
+        let seeds = addrs.iter().map(|(_, at)| at[1].to_string()).collect::<Vec<_>>().join(",");
         let mut flags = self.flags.clone();
         flags.push("--enable-faults".to_owned());
         let mut cluster = Cluster {
@@ -132,8 +141,9 @@ impl Quorate {
             disk_faults: Mutex::default(),
             links: tokio::sync::Mutex::default(),
         };
-        for (id, at) in addrs {
-            let node = Node::new(id, (at[0], at[1]), &seeds, flags.clone(), &self.environment)?;
+        for (member, (id, at)) in (1..).zip(addrs) {
+            let node =
+                Node::new(id, member, (at[0], at[1]), &seeds, flags.clone(), &self.environment)?;
             node.start(&self.environment)?;
             cluster.nodes.insert(id, node);
         }
@@ -169,14 +179,23 @@ impl System for Quorate {
         }
     }
 
-    async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
+    async fn start(&self, nodes: usize, seed: u64) -> anyhow::Result<Box<dyn Running>> {
+        self.start_led_by(1, nodes, seed).await
+    }
+
+    async fn start_led_by(
+        &self,
+        leader: NodeId,
+        nodes: usize,
+        _seed: u64,
+    ) -> anyhow::Result<Box<dyn Running>> {
         let mut starts = 0;
         loop {
             starts += 1;
             if let Some(network) = &self.environment.network {
                 network.set(&BrokenLinks::default()).await?;
             }
-            let cluster = self.start_nodes(nodes)?;
+            let cluster = self.start_nodes(leader, nodes)?;
             match cluster.wait_until_ready().await {
                 Ok(()) => return Ok(Box::new(cluster)),
                 Err(error) if starts == STARTS_MAX || !is_port_taken(&error.to_string()) => {
@@ -352,6 +371,20 @@ impl Running for Cluster {
             self.mode,
             self.consistency_options,
         ))
+    }
+
+    async fn run_applications(&self, run: Arc<dyn ApplicationHost>, end: Instant) {
+        let ConsistencyOptions { consistency, acks } = self.consistency_options;
+        let beside = |home: &NodeId| Applications {
+            run: run.clone(),
+            home: *home,
+            addresses: self.nodes.iter().map(|(id, node)| (*id, node.http)).collect(),
+            mode: self.mode,
+            options: CallOptions { consistency, acks, ..CallOptions::default() },
+        };
+        JoinSet::from_iter(self.nodes.keys().map(|home| beside(home).run_until(end)))
+            .join_all()
+            .await;
     }
 
     async fn leader(&self) -> Option<NodeId> {

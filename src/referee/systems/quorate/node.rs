@@ -21,7 +21,7 @@ pub(super) struct Node {
     number: NodeId,
     pub http: SocketAddr,
     peer: SocketAddr,
-    /// The id of the current member. The cluster derives it from the member's name.
+    /// The id of the current member. The first members are numbered in the order of the seeds.
     member: Mutex<NodeId>,
     /// The directory for the data of all members.
     dir: PathBuf,
@@ -37,6 +37,7 @@ impl Node {
     /// Creates a node of a new cluster, not started yet. `seeds` lists all nodes of the cluster.
     pub fn new(
         number: NodeId,
+        member: NodeId,
         (http, peer): (SocketAddr, SocketAddr),
         seeds: &str,
         flags: Vec<String>,
@@ -69,7 +70,7 @@ impl Node {
             number,
             http,
             peer,
-            member: Mutex::new(number),
+            member: Mutex::new(member),
             dir,
             caller: Arc::new(ServerClient::new(&format!("http://{http}"))?),
             process: ServerProcess::new(config),

@@ -1,0 +1,163 @@
+//! Applications that use the Rust client library, and record what they notice.
+//!
+//! Beside each server run a writer, a reader, a candidate for each lock, two instances of a
+//! service, and a local copy of that service. Each has a client of its own that knows all servers.
+//! They are on their server's side of a partition, but they outlive its process.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::{Meta, Mode, NodeId};
+use quorate_client::{CallOptions, Client, Election, Group, HeldMembership};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::application_network::ApplicationNetwork;
+use crate::run::noticed::{
+    APPLICATION_PREFIX, ApplicationEvent, ApplicationHost, Noticed, RequestKind,
+};
+
+/// The pause before an application repeats something at which the library has given up.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// The time in which a lock's first holder is unopposed, in addition to four round trips.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// The pause between two requests of the writer or the reader.
+const REQUEST_PAUSE: Duration = Duration::from_millis(200);
+/// A request is overdue after this time, or after four round trips if that is longer.
+const OVERDUE_MIN: Duration = Duration::from_millis(500);
+
+/// The applications beside one server.
+pub struct Applications {
+    pub run: Arc<dyn ApplicationHost>,
+    pub home: NodeId,
+    pub addresses: BTreeMap<NodeId, SocketAddr>,
+    pub mode: Mode,
+    pub options: CallOptions,
+}
+
+impl Applications {
+    pub async fn run_until(self, end: Instant) {
+        self.record(ApplicationEvent::Started { ttl_ms: self.run.ttl().as_millis() as u64 });
+        let locks = join_all(self.addresses.keys().copied().map(|lock| self.compete(lock)));
+        let writes = self.keep_requesting(RequestKind::Write);
+        let reads = self.keep_requesting(RequestKind::Read);
+        let all = async { tokio::join!(locks, writes, reads, self.serve(), self.look_up()) };
+        let _ = timeout_at(end, all).await;
+        self.record(ApplicationEvent::Stopped);
+    }
+
+    /// Repeats a request, and records each time that it takes too long.
+    async fn keep_requesting(&self, request: RequestKind) {
+        let client = self.client();
+        let overdue = OVERDUE_MIN.max(4 * self.run.regions().longest_round_trip());
+        loop {
+            let since = self.run.elapsed().as_nanos() as u64;
+            let mut retrying = pin!(async {
+                while self.send(&client, request).await.is_none() {
+                    sleep(REQUEST_PAUSE).await;
+                }
+            });
+            if timeout(overdue, &mut retrying).await.is_err() {
+                self.record(ApplicationEvent::Blocked { request, since });
+                retrying.await;
+                self.record(ApplicationEvent::Unblocked { request });
+            }
+            sleep(REQUEST_PAUSE).await;
+        }
+    }
+
+    /// Returns `None` if the request has failed.
+    async fn send(&self, client: &Client, request: RequestKind) -> Option<()> {
+        let name = format!("{APPLICATION_PREFIX}data-{}", self.home);
+        if request == RequestKind::Read {
+            return client.whereis(name).await.ok().map(drop);
+        }
+        let meta = format!(r#"{{"at":{}}}"#, self.run.elapsed().as_millis());
+        let write = client.register(name, "writer").meta(meta).action().expect("it is valid");
+        let acks = client.execute(&write).await.ok()?.provenance.acks;
+        acks.is_none_or(|(have, wanted)| have >= wanted).then_some(())
+    }
+
+    /// Competes for a lock. One lock begins beside each server, because the effect of a fault
+    /// depends on the side of the holder.
+    async fn compete(&self, lock: NodeId) {
+        if lock != self.home {
+            sleep(HEAD_START + 4 * self.run.regions().longest_round_trip()).await;
+        }
+        let name = format!("{APPLICATION_PREFIX}lock-{lock}");
+        let election = Election::new(&self.client(), name, format!("candidate-{}", self.home));
+        let election = election.expect("the names are valid").ttl(self.run.ttl());
+        loop {
+            let Ok(held) = election.campaign().await else {
+                sleep(RETRY_PAUSE).await;
+                continue;
+            };
+            self.record(ApplicationEvent::LockAcquired { lock });
+            held.lost().await;
+            self.record(ApplicationEvent::LockLost { lock });
+        }
+    }
+
+    /// Keeps one instance running. Whenever a fault has begun, the other instance crashes, and a
+    /// new one replaces it.
+    async fn serve(&self) {
+        let mut faults = self.run.faults();
+        let _steady = self.start_instance(&format!("steady-{}", self.home), false).await;
+        for number in 0_u64.. {
+            let instance = format!("instance-{}-{number}", self.home);
+            let _membership = self.start_instance(&instance, number > 0).await;
+            // An instance that had to wait through several faults still gets time to be listed.
+            if number > 0 {
+                faults.mark_unchanged();
+            }
+            faults.changed().await.expect("the run has the sender");
+            self.record(ApplicationEvent::InstanceCrashed { instance });
+        }
+    }
+
+    async fn start_instance(&self, instance: &str, in_fault: bool) -> HeldMembership {
+        self.record(ApplicationEvent::InstanceStarted { instance: instance.to_owned(), in_fault });
+        let service = self.service();
+        loop {
+            match service.try_join(instance, Meta::empty(), self.run.ttl()).await {
+                Ok(membership) => return membership,
+                Err(_) => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    async fn look_up(&self) {
+        loop {
+            let mut copy = self.service().local_copy();
+            while let Ok(entries) = copy.changed().await {
+                let instances = entries.iter().map(|it| it.holder_text().to_owned()).collect();
+                self.record(ApplicationEvent::Listed { instances });
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn service(&self) -> Group {
+        Group::new(&self.client(), format!("{APPLICATION_PREFIX}service"))
+            .expect("the name is valid")
+    }
+
+    /// Returns a new client, which tries the nearest servers first.
+    fn client(&self) -> Client {
+        let Self { run, home, .. } = self;
+        let mut servers = Vec::from_iter(&self.addresses);
+        servers.sort_by_key(|(node, _)| (run.regions().round_trip_ms(*home, **node), *node < home));
+        let builder = Client::builder()
+            .endpoints(servers.iter().map(|(_, address)| format!("http://{address}")))
+            .mode(self.mode)
+            .env(Arc::new(ApplicationNetwork::new(run, *home, &self.addresses)));
+        builder.build().expect("the URLs are valid").with_options(self.options.clone())
+    }
+
+    fn record(&self, event: ApplicationEvent) {
+        self.run.record(Noticed { home: self.home, event });
+    }
+}
