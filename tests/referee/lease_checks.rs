@@ -203,3 +203,20 @@ fn a_client_is_certain_only_while_its_lease_is_known_to_be_alive() {
         ["x: a and b were both sure that they owned the name from 2.000 s to 2.990 s"]
     );
 }
+
+#[test]
+fn keep_alives_after_a_partition_do_not_oblige_a_server_to_have_shown_the_entry_during_it() {
+    // The lease begins during an earlier fault, so none of its first keep-alives counts.
+    let mut log = held();
+    log.fault("pause", 0.0, 100.0, Vec::new(), vec![5], FaultState::Installed);
+    log.partition(2_000.0, 6_000.0);
+    for at in (1_000..14_000).step_by(500).map(f64::from) {
+        log.ok(0, 1, Whole, at, at + 5.0, alive("a"));
+        let is_hidden = (4_000.0..6_500.0).contains(&at);
+        log.view(3, at, if is_hidden { &[] } else { &[("x", "a", "1")] });
+    }
+    let found = ap(log);
+    for id in ["nothing-lost", "nothing-resurrected"] {
+        assert_ne!(verdict(&found, id), Violated, "{id}");
+    }
+}

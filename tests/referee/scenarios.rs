@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quorate_referee::internals::systems::disk;
 use quorate_referee::{SCENARIOS, network, write_report};
-use serde_json::Value;
+use serde_json::{Value, json};
 use test_support::{skipped, temporary};
 
 use crate::comparison::compare_in_child;
@@ -160,4 +160,33 @@ fn both_modes_pass_an_even_split_and_a_restart_without_a_majority() {
         steps = ['4s cut east', '9s heal', '14s kill all', '16s restart 1', '19s restart all']";
     std::fs::write(&file, text).unwrap();
     run(file.to_str().unwrap(), &[]);
+}
+
+#[test]
+#[ignore = "long: six comparisons"]
+fn both_modes_pass_a_slow_link_together_with_another_fault() {
+    let links = [[1, 3], [3, 1], [2, 3], [3, 2]];
+    let server = json!({ "nodes": [1] });
+    for (kind, target) in
+        [("cut", &json!({ "links": links })), ("kill", &server), ("pause", &server)]
+    {
+        // The delay outlasts the run, or ends in the middle of the other fault.
+        for delay_until in [None, Some(7_000)] {
+            let faults = json!([
+                { "id": 1, "group": 1, "kind": "delay", "at_ms": 0, "until_ms": delay_until,
+                  "action": { "delay": { "links": links, "ms": 35 } } },
+                { "id": 2, "group": 2, "kind": kind, "at_ms": 4_000, "until_ms": 10_000,
+                  "action": { kind: target } },
+            ]);
+            let schedule = json!({
+                "format": 3, "seed": 1, "nodes": [1, 2, 3], "length_ms": 20_000, "faults": faults,
+            });
+            let dir = temporary();
+            let file = dir.path().join("schedule.json");
+            std::fs::write(&file, schedule.to_string()).unwrap();
+            let args = ["--rate", "60", "--schedule", file.to_str().unwrap()];
+            let (code, _, printed) = compare_in_child(&dir.path().join("run"), &args);
+            assert_eq!(code, Some(0), "{schedule}: {printed}");
+        }
+    }
 }

@@ -492,7 +492,8 @@ fn known_alive_until(
 ) -> u64 {
     let mut until: Option<u64> = None;
     for proof in &lease.proofs {
-        if until.is_some_and(|until| proof.acked > until) {
+        // A keep-alive says nothing about the time before it, even if it is the first that counts.
+        if proof.acked > until.unwrap_or(lease.proofs[0].sent + lease.ttl_ns) {
             break;
         }
         let lasts = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
