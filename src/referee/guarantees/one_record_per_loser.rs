@@ -7,6 +7,7 @@ use quorate_api::NodeId;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
+use crate::analysis::horizons::was_killed;
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
 use crate::analysis::observations::{EntryHistory, Observations, Shown};
 use crate::analysis::propagation::Propagation;
@@ -194,8 +195,10 @@ fn untested_reason(timeline: &Timeline) -> Option<String> {
     let parts =
         |fault: &&RecordedFault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS);
     let parted = faults.all.iter().filter(parts).map(|partition| partition.begin.from).max();
-    let kills_all = faults.felt().filter(|fault| fault.kills() && fault.nodes.len() >= nodes.len());
-    match (parted, kills_all.map(|fault| fault.begin.from).max()) {
+    // Several overlapping faults can kill all servers between them.
+    let are_all_dead =
+        |at: &u64| nodes.iter().all(|node| was_killed(timeline, *node, Span::at(*at)));
+    match (parted, faults.felt().map(|fault| fault.begin.from).filter(are_all_dead).max()) {
         (None, _) => {
             Some("no partition kept two servers from learning of each other's names".to_owned())
         }

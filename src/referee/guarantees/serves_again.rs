@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::NodeId;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
-use crate::analysis::faults::{Span, ns};
+use crate::analysis::connectivity;
+use crate::analysis::faults::{Span, TRIED_NS, ns};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
@@ -79,6 +80,10 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     }
     let violations = failed_starts(timeline).chain(found.into_values());
     let mut result = GuaranteeResult::new(called.len(), violations.collect());
+    let periods = connectivity::periods(timeline);
+    if periods.iter().all(|(span, state)| !state.faults.is_empty() || span.len() < TRIED_NS) {
+        result.untested_reason = Some("some fault was active throughout the run".to_owned());
+    }
     let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
     result.doubt =
         at_end.map(|(id, outage)| format!("the last {} failed", describe(timeline, *id, outage)));
