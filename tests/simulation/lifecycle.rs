@@ -374,6 +374,10 @@ impl Operator {
         faults.begin(Fault { trigger: Some(Trigger::Membership), ..fault }).await;
         sleep(Duration::from_millis(pick(&mut self.random, &[0, 300, 2_000, 6_000]))).await;
         faults.end_all();
+        // A newcomer exits if it cannot store its id, and asks its operator to make room.
+        if matches!(fault.disruption, Disruption::FillDisk(_)) {
+            self.start(*self.servers.last().unwrap());
+        }
     }
 
     async fn leaders_status(&self) -> Option<ClusterStatus> {
