@@ -10,7 +10,9 @@ use quorate_referee::{Capabilities, EventKind, FinishedRun, RunSet, analyse, che
 use serde_json::json;
 
 use crate::analysis::{ap, cp, verdict};
-use crate::history_builder::{CP, Log, PLAIN, join, members, register, taken, unregister, whereis};
+use crate::history_builder::{
+    CP, Log, PLAIN, between, join, members, register, taken, unregister, whereis,
+};
 use crate::report::{comparison, data_in, page_and_json};
 
 // --- sides of a partition
@@ -236,4 +238,14 @@ fn the_worst_verdict_wins() {
     let mut run = required(small_clean_run(), &["kill"]);
     run.bounds.convergence = Duration::from_secs(1);
     assert_eq!(analyse(&run).verdict, Unknown);
+}
+
+#[test]
+fn a_write_behind_an_unconfirmed_partition_is_no_violation() {
+    for (state, expected) in [(Installed, Violated), (Indeterminate, Unknown)] {
+        let mut log = Log::default();
+        log.fault("halves", 1_000.0, 5_000.0, between(&[1, 2], &[3, 4, 5]), Vec::new(), state);
+        log.ok(1, 1, Minority, 2_000.0, 2_001.0, register("x", "a", "1"));
+        assert_eq!(verdict(&cp(log), "minority-refuses"), expected);
+    }
 }

@@ -5,7 +5,7 @@ use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::Side;
+use crate::run::history::{FaultState, Side};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::MinorityRefuses,
@@ -37,7 +37,11 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         {
             continue;
         }
-        if op.node.is_some_and(|node| can_forward(timeline, node, op.invoked)) {
+        // A partition that the probes did not confirm may have left the node its majority.
+        let is_unconfirmed = timeline.faults.felt().any(|fault| {
+            fault.state == FaultState::Indeterminate && fault.felt(u64::MAX).touches(op.span())
+        });
+        if is_unconfirmed || op.node.is_some_and(|node| can_forward(timeline, node, op.invoked)) {
             continue;
         }
         rejected += usize::from(op.outcome == OpOutcome::Fail);
