@@ -254,7 +254,13 @@ impl Operator {
             self.nodes.wipe(*id);
             self.start(*id);
         }
-        if self.nodes.reports_unready(1, "more than the expected").await {
+        // A DNS lookup that hangs can outlast its fault, and delay the advice.
+        let finds_too_many = async || self.nodes.reports_unready(1, "more than the expected").await;
+        until("machine 1 has a cluster or advice", async || {
+            !self.is_empty(1).await || finds_too_many().await
+        })
+        .await;
+        if finds_too_many().await {
             self.servers[EXPECTED..].iter().for_each(|id| self.nodes.kill(*id));
             sleep(Duration::from_secs(3)).await;
             for id in &self.servers[..EXPECTED] {
