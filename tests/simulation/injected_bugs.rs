@@ -11,7 +11,7 @@ use quorate_client::{Call, CallOptions};
 use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
 use tokio::time::sleep;
 
-use self::Trial::{BulkOutages, Failing, Lifecycle, Outages, Referee, Script};
+use self::Trial::{BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Script};
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::failover::Failover;
 use crate::faults::Disruption;
@@ -32,6 +32,8 @@ const SEEDS_MAX_FOR_LIFECYCLES: u64 = 200;
 enum Trial {
     /// Whole runs with these kinds of fault.
     Referee(Mode, &'static str),
+    /// `ap` without faults, with so much load and latency that registrations of a name overlap.
+    Races,
     /// Only the final failover of a seed, with this sync latency in milliseconds.
     Failing(Disruption, u64),
     /// Only the outage phase of ordinary seeds.
@@ -97,7 +99,7 @@ bugs! {
     a_gap_in_a_watch_of_cp_is_found: "drop-on-resume", Referee(Mode::Cp, "none"), "watch-exact";
     a_gap_in_a_watch_of_ap_is_found: "drop-on-resume", Referee(Mode::Ap, "none"), "watch-view";
     names_that_are_granted_twice_without_a_fault_are_found:
-        "ignore-wait", Referee(Mode::Ap, "none"), "granted-once";
+        "ignore-wait", Races, "granted-once";
     unresolved_conflicts_are_found: "never-resolve", Referee(Mode::Ap, "halves"), "agreement";
     forgotten_removals_are_found:
         "forget-context", Referee(Mode::Ap, "halves"), "nothing-resurrected";
@@ -178,6 +180,10 @@ impl Trial {
         };
         match self {
             Referee(..) => all_failures(Run::of(&scenario)),
+            Races => {
+                let busy = Scenario { mode: Mode::Ap, rate: 150, latency_ms_max: 40, ..scenario };
+                all_failures(Run::of(&busy))
+            }
             Failing(fault, delay_ms) => {
                 let failover = Failover { fault, sync_delays_ms: [delay_ms; 4] };
                 play(&scenario, async |cluster| failover.check(cluster).await.map(drop))
