@@ -29,13 +29,13 @@
 // Unit tests run in the real environment. `clippy.toml` is for the node.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod budget;
 mod cluster;
 mod delivery;
 mod env;
 mod feed;
 mod gossip;
 mod http;
+mod limits;
 mod live_page;
 mod log_queue;
 mod messages;
@@ -43,7 +43,6 @@ mod metrics;
 mod net;
 mod node;
 mod panics;
-mod quota;
 mod raft;
 mod registry;
 mod service;
@@ -77,9 +76,9 @@ pub mod identity {
 #[cfg(any(test, feature = "injected-bugs"))]
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::budget::Budget;
     pub use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
     pub use crate::feed::Feed;
+    pub use crate::limits::Budget;
     pub use crate::registry::{
         CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,
         WatchFailure, WatchStream,
@@ -117,6 +116,7 @@ pub mod internals {
     }
 
     pub mod raft {
+        pub use crate::limits::BACKLOG_BYTES_MAX;
         pub use crate::net::identity::PROTOCOL_VERSION;
         pub use crate::raft::election::driver::campaign;
         pub use crate::raft::election::leadership::Contacts;
@@ -125,7 +125,6 @@ pub mod internals {
         pub use crate::raft::replication::message::{
             AppendResponse, RaftRequest, RaftResponse, SmallRequest,
         };
-        pub use crate::raft::requests::backlog::BACKLOG_BYTES_MAX;
         pub use crate::raft::requests::forward::{ForwardRequest, Forwarder};
         pub use crate::raft::state_machine::{Raft, StateMachine};
         pub use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};

@@ -16,9 +16,9 @@ use super::clock_mark::{ClockMark, ClockMarkError};
 use super::registry::GossipRegistry;
 use super::runtime::GossipRuntime;
 use super::tasks;
-use crate::budget::{Budget, MemoryUsed};
 use crate::env::Env;
 use crate::feed::Feed;
+use crate::limits::{Budget, MemoryUsed};
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::links::Links;
 

@@ -17,8 +17,7 @@ use tokio::time::Instant;
 
 use super::runtime::GossipRuntime;
 use super::watch;
-use crate::budget::Budget;
-use crate::quota::{Growth, TableAdmission, TableLimits, TableUsage};
+use crate::limits::{Budget, Growth, TableAdmission, TableLimits, TableUsage};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream,

@@ -6,12 +6,13 @@ use quorate_api::{
     IDENT_LEN_MAX, META_LEN_MAX, PAGE_BYTES_MAX, batch, write,
 };
 
-use super::admission::Resource;
+use super::endpoint::take_or_reject;
 use super::params::WRITE_OPTIONS;
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
+use crate::limits::Resource;
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
 
 /// A batch of at most this many bytes costs about as much as any other request.
@@ -69,7 +70,7 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
     request.caller().check_write_prefix(&deletion.prefix)?;
     let _room = request.begin_bulk_command(DELETION_BYTES, options.deadline).await?;
     // The request is short, but the node holds a whole page until the batch is applied.
-    request.permit().take_or_reject(Resource::ResponseBytes, PAGE_BYTES_MAX)?;
+    take_or_reject(request.permit(), Resource::ResponseBytes, PAGE_BYTES_MAX)?;
 
     let result =
         request.service().delete_prefix(request.caller(), request.mode, &deletion, options).await?;
@@ -112,6 +113,6 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, RequestErr
         commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, RequestError>>()?;
     // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
     let rejected = (actions.len() * META_LEN_MAX).min(REJECTED_META_LEN_MAX);
-    request.permit().take_or_reject(Resource::ResponseBytes, sent.len() + rejected)?;
+    take_or_reject(request.permit(), Resource::ResponseBytes, sent.len() + rejected)?;
     Ok(actions)
 }

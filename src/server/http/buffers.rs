@@ -14,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::response::StreamHandle;
 use super::socket::Socket;
-use crate::service::{ConnectionTicket, OpenConnections};
+use crate::limits::{ConnectionTicket, OpenConnections};
 
 /// The read buffers of hyper, rustls and the kernel. The first never shrinks again.
 const LONG_INPUT_BYTES: usize = 128 * 1024;

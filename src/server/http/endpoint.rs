@@ -6,10 +6,10 @@ use std::sync::Arc;
 use quorate_api::Mode;
 
 use super::ApiContext;
-use super::admission::Permit;
-use super::cpu::ConnectionTurns;
 use super::params::Param;
-use crate::service::ConnectionTicket;
+use super::request_error::RequestError;
+use crate::limits::{ConnectionTicket, ConnectionTurns, Permit, Resource};
+use crate::service::Principal;
 
 /// The connection over which a request has come. It is an extension of the request, which requests
 /// from within the process lack.
@@ -36,5 +36,18 @@ pub(super) struct Endpoint {
 /// The extension of a request that has passed admission control.
 pub(super) struct Admitted {
     pub endpoint: Arc<Endpoint>,
+    pub caller: Principal,
     pub permit: Permit,
+}
+
+/// Takes an amount of a resource, or rejects the request.
+pub(super) fn take_or_reject(
+    permit: &Permit,
+    resource: Resource,
+    amount: usize,
+) -> Result<(), RequestError> {
+    if permit.take(resource, amount) {
+        return Ok(());
+    }
+    Err(RequestError::overloaded("the request was not processed; try again in a moment"))
 }

@@ -7,7 +7,6 @@ use quorate_api::{
 };
 use utoipa::openapi::schema::Array;
 
-use super::admission::{Permit, Resource};
 use super::openapi::MEMBERSHIP;
 use super::params::{
     AFTER, ENTRY_OPTIONS, GROUP, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param, TOKEN,
@@ -19,6 +18,7 @@ use super::response::json;
 use super::route::{
     ENTRY_REJECTIONS, FAILURES, HandlerResult, JSON, LEASE_REJECTIONS, Route, reference, response,
 };
+use crate::limits::{Permit, Resource};
 use crate::registry::{QueryFailure, QueryOptions};
 use crate::service::Forbidden;
 
@@ -190,7 +190,7 @@ async fn all_targets(
     group: Group,
     options: &QueryOptions,
 ) -> Result<Result<Reply<PrometheusTargets>, QueryFailure>, Forbidden> {
-    let permit = Permit::new(&request.context().limits, request.caller());
+    let permit = Permit::new(&request.context().limits, request.caller().usage());
     let mut targets = PrometheusTargets::new(group.clone());
     let mut first = None;
     let mut after = None;

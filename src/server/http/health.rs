@@ -4,13 +4,14 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response};
 use quorate_api::{Code, FailureReason, Mode, ReadyBody, write};
 
-use super::admission::{Resource, StreamKind};
 use super::auth::{AuthError, bearer_token};
 use super::params::{Kind, Param, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::response::{json, node_failure, typed};
 use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_schema};
+use super::streams::StreamKind;
+use crate::limits::Resource;
 use crate::metrics::exposition::{CONTENT_TYPE, HttpLoad, Scrape, WaitingScrape};
 use crate::service::WaitingService;
 

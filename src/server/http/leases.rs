@@ -12,7 +12,6 @@ use quorate_api::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::cpu::WorkClass;
 use super::params::{
     AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS,
 };
@@ -20,7 +19,7 @@ use super::request::{HttpRequest, parse_json, parse_optional_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
-use super::windows::WindowKind;
+use crate::limits::{WindowKind, WorkClass};
 use crate::registry::KeepAlive;
 use crate::service::WriteOptions;
 
@@ -37,7 +36,7 @@ const HELD_TOKEN: Param = TOKEN.described(
 );
 /// A keep-alive with at most this many ids never waits for larger ones.
 const FEW_IDS: usize = 16;
-/// The age of a backlog from which its party's large keep-alives are rejected. Other requests are
+/// The age of a backlog from which its tenant's large keep-alives are rejected. Other requests are
 /// rejected at half of this age, so that they give way first (protocol M6). A long request may wait
 /// for two turns, which must leave it a good part of the default timeout.
 const BACKLOG_AGE_MAX: Duration = Duration::from_millis(500);

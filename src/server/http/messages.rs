@@ -8,13 +8,13 @@ use quorate_api::{
 };
 use serde_json::value::RawValue;
 
-use super::admission::StreamKind;
 use super::openapi::InboxEventSchema;
 use super::params::{FORWARD, GROUP, IDENT, NAME, Param, TIMEOUT};
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
+use super::streams::StreamKind;
 use crate::messages::{Delivery, InboxReader};
 
 const OWNER: Param = Param::path(

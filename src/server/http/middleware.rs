@@ -3,21 +3,21 @@
 
 use std::sync::Arc;
 
-use axum::body::HttpBody;
+use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::http::header::{ACCESS_CONTROL_REQUEST_METHOD, HeaderName, HeaderValue, ORIGIN};
 use axum::middleware::Next;
 use axum::response::Response;
+use futures_util::FutureExt;
 use quorate_api::{Code, header};
 
-use super::admission::{self, Permit, Resource};
-use super::auth;
-use super::cpu::WorkClass;
-use super::endpoint::{Admitted, Endpoint, RequestSource};
+use super::endpoint::{Admitted, Endpoint, RequestSource, take_or_reject};
 use super::request_error::RequestError;
 use super::response::{close_after, is_command};
 use super::unread_body::UnreadBody;
+use super::{auth, origins};
+use crate::limits::{Permit, Resource, WorkClass};
 use crate::service::Principal;
 
 const MODE: HeaderName = HeaderName::from_static(header::MODE);
@@ -38,17 +38,17 @@ pub(super) async fn admit_and_count(
     let method = request.method().clone();
     let origin = request.headers().get(ORIGIN);
     let known_origin =
-        origin.filter(|origin| admission::is_known_origin(&context.state, origin)).cloned();
+        origin.filter(|origin| origins::is_known_origin(&context.state, origin)).cloned();
     let unread = UnreadBody::of(&mut request);
 
     let mut response = match endpoint.admit(&request, known_origin.is_some()) {
-        Ok(permit) => {
+        Ok((caller, permit)) => {
             // The current turn may be that of a new connection, or of an earlier request.
             if let Some(from) = request.extensions().get::<Arc<RequestSource>>() {
                 from.turns.job(WorkClass::Request).turn().await;
             }
-            let caller = permit.caller().clone();
-            let admitted = Arc::new(Admitted { endpoint: endpoint.clone(), permit });
+            let admitted =
+                Arc::new(Admitted { endpoint: endpoint.clone(), caller: caller.clone(), permit });
             request.extensions_mut().insert(admitted.clone());
             let response = next.run(request).await;
             // A batch has reserved room for its response, which must not count twice.
@@ -62,7 +62,7 @@ pub(super) async fn admit_and_count(
         unread.discard(&mut response).await;
     }
     if let Some(origin) = &known_origin {
-        admission::share_with(response.headers_mut(), origin);
+        origins::share_with(response.headers_mut(), origin);
     }
     response.headers_mut().insert(NODE, context.node.clone());
 
@@ -75,18 +75,22 @@ pub(super) async fn admit_and_count(
 }
 
 impl Endpoint {
-    /// Returns the permit of a request, or the response that ends it before its handler.
-    fn admit(&self, request: &Request, origin_is_known: bool) -> Result<Permit, Box<Response>> {
+    /// Returns the client and the permit of a request, or the response that rejects it.
+    fn admit(
+        &self,
+        request: &Request,
+        origin_is_known: bool,
+    ) -> Result<(Principal, Permit), Box<Response>> {
         let service = &self.context.state.service;
         let method = request.method();
         let headers = request.headers();
         let reject = |error: RequestError| Box::new(error.respond(method));
         if headers.contains_key(ORIGIN) {
             if !origin_is_known {
-                return Err(reject(admission::foreign_origin()));
+                return Err(reject(origins::foreign_origin()));
             }
             if method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
-                return Err(Box::new(admission::preflight()));
+                return Err(Box::new(origins::preflight()));
             }
         }
         self.context.cluster_id.check(headers).map_err(reject)?;
@@ -98,7 +102,7 @@ impl Endpoint {
             // These requests are bounded by the connection limit. If they were charged,
             // unauthenticated clients could exhaust the request limit.
             Err(_) if auth::is_public(&self.template) => {
-                return Ok(Permit::new(&self.context.limits, &Principal::unknown()));
+                return Ok((Principal::unknown(), Permit::new(&self.context.limits, None)));
             }
             Err(error) => {
                 service.rejected_clients().add(&Principal::unknown().at(address));
@@ -106,11 +110,12 @@ impl Endpoint {
             }
         };
 
+        let tenant = caller.tenant();
         if request.body().size_hint().lower() > SHORT_BODY_LEN
-            && !admission::is_unlimited(&self.template)
-            && !service.connections().has_room_to_grow(&caller)
+            && !is_unlimited(&self.template)
+            && !service.connections().has_room_to_grow(&tenant)
         {
-            service.connections().note_rejection(&caller);
+            service.connections().note_rejection(&tenant);
             let mut response = reject(RequestError::overloaded(
                 "this client's connections have no memory left for a long request; try again in a \
                  moment",
@@ -120,23 +125,23 @@ impl Endpoint {
             return Err(response);
         }
 
-        let permit = Permit::new(&self.context.limits, &caller);
-        let taken = match from.is_none_or(|from| from.ticket.admit(&caller)) {
-            true => permit.take_or_reject(Resource::Requests, 1),
+        let permit = Permit::new(&self.context.limits, caller.usage());
+        let taken = match from.is_none_or(|from| from.ticket.admit(&tenant)) {
+            true => take_or_reject(&permit, Resource::Requests, 1),
             false => Err(RequestError::overloaded(
                 "this server has reached its connection limit; the request was not processed",
             )),
         };
         if let Err(error) = taken
-            && !admission::is_unlimited(&self.template)
+            && !is_unlimited(&self.template)
         {
-            service.connections().note_rejection(&caller);
+            service.connections().note_rejection(&tenant);
             return Err(reject(error));
         }
         if let Some(from) = from {
-            from.turns.attribute_to(&caller);
-            if from.turns.is_congested(WorkClass::Request) && admission::may_shed(&self.template) {
-                service.connections().note_rejection(&caller);
+            from.turns.attribute_to(&tenant);
+            if from.turns.is_congested(WorkClass::Request) && may_shed(&self.template) {
+                service.connections().note_rejection(&tenant);
                 return Err(reject(RequestError::congested()));
             }
         }
@@ -145,7 +150,7 @@ impl Endpoint {
         {
             return Err(reject(RequestError { code: Code::Starting, detail: reason.into() }));
         }
-        Ok(permit)
+        Ok((caller, permit))
     }
 
     /// Turns a handler's response into the one that the client gets.
@@ -161,7 +166,7 @@ impl Endpoint {
         let service = &self.context.state.service;
         match response.extensions().get() {
             Some(Code::Forbidden) => service.rejected_clients().add(caller),
-            Some(Code::Overloaded) => service.connections().note_rejection(caller),
+            Some(Code::Overloaded) => service.connections().note_rejection(&caller.tenant()),
             Some(_) | None => {}
         }
         response
@@ -176,7 +181,7 @@ impl Endpoint {
         else {
             return response;
         };
-        let permit = Permit::new(&self.context.limits, caller);
+        let permit = Permit::new(&self.context.limits, caller.usage());
         // A command may have been applied, so the response must not claim that it was not.
         if !permit.take(Resource::ResponseBytes, len as usize) && !is_command(method) {
             return RequestError::overloaded(
@@ -184,6 +189,23 @@ impl Endpoint {
             )
             .respond(method);
         }
-        permit.attach(response)
+        response.map(|body| {
+            let bytes = to_bytes(body, usize::MAX).now_or_never().and_then(Result::ok);
+            Body::from(permit.attach(bytes.expect("the body is in memory")))
+        })
     }
+}
+
+/// Returns whether a path is exempt from the limits on requests and connections, so that health
+/// checks and healing faults work under overload.
+fn is_unlimited(path: &str) -> bool {
+    matches!(path, "/livez" | "/readyz" | "/metrics" | "/v1/faults")
+}
+
+/// Returns whether requests to a path are rejected while their client has too many that wait for
+/// the CPU. Rejecting the others would do more harm than letting them wait.
+fn may_shed(path: &str) -> bool {
+    !(matches!(path, "/livez" | "/readyz" | "/v1/faults")
+        || path.ends_with("/keepalive")
+        || path.ends_with("/watch"))
 }

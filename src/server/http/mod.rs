@@ -3,31 +3,29 @@
 //! - [`serve`]: connections and their timeouts, and responses while the node starts
 //! - [`socket`]: the timeouts of a connection's socket, and how it is closed
 //! - [`buffers`]: the memory that a connection holds
-//! - [`cpu`], [`wakeups`]: when a connection may run
+//! - [`wakeups`]: avoids needless polls
 //! - [`mod@router`]: axum's router, with all routes
 //! - [`middleware`], [`endpoint`]: what happens before and after every handler
 //! - [`unread_body`]: keeps a connection usable if a handler has not read its body
-//! - [`admission`]: allowed origins, and limits on requests, bytes and streams
+//! - [`origins`]: allowed origins and host names
 //! - [`cluster_id`]: the cluster id in responses, and the check of the id in requests
 //! - [`auth`]: authentication by access token
 //! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
 //! - [`request`], [`request_error`]: the extractor for path, parameters and body, and its errors
 //! - [`pipeline`]: the steps from a request to the [`Service`] that the routes of a mode share
-//! - [`bulk`], [`windows`]: where large requests wait, so that they delay no others
-//! - [`response`]: responses, errors and streams
+//! - [`bulk`]: where large requests wait, so that they delay no others
+//! - [`response`], [`streams`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
 //! - [`heartbeats`]: the events from which a watcher measures its lag
 //! - [`cluster`], [`nodes`], [`relay`], [`health`], [`page`]: resources of the node
 //! - [`openapi`]: the description of the API
 
-mod admission;
 mod auth;
 mod batch;
 mod buffers;
 mod bulk;
 mod cluster;
 mod cluster_id;
-mod cpu;
 mod endpoint;
 mod groups;
 mod health;
@@ -38,6 +36,7 @@ mod middleware;
 mod names;
 mod nodes;
 mod openapi;
+mod origins;
 mod page;
 mod params;
 mod pipeline;
@@ -49,10 +48,10 @@ mod route;
 mod router;
 mod serve;
 mod socket;
+mod streams;
 mod unread_body;
 mod wakeups;
 mod watch;
-mod windows;
 
 #[cfg(test)]
 mod tests;
@@ -64,13 +63,13 @@ use axum::body::Bytes;
 use axum::http::HeaderValue;
 use quorate_api::{Mode, NodeId};
 
-use self::admission::{Limits, Streams};
 use self::cluster_id::ClusterIdHeader;
 pub use self::messages::message_body;
 use self::page::LivePage;
 pub use self::router::{HttpApi, router};
 pub use self::serve::{ApiSlot, ServeOptions, serve_with};
-use self::windows::PartyWindows;
+use self::streams::Streams;
+use crate::limits::{RequestLimits, TenantWindows};
 use crate::metrics::requests::RequestCounts;
 use crate::service::Service;
 
@@ -106,8 +105,8 @@ struct ApiContext {
     node: HeaderValue,
     cluster_id: ClusterIdHeader,
     streams: Streams,
-    limits: Arc<Limits>,
-    windows: PartyWindows,
+    limits: Arc<RequestLimits>,
+    windows: TenantWindows,
     page: LivePage,
     requests: Arc<RequestCounts>,
     /// The text of `/openapi.json`.
@@ -121,8 +120,8 @@ impl ApiContext {
             node: HeaderValue::from(state.node),
             cluster_id: ClusterIdHeader::new(&state.cluster_id),
             streams: Streams::new(state.service.connections().clone(), state.max_streams),
-            limits: Limits::new(state.max_in_flight, state.max_body_bytes),
-            windows: PartyWindows::default(),
+            limits: RequestLimits::new(state.max_in_flight, state.max_body_bytes),
+            windows: TenantWindows::default(),
             page: LivePage::new(state.control),
             requests: Arc::new(RequestCounts::new(paths)),
             description,

@@ -17,11 +17,10 @@ use serde::de::IgnoredAny;
 use tokio::time::{Instant, timeout_at};
 
 use super::ApiContext;
-use super::admission::{Permit, Resource};
-use super::cpu::ConnectionTurns;
-use super::endpoint::{Admitted, RequestSource};
+use super::endpoint::{Admitted, RequestSource, take_or_reject};
 use super::params::{Param, Params, Place};
 use super::request_error::RequestError;
+use crate::limits::{ConnectionTurns, Permit, Resource};
 use crate::service::{Principal, Service};
 
 /// The longest body, in bytes.
@@ -124,7 +123,7 @@ impl HttpRequest {
     }
 
     pub fn caller(&self) -> &Principal {
-        self.permit().caller()
+        &self.admitted.caller
     }
 
     pub fn permit(&self) -> &Permit {
@@ -215,7 +214,7 @@ async fn collect_body(mut body: Body, permit: &Permit) -> Result<Bytes, RequestE
         if whole.len() + data.len() > BODY_LEN_MAX {
             return Err(too_large());
         }
-        permit.take_or_reject(Resource::BodyBytes, data.len())?;
+        take_or_reject(permit, Resource::BodyBytes, data.len())?;
         // Most bodies arrive in one piece, which is not copied.
         if whole.is_empty() && body.is_end_stream() {
             return Ok(data);

@@ -20,9 +20,9 @@ use quorate_api::{
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::admission::StreamPermit;
 use super::request::HttpRequest;
 use super::request_error::RequestError;
+use super::streams::StreamPermit;
 use crate::registry::{CommandFailure, QueryFailure, StreamBacklog, WatchFailure};
 use crate::service::Revocation;
 

@@ -20,10 +20,11 @@ use super::middleware::admit_and_count;
 use super::request_error::RequestError;
 use super::route::Route;
 use super::{
-    ApiContext, HttpState, admission, batch, cluster, groups, health, leases, messages, names,
-    nodes, openapi, page, relay, watch,
+    ApiContext, HttpState, batch, cluster, groups, health, leases, messages, names, nodes, openapi,
+    origins, page, relay, watch,
 };
-use crate::service::{OpenConnections, Principal};
+use crate::limits::OpenConnections;
+use crate::service::Principal;
 
 /// Builds the API.
 pub fn router(state: HttpState) -> HttpApi {
@@ -169,7 +170,7 @@ impl HttpApi {
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), RequestError> {
         match self.context.state.service.anybody() {
             None => Ok(()),
-            Some(_) => admission::check_host(&self.context.state, uri, headers),
+            Some(_) => origins::check_host(&self.context.state, uri, headers),
         }
     }
 }

@@ -25,7 +25,6 @@ use tokio_rustls::rustls::ServerConfig;
 
 use super::buffers::ConnectionBuffers;
 use super::cluster_id::ClusterIdHeader;
-use super::cpu::{ConnectionTurns, CpuScheduler};
 use super::endpoint::RequestSource;
 use super::health::waiting_metrics;
 use super::request_error::RequestError;
@@ -34,10 +33,12 @@ use super::router::HttpApi;
 use super::socket::{IdleTimer, Socket, WriteTimeout};
 use super::unread_body::UnreadBody;
 use super::wakeups::poll_when_woken;
-use crate::budget::ConnectionLimits;
 use crate::env::network::{ClientListener, ClientStream};
+use crate::limits::{
+    ConnectionLimits, ConnectionTicket, ConnectionTurns, CpuScheduler, OpenConnections, Tenant,
+};
 use crate::panics::contained;
-use crate::service::{ConnectionTicket, OpenConnections, Party, Principal, WaitingService};
+use crate::service::WaitingService;
 
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
@@ -160,7 +161,7 @@ async fn serve_stream(
     mut stopping: watch::Receiver<bool>,
 ) {
     let address = stream.client_ip();
-    let turns = ConnectionTurns::new(scheduler, Party::of(&Principal::unknown().at(address)));
+    let turns = ConnectionTurns::new(scheduler, Tenant::at(address));
     let from = Arc::new(RequestSource { address, ticket, turns });
     let ticket = &from.ticket;
     let buffers = ConnectionBuffers::new(Socket::new(stream));

@@ -9,15 +9,15 @@ use quorate_api::{
     WatchRequest, event, header,
 };
 
-use super::admission::StreamKind;
-use super::cpu::{CpuJob, WorkClass};
 use super::heartbeats::with_heartbeats;
 use super::openapi::WatchEventSchema;
 use super::params::{Kind, Param, Params, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::route::{FAILURES, HandlerResult, Route};
+use super::streams::StreamKind;
 use super::wakeups::poll_when_woken;
+use crate::limits::{CpuJob, WorkClass};
 use crate::registry::WatchItem;
 use crate::service::{Principal, VisibleWatch};
 

@@ -1,7 +1,7 @@
 //! The limits of connections and streams, from the budget, the flags and the limit of open files.
 
 use super::config::Config;
-use crate::budget::{Budget, ConnectionLimits, bytes_for_connections};
+use crate::limits::{Budget, ConnectionLimits, bytes_for_connections};
 use crate::metrics::descriptor_limit;
 
 /// The file descriptors that authenticated connections may not use, capped at half of the limit. A

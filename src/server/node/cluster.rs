@@ -21,13 +21,13 @@ use super::identity::{IdentityStore, check_version};
 use super::relay::Relay;
 use super::self_check::SelfCheck;
 use super::usage::registry_usage;
-use crate::budget::Budget;
 use crate::cluster::{
     Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection,
     one_more_raises_quorum, promotion_waits,
 };
 use crate::env::Env;
 use crate::gossip::GossipNode;
+use crate::limits::Budget;
 use crate::metrics::FileGauges;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};

@@ -13,7 +13,7 @@ use quorate_api::injected_bugs::InjectedBugs;
 use super::flags::{host_pattern, memory_size, node_name, number, peer_address};
 use super::memory::cgroup_limit;
 use super::security::{Security, SecurityArgs};
-use crate::budget::BUDGET_DEFAULT;
+use crate::limits::BUDGET_DEFAULT;
 use crate::net::identity::Versions;
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytesize::ByteSize;
 
-use crate::budget::BUDGET_MIN;
+use crate::limits::BUDGET_MIN;
 
 /// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
 /// those of clap's own parser.

@@ -15,9 +15,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::cluster::NodeView;
 use super::usage::largest_user;
 use crate::cluster::Cluster;
+use crate::limits::OpenConnections;
 use crate::metrics::{self, Meter};
 use crate::raft::election::leadership::DISK_TIMEOUT;
-use crate::service::OpenConnections;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// A disk counts as slow when the median of the latest log writes reaches this latency, and as fast

@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cp_slot::CpSlot;
 use super::starts::StartsFile;
-use crate::budget::Budget;
 use crate::gossip::GossipNode;
 use crate::http::HttpApi;
+use crate::limits::Budget;
 use crate::net::links::Links;
 use crate::raft::node::RaftInsight;
 use crate::service::RejectedClients;

@@ -30,12 +30,12 @@ use super::security::FileReloader;
 use super::seed_check::SeedCheck;
 use super::self_check::SelfCheck;
 use super::starts::StartsFile;
-use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
 use crate::env::Env;
 use crate::env::network::BoundAddress;
 use crate::gossip::{self, GossipConfig};
 use crate::http::{self, ApiSlot, HttpState};
+use crate::limits::{BUDGET_MIN, Budget, OpenConnections};
 use crate::metrics::{self, Meter};
 use crate::net::fault::FaultTable;
 use crate::net::identity::RELEASE;
@@ -44,7 +44,7 @@ use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, PeerSecurity, Purp
 use crate::raft::replication::autopilot::DeadMemberPolicy;
 use crate::raft::storage::log::store::LogLimits;
 use crate::raft::{self, RaftConfig, RaftStartError};
-use crate::service::{Backends, CurrentCredentials, OpenConnections, Service, WaitingService};
+use crate::service::{Backends, CurrentCredentials, Service, WaitingService};
 
 /// The reason why a node does not start, as one line that says how to fix it.
 #[derive(Debug, thiserror::Error)]

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::cp_slot::CpSlot;
 use crate::gossip::GossipNode;
-use crate::quota::SizedTable;
+use crate::limits::SizedTable;
 use crate::raft::table::Table;
 use crate::registry::{QueryOptions, Registry};
 

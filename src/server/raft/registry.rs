@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::election::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
 use super::replication::pool::PeerPool;
-use super::requests::backlog::Backlog;
 use super::requests::forward::{
     ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply,
 };
@@ -31,12 +30,11 @@ use super::state_machine::{PublishedState, Raft, StateView};
 use super::storage::disk_budget::{DiskBudget, DiskCapacity};
 use super::storage::log::store::LogStore;
 use super::types::Proposal;
-use crate::budget::Budget;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
+use crate::limits::{Backlog, Budget, TableAdmission};
 use crate::net::links::Links;
 use crate::net::rpc::RpcError;
-use crate::quota::TableAdmission;
 use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,

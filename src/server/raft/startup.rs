@@ -21,7 +21,6 @@ use super::registry::RaftRegistry;
 use super::replication::network::NetworkFactory;
 use super::replication::pool::PeerPool;
 use super::replication::rpc::RpcServer;
-use super::requests::backlog::Backlog;
 use super::requests::forward::{self, Forwarder};
 use super::requests::propose::proposals;
 use super::requests::reads::{ReadContext, Reads};
@@ -34,6 +33,7 @@ use super::storage::log::store::{CloseSignal, LogStore};
 use super::storage::snapshot::SnapshotStore;
 use super::storage::trim::{SlowFollowers, Trimmer};
 use crate::feed::Feed;
+use crate::limits::Backlog;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 

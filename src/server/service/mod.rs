@@ -7,7 +7,6 @@
 //!
 //! - [`principal`]: clients and their permissions
 //! - [`credentials`]: credentials and their access tokens
-//! - [`connections`]: the connections and streams that clients hold
 //! - [`audit`]: the log of who did what
 //! - [`requests`]: commands, queries, keep-alives, watches and messages
 //! - [`acquire`]: a name or membership together with a new lease
@@ -21,7 +20,6 @@ mod acquire;
 mod audit;
 mod changed;
 mod cluster;
-mod connections;
 mod credentials;
 mod deletion;
 mod principal;
@@ -36,12 +34,12 @@ use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
 pub use self::audit::{AUDIT_WRITES, RejectedClients};
-pub use self::connections::{ConnectionTicket, OpenConnections, Party, StreamTicket};
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
-pub use self::principal::{Forbidden, Principal, Rights, Usage};
+pub use self::principal::{Forbidden, Principal, Rights};
 pub use self::requests::WriteOptions;
 pub use self::visibility::VisibleWatch;
 use crate::cluster::Cluster;
+use crate::limits::OpenConnections;
 use crate::messages::Messaging;
 use crate::metrics::Meter;
 use crate::registry::Registry;

@@ -4,9 +4,10 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use quorate_api::{Action, CredentialBody, CredentialName, Name, Query};
+
+use crate::limits::{Tenant, Usage};
 
 /// The permissions of a credential. A prefix covers the names and the groups that begin with it;
 /// the empty one covers all.
@@ -60,10 +61,6 @@ struct Account {
 }
 
 pub(super) type TokenHash = [u8; 32];
-
-/// The amounts taken of each resource that a node limits.
-#[derive(Debug, Default)]
-pub struct Usage(pub [AtomicUsize; 3]);
 
 /// The error for a request that the client is not permitted to make. Nothing was applied.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -133,8 +130,13 @@ impl Principal {
     }
 
     /// Returns the resources that the client's credential has taken, if it competes with others.
-    pub fn usage(&self) -> Option<&Usage> {
-        self.account()?.usage.as_deref()
+    pub fn usage(&self) -> Option<Arc<Usage>> {
+        self.account()?.usage.clone()
+    }
+
+    /// Returns the tenant against whose limits the client's requests count.
+    pub fn tenant(&self) -> Tenant {
+        self.name().map_or_else(|| Tenant::at(self.address()), Tenant::Credential)
     }
 
     pub(super) fn rights(&self) -> Option<&Rights> {

@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 
 use super::limits::{LONG, long_list, unread};
 use super::support::{Scripted, Server, reference, state, with_credentials};
-use crate::budget::ConnectionLimits;
 use crate::http::{ServeOptions, router, serve_with};
+use crate::limits::ConnectionLimits;
 use crate::service::Credentials;
 use crate::{Rights, create_credential};
 

@@ -15,8 +15,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::support::{Scripted, Server, reference, state, with_credentials};
-use crate::budget::ConnectionLimits;
 use crate::http::{HttpState, ServeOptions, router};
+use crate::limits::ConnectionLimits;
 use crate::service::Credentials;
 use crate::{Rights, create_credential};
 

@@ -16,9 +16,9 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::budget::Budget;
 use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::http::{HttpApi, HttpState, ServeOptions, router, serve_with};
+use crate::limits::Budget;
 use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::metrics::Meter;
 use crate::registry::{

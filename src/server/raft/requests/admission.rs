@@ -5,15 +5,19 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_api::{Action, FailureReason, NodeId};
 use tokio::time::{Instant, sleep};
 
-use super::backlog::{BACKLOG_BYTES_MAX, ProposalPermit};
 use super::forward::NOT_LEADER;
-use crate::quota::{Growth, Reservation, TableLimits, TableUsage};
+use crate::limits::{
+    BACKLOG_BYTES_MAX, Growth, ProposalPermit, Reservation, TableLimits, TableUsage,
+};
 use crate::raft::election::leadership::KnownLeader;
 use crate::raft::registry::RaftRegistry;
 use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::storage::log::cache::ENTRY_OVERHEAD_BYTES;
 use crate::raft::table::GROWTH_FACTOR_MAX;
-use crate::raft::types::{Proposal, version_of};
+use crate::raft::types::{LOG_COMMAND_LEN_MAX, Proposal, version_of};
 use crate::registry::CommandFailure;
+
+const _: () = assert!(LOG_COMMAND_LEN_MAX <= BACKLOG_BYTES_MAX);
 
 impl RaftRegistry {
     /// Admits a proposal to the log, or rejects it as not applied.
@@ -23,14 +27,15 @@ impl RaftRegistry {
         deadline: Instant,
     ) -> Result<ProposalPermit, CommandFailure> {
         let reserved = self.reserve_room(proposal)?;
-        match self.backlog.try_reserve(proposal) {
+        let bytes = proposal.bytes().len() + ENTRY_OVERHEAD_BYTES;
+        match self.backlog.try_reserve(bytes) {
             Some(permit) if self.disk.may_append() => return Ok((permit, reserved)),
             Some(_) | None => drop(reserved),
         }
         let term = self.leadership.current().1;
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
         let reserving = async {
-            let permit = self.backlog.reserve(proposal).await;
+            let permit = self.backlog.reserve(bytes).await;
             self.disk.wait_to_append().await;
             permit
         };

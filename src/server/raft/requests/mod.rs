@@ -3,13 +3,11 @@
 //! - [`forward`]: requests from a follower to the leader
 //! - [`batcher`]: combines concurrent requests into batches
 //! - [`admission`]: what the leader checks before it proposes a command
-//! - [`backlog`]: limits what is proposed and not applied yet
 //! - [`propose`]: writes commands to the Raft log
 //! - [`reads`]: when this node's state is new enough for a linearizable read
 //! - [`watch`]: streams of changes
 
 pub mod admission;
-pub mod backlog;
 pub mod batcher;
 pub mod forward;
 pub mod propose;

@@ -8,9 +8,9 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::impls::ProgressResponder;
 use quorate_api::FailureReason;
 
-use super::backlog::ProposalPermit;
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::NOT_LEADER;
+use crate::limits::ProposalPermit;
 use crate::raft::election::leadership::Leadership;
 use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::raft::state_machine::Raft;

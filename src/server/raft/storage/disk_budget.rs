@@ -16,8 +16,7 @@ use super::log::cache::MARK_BYTES;
 use super::log::durable::SLACK_LEN;
 use crate::env::Env;
 use crate::env::disk::{Disk, DiskSpace};
-use crate::quota::TableLimits;
-use crate::raft::requests::backlog::BACKLOG_BYTES_MAX;
+use crate::limits::{BACKLOG_BYTES_MAX, TableLimits};
 
 const MIB: u64 = 1 << 20;
 /// With less free space than this, a disk counts as full.

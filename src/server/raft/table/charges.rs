@@ -5,7 +5,7 @@ use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Met
 
 use super::Table;
 use super::packed::PackedMap;
-use crate::quota::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
+use crate::limits::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
 
 /// The approximate size of a row without its strings: for an entry, for its binding to a lease, for
 /// a lease, and for a group.

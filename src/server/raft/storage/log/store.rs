@@ -20,9 +20,9 @@ use super::gap_check::{DatabaseCopy, GapCheck, LogEnd};
 use super::layout::{self, ChunkReader, ChunkWriter};
 use super::wal::{self, Wal};
 use super::writer::{LogOp, LogWriter};
-use crate::budget::Budget;
 use crate::env::Env;
 use crate::env::disk::Disk;
+use crate::limits::Budget;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 

@@ -24,7 +24,7 @@ use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
 use super::wal::Wal;
 use crate::env::Env;
 use crate::env::disk::DiskFile;
-use crate::raft::requests::backlog::BACKLOG_BYTES_MAX;
+use crate::limits::BACKLOG_BYTES_MAX;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LOG_COMMAND_LEN_MAX, LogEntry, LogId, TypeConfig, Vote};
 

@@ -13,6 +13,6 @@ mod queue;
 mod scheduler;
 mod turns;
 
-pub(super) use self::queue::WorkClass;
-pub(super) use self::scheduler::CpuScheduler;
-pub(super) use self::turns::{ConnectionTurns, CpuJob};
+pub use self::queue::WorkClass;
+pub use self::scheduler::CpuScheduler;
+pub use self::turns::{ConnectionTurns, CpuJob};

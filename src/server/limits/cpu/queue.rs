@@ -1,12 +1,12 @@
 //! The order of turns: start-time fair queueing (Goyal, Vin and Cheng, 1996), first among the
-//! classes of work, and then among the parties within a class.
+//! classes of work, and then among the tenants within a class.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::service::Party;
+use crate::limits::Tenant;
 
 /// The classes of work. Those that have waiters get equal shares of the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,23 +23,23 @@ pub enum WorkClass {
     State,
 }
 
-/// The work of one party in one class.
-pub type Flow = (WorkClass, Party);
+/// The work of one tenant in one class.
+pub type Flow = (WorkClass, Tenant);
 
 /// The order within a flow: the time when a job first had to wait, and a unique number. The oldest
 /// job goes first, because otherwise all jobs would advance together, and all would finish late.
 pub type Seniority = (Instant, u64);
 
-/// The waiters of all flows. A class or a party is ready exactly as long as it has a waiter.
+/// The waiters of all flows. A class or a tenant is ready exactly as long as it has a waiter.
 pub struct FairQueue<W> {
     classes: FairShares<WorkClass>,
-    parties: BTreeMap<WorkClass, FairShares<Party>>,
+    tenants: BTreeMap<WorkClass, FairShares<Tenant>>,
     waiters: BTreeMap<Flow, BTreeMap<Seniority, W>>,
 }
 
 impl<W> FairQueue<W> {
     pub fn new() -> Self {
-        Self { classes: FairShares::new(), parties: BTreeMap::new(), waiters: BTreeMap::new() }
+        Self { classes: FairShares::new(), tenants: BTreeMap::new(), waiters: BTreeMap::new() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -56,10 +56,10 @@ impl<W> FairQueue<W> {
     }
 
     pub fn push(&mut self, flow: &Flow, seniority: Seniority, waiter: W) {
-        let (class, party) = flow;
+        let (class, tenant) = flow;
         if !self.waiters.contains_key(flow) {
             self.classes.set_ready(class);
-            self.parties_of(*class).set_ready(party);
+            self.tenants_of(*class).set_ready(tenant);
         }
         self.waiters.entry(flow.clone()).or_default().insert(seniority, waiter);
     }
@@ -67,9 +67,9 @@ impl<W> FairQueue<W> {
     /// Removes the waiter whose turn is next.
     pub fn pop(&mut self) -> Option<W> {
         let class = self.classes.choose()?;
-        let party = self.parties_of(class).choose().expect("a ready class has a ready party");
-        let flow = (class, party);
-        let oldest = *self.waiters[&flow].keys().next().expect("a ready party has a waiter");
+        let tenant = self.tenants_of(class).choose().expect("a ready class has a ready tenant");
+        let flow = (class, tenant);
+        let oldest = *self.waiters[&flow].keys().next().expect("a ready tenant has a waiter");
         self.remove(&flow, oldest)
     }
 
@@ -78,10 +78,10 @@ impl<W> FairQueue<W> {
         let waiter = waiters.remove(&seniority)?;
         if waiters.is_empty() {
             self.waiters.remove(flow);
-            let (class, party) = flow;
-            let parties = self.parties_of(*class);
-            parties.set_idle(party);
-            if parties.ready.is_empty() {
+            let (class, tenant) = flow;
+            let tenants = self.tenants_of(*class);
+            tenants.set_idle(tenant);
+            if tenants.ready.is_empty() {
                 self.classes.set_idle(class);
             }
         }
@@ -89,18 +89,18 @@ impl<W> FairQueue<W> {
     }
 
     /// Records the time that a turn has taken.
-    pub fn charge(&mut self, (class, party): &Flow, time: Duration) {
+    pub fn charge(&mut self, (class, tenant): &Flow, time: Duration) {
         self.classes.charge(class, time);
-        self.parties_of(*class).charge(party, time);
+        self.tenants_of(*class).charge(tenant, time);
     }
 
-    /// Forgets idle parties that owe no time, so that many addresses cannot grow the queue.
+    /// Forgets idle tenants that owe no time, so that many addresses cannot grow the queue.
     pub fn forget_idle(&mut self) {
-        self.parties.values_mut().for_each(FairShares::forget_idle);
+        self.tenants.values_mut().for_each(FairShares::forget_idle);
     }
 
-    fn parties_of(&mut self, class: WorkClass) -> &mut FairShares<Party> {
-        self.parties.entry(class).or_insert_with(FairShares::new)
+    fn tenants_of(&mut self, class: WorkClass) -> &mut FairShares<Tenant> {
+        self.tenants.entry(class).or_insert_with(FairShares::new)
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     fn flow(class: WorkClass, name: &str) -> Flow {
-        (class, Party::Credential(name.parse().unwrap()))
+        (class, Tenant::Credential(name.parse().unwrap()))
     }
 
     /// Adds 100 waiters whose turns each take this many milliseconds.
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_do_not_starve_a_party() {
+    fn newcomers_do_not_starve_a_tenant() {
         let mut queue = FairQueue::new();
         let regular = flow(WorkClass::Opening, "regular");
         flood(&mut queue, &regular, 1);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_party_whose_waiters_have_left_is_forgotten() {
+    fn a_tenant_whose_waiters_have_left_is_forgotten() {
         let mut queue = FairQueue::new();
         let flow = flow(WorkClass::Bulk, "a");
         let seniority = (Instant::now(), 0);
@@ -232,6 +232,6 @@ mod tests {
         assert_eq!(queue.pop(), None);
 
         queue.forget_idle();
-        assert!(queue.is_empty() && queue.parties_of(WorkClass::Bulk).used.is_empty());
+        assert!(queue.is_empty() && queue.tenants_of(WorkClass::Bulk).used.is_empty());
     }
 }

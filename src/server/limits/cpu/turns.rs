@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use super::queue::{Flow, WorkClass};
 use super::scheduler::{CpuScheduler, ROUND_BUDGET, TurnTicket};
-use crate::service::{Party, Principal};
+use crate::limits::Tenant;
 
-/// The age of a backlog from which its party's requests are rejected.
+/// The age of a backlog from which its tenant's requests are rejected.
 const CONGESTED_WAIT: Duration = Duration::from_millis(250);
 
 /// The turns of a connection.
@@ -38,7 +38,7 @@ struct TurnState {
 }
 
 impl ConnectionTurns {
-    pub fn new(scheduler: Arc<CpuScheduler>, source: Party) -> Arc<Self> {
+    pub fn new(scheduler: Arc<CpuScheduler>, source: Tenant) -> Arc<Self> {
         let state = TurnState {
             flow: (WorkClass::Opening, source),
             waker: Waker::noop().clone(),
@@ -90,11 +90,11 @@ impl ConnectionTurns {
     }
 
     /// Charges all further turns to the client of the latest request.
-    pub fn attribute_to(&self, caller: &Principal) {
+    pub fn attribute_to(&self, tenant: &Tenant) {
         let mut state = self.state();
-        let (class, party) = &state.flow;
-        if *class != WorkClass::Request || !party.has_credential_of(caller) {
-            state.flow = (WorkClass::Request, Party::of(caller));
+        let (class, current) = &state.flow;
+        if *class != WorkClass::Request || current != tenant {
+            state.flow = (WorkClass::Request, tenant.clone());
             state.granted = None;
         }
     }
@@ -104,17 +104,17 @@ impl ConnectionTurns {
         self.state().flow.0 = WorkClass::Stream;
     }
 
-    /// Returns whether any work of this class and of this connection's party is waiting.
+    /// Returns whether any work of this class and of this connection's tenant is waiting.
     pub fn has_waiters(&self, class: WorkClass) -> bool {
         self.scheduler.is_busy() && self.scheduler.has_waiters_of(&self.state().flow_in(class))
     }
 
-    /// Returns whether this connection's party has more work of this class than it gets time for.
+    /// Returns whether this connection's tenant has more work of this class than it gets time for.
     pub fn is_congested(&self, class: WorkClass) -> bool {
         self.has_backlog(class, CONGESTED_WAIT)
     }
 
-    /// Returns whether many jobs of this class and of this connection's party have waited so long.
+    /// Returns whether many jobs of this class and of this connection's tenant have waited so long.
     pub fn has_backlog(&self, class: WorkClass, age: Duration) -> bool {
         self.scheduler.is_busy() && self.scheduler.backlog_age(&self.state().flow_in(class)) >= age
     }
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     fn connection(scheduler: &Arc<CpuScheduler>, name: &str) -> Arc<ConnectionTurns> {
-        ConnectionTurns::new(scheduler.clone(), Party::Credential(name.parse().unwrap()))
+        ConnectionTurns::new(scheduler.clone(), Tenant::Credential(name.parse().unwrap()))
     }
 
     #[tokio::test]

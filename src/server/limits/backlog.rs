@@ -8,13 +8,11 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::quota::Reservation;
-use crate::raft::storage::log::cache::ENTRY_OVERHEAD_BYTES;
-use crate::raft::types::{LOG_COMMAND_LEN_MAX, Proposal};
+use super::table::Reservation;
 
 /// The size of the backlog. It fits the largest log command, or two group commits: one that is
 /// being collected while the other is written.
-pub const BACKLOG_BYTES_MAX: usize = LOG_COMMAND_LEN_MAX;
+pub const BACKLOG_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// One node's proposals whose outcome is not known yet.
 pub struct Backlog(Arc<Semaphore>);
@@ -34,20 +32,20 @@ impl Default for Backlog {
 
 impl Backlog {
     /// Reserves space for a proposal, if it is available now.
-    pub fn try_reserve(&self, proposal: &Proposal) -> Option<BacklogPermit> {
-        self.0.clone().try_acquire_many_owned(weight(proposal)).ok()
+    pub fn try_reserve(&self, bytes: usize) -> Option<BacklogPermit> {
+        self.0.clone().try_acquire_many_owned(weight(bytes)).ok()
     }
 
     /// Waits until there is space for a proposal. Proposals are served in order of arrival.
-    pub async fn reserve(&self, proposal: &Proposal) -> BacklogPermit {
+    pub async fn reserve(&self, bytes: usize) -> BacklogPermit {
         self.0
             .clone()
-            .acquire_many_owned(weight(proposal))
+            .acquire_many_owned(weight(bytes))
             .await
             .expect("the semaphore is never closed")
     }
 }
 
-fn weight(proposal: &Proposal) -> u32 {
-    (proposal.bytes().len() + ENTRY_OVERHEAD_BYTES).min(BACKLOG_BYTES_MAX) as u32
+fn weight(bytes: usize) -> u32 {
+    bytes.min(BACKLOG_BYTES_MAX) as u32
 }

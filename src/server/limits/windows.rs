@@ -1,22 +1,18 @@
-//! Limits the large `cp` commands and keep-alives that one party has in progress (protocol M7).
+//! Limits the large `cp` commands and keep-alives that one tenant has in progress (protocol M7).
 //!
 //! Most of their work happens in the leader's queues, where it is served in order of arrival and
-//! takes no turns. A party's excess therefore has to wait here, where it delays nobody else.
+//! takes no turns. A tenant's excess therefore has to wait here, where it delays nobody else.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use quorate_api::Mode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
 
-use super::request::HttpRequest;
-use super::request_error::RequestError;
-use crate::service::Party;
+use super::tenant::Tenant;
 
 /// The quantities that are limited. They are separate, so that keep-alives never wait for batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum WindowKind {
+pub enum WindowKind {
     BatchBytes,
     KeepAliveIds,
 }
@@ -34,19 +30,24 @@ impl WindowKind {
 
 /// The windows that are in use.
 #[derive(Default)]
-pub(super) struct PartyWindows(Mutex<BTreeMap<(WindowKind, Party), Weak<Semaphore>>>);
+pub struct TenantWindows(Mutex<BTreeMap<(WindowKind, Tenant), Weak<Semaphore>>>);
 
-impl PartyWindows {
-    async fn reserve(&self, kind: WindowKind, party: Party, amount: usize) -> OwnedSemaphorePermit {
+impl TenantWindows {
+    pub async fn reserve(
+        &self,
+        kind: WindowKind,
+        tenant: Tenant,
+        amount: usize,
+    ) -> OwnedSemaphorePermit {
         // Any two requests fit, so that one can be parsed while the other is replicated.
         let amount = amount.min(kind.size() / 2) as u32;
-        let reserving = self.window(kind, party).acquire_many_owned(amount);
+        let reserving = self.window(kind, tenant).acquire_many_owned(amount);
         reserving.await.expect("the semaphore is never closed")
     }
 
-    fn window(&self, kind: WindowKind, party: Party) -> Arc<Semaphore> {
+    fn window(&self, kind: WindowKind, tenant: Tenant) -> Arc<Semaphore> {
         let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (kind, party);
+        let key = (kind, tenant);
         if let Some(window) = windows.get(&key).and_then(Weak::upgrade) {
             return window;
         }
@@ -58,27 +59,6 @@ impl PartyWindows {
     }
 }
 
-impl HttpRequest {
-    /// Waits for room in a window of the client. `ap` needs none, because it does the work within
-    /// the request's own turn.
-    pub async fn reserve_window(
-        &self,
-        kind: WindowKind,
-        amount: usize,
-        deadline: Instant,
-    ) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
-        if self.mode == Mode::Ap {
-            return Ok(None);
-        }
-        // A request that began late would time out after it has cost the leader all its work.
-        let wait_max = deadline.saturating_duration_since(Instant::now()) / 4;
-        let reserving = self.context().windows.reserve(kind, Party::of(self.caller()), amount);
-        // Boxed, so that the future of a small request does not grow.
-        let reserved = Box::pin(timeout(wait_max, reserving)).await;
-        reserved.map(Some).map_err(|_| RequestError::congested())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
@@ -87,9 +67,9 @@ mod tests {
 
     #[test]
     fn a_full_window_delays_neither_other_credentials_nor_keep_alives() {
-        let windows = PartyWindows::default();
+        let windows = TenantWindows::default();
         let reserve = |kind, name: &str| {
-            windows.reserve(kind, Party::Credential(name.parse().unwrap()), 1 << 20).now_or_never()
+            windows.reserve(kind, Tenant::Credential(name.parse().unwrap()), 1 << 20).now_or_never()
         };
         let first = reserve(WindowKind::BatchBytes, "greedy").unwrap();
         let _second = reserve(WindowKind::BatchBytes, "greedy").unwrap();

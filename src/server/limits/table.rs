@@ -198,7 +198,7 @@ impl Drop for Reservation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::LeaseUsage;
+    use crate::limits::LeaseUsage;
 
     const LIMITS: TableLimits = TableLimits { shared: 1_000, ceiling: 2_000, guaranteed: 10 };
     const UNLEASED: &str = "";

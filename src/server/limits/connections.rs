@@ -2,62 +2,23 @@
 //! (protocol M5).
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
-use quorate_api::{ConnectionUsage, CredentialName};
+use quorate_api::ConnectionUsage;
+use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use super::principal::Principal;
-use crate::budget::{CONNECTION_BYTES, ConnectionLimits, UNAUTHENTICATED_BYTES, connections_in};
+use super::budget::{CONNECTION_BYTES, ConnectionLimits, UNAUTHENTICATED_BYTES, connections_in};
+use super::tenant::Tenant;
 use crate::metrics::Meter;
 
 /// The number of evicted connections that may still be open before all others wait for them.
 const CLOSING_MAX: usize = 4;
-
-/// The party that connections, streams and CPU time are attributed to.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Party {
-    Credential(CredentialName),
-    /// The source of a client without a credential, if it is known.
-    Address(Option<IpAddr>),
-}
-
-impl Party {
-    pub fn of(caller: &Principal) -> Self {
-        caller
-            .name()
-            .map_or_else(|| Self::Address(caller.address().map(source_of)), Self::Credential)
-    }
-
-    /// Returns whether a client has this party's credential, or neither has one.
-    pub fn has_credential_of(&self, caller: &Principal) -> bool {
-        self.credential() == caller.rights().map(|rights| &rights.name)
-    }
-
-    fn credential(&self) -> Option<&CredentialName> {
-        match self {
-            Self::Credential(name) => Some(name),
-            Self::Address(_) => None,
-        }
-    }
-}
-
-impl fmt::Display for Party {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Credential(name) => write!(f, "credential {name}"),
-            Self::Address(Some(address)) => write!(f, "address {address}"),
-            Self::Address(None) => f.write_str("an unknown address"),
-        }
-    }
-}
 
 /// The open connections and streams of a server.
 ///
@@ -77,16 +38,16 @@ pub struct OpenConnections {
 }
 
 /// A table whose values notify a connection of its eviction.
-type PartyTable = ConnectionTable<Party, Arc<Notify>>;
+type TenantTable = ConnectionTable<Tenant, Arc<Notify>>;
 
 #[derive(Default)]
 struct Tables {
     limits: ConnectionLimits,
     /// The weights of connections are bytes, and each stream weighs 1.
-    unauthenticated: PartyTable,
-    admitted: PartyTable,
-    streams: PartyTable,
-    last_rejected: Option<Party>,
+    unauthenticated: TenantTable,
+    admitted: TenantTable,
+    streams: TenantTable,
+    last_rejected: Option<Tenant>,
 }
 
 impl Tables {
@@ -104,14 +65,14 @@ impl Tables {
         self.admitted.weight() > self.limits.bytes / 8 * 7
     }
 
-    /// Returns whether more buffers for a party would soon evict its own connections. A rejection
+    /// Returns whether more buffers for a tenant would soon evict its own connections. A rejection
     /// is better then, because the transfers that have begun can finish.
-    fn would_evict_itself(&self, party: &Party) -> bool {
-        self.is_nearly_full() && self.admitted.victim_for(party, 0).is_none()
+    fn would_evict_itself(&self, tenant: &Tenant) -> bool {
+        self.is_nearly_full() && self.admitted.victim_for(tenant, 0).is_none()
     }
 
-    fn table_of(&mut self, place: &Place) -> &mut PartyTable {
-        if place.party.is_some() { &mut self.admitted } else { &mut self.unauthenticated }
+    fn table_of(&mut self, place: &Place) -> &mut TenantTable {
+        if place.tenant.is_some() { &mut self.admitted } else { &mut self.unauthenticated }
     }
 }
 
@@ -162,28 +123,27 @@ impl OpenConnections {
         }
 
         let evicted = Arc::new(Notify::new());
-        let source = Party::Address(from.map(source_of));
+        let source = Tenant::at(from);
         let id = tables.unauthenticated.insert(source, CONNECTION_BYTES, now_ms, evicted.clone());
         self.enforce_bytes(&mut tables);
-        let place = Mutex::new(Place { id, party: None, bytes: CONNECTION_BYTES });
+        let place = Mutex::new(Place { id, tenant: None, bytes: CONNECTION_BYTES });
         Ok(ConnectionTicket { all: self.clone(), place, evicted })
     }
 
     /// Adds one of at most `max` streams. Returns `None` if the client has used up its share.
-    pub fn open_stream(self: &Arc<Self>, caller: &Principal, max: usize) -> Option<StreamTicket> {
-        let party = Party::of(caller);
+    pub fn open_stream(self: &Arc<Self>, tenant: &Tenant, max: usize) -> Option<StreamTicket> {
         let mut tables = self.tables();
-        if tables.would_evict_itself(&party) {
+        if tables.would_evict_itself(tenant) {
             return None;
         }
         if tables.streams.len() >= max {
-            let victim = tables.streams.victim_for(&party, 1)?;
+            let victim = tables.streams.victim_for(tenant, 1)?;
             tables.streams.remove(victim)?.notify_one();
             self.meter.connections_evicted.inc();
         }
 
         let evicted = Arc::new(Notify::new());
-        let id = tables.streams.insert(party, 1, 0, evicted.clone());
+        let id = tables.streams.insert(tenant.clone(), 1, 0, evicted.clone());
         Some(StreamTicket { all: self.clone(), id, evicted })
     }
 
@@ -201,48 +161,48 @@ impl OpenConnections {
     ///
     /// The threshold is above that of [`Self::is_nearly_full`], from which grown connections are
     /// closed after their responses. Idle connections therefore do not use up the room.
-    pub fn has_room_to_grow(&self, caller: &Principal) -> bool {
+    pub fn has_room_to_grow(&self, tenant: &Tenant) -> bool {
         let Tables { admitted, limits, .. } = &*self.tables();
         admitted.weight() <= limits.bytes / 16 * 15
-            || admitted.victim_for(&Party::of(caller), 0).is_some()
+            || admitted.victim_for(tenant, 0).is_some()
             || admitted.victim().is_some_and(|victim| admitted.is_expendable(victim))
     }
 
     /// Remembers a client that got 429, for the log.
-    pub fn note_rejection(&self, caller: &Principal) {
-        self.tables().last_rejected = Some(Party::of(caller));
+    pub fn note_rejection(&self, tenant: &Tenant) {
+        self.tables().last_rejected = Some(tenant.clone());
     }
 
-    /// Describes the largest holder of each table, for the log.
+    /// Describes the largest tenant of each table, for the log.
     pub fn describe_largest(&self) -> String {
         let mut tables = self.tables();
         let rejected =
-            tables.last_rejected.take().map(|party| format!("{party} was rejected last"));
+            tables.last_rejected.take().map(|tenant| format!("{tenant} was rejected last"));
         let kinds = [
             (&tables.admitted, "connections"),
             (&tables.streams, "streams"),
             (&tables.unauthenticated, "unauthenticated connections"),
         ];
         let largest = kinds.into_iter().filter_map(|(table, kind)| {
-            let (party, count, _) = table.holders().max_by_key(|(_, _, weight)| *weight)?;
-            Some(format!("{party} holds {count} of {} {kind}", table.len()))
+            let (tenant, count, _) = table.holders().max_by_key(|(_, _, weight)| *weight)?;
+            Some(format!("{tenant} holds {count} of {} {kind}", table.len()))
         });
         largest.chain(rejected).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns the usage of each credential that holds anything, ordered by name.
-    pub(super) fn usage(&self) -> Vec<ConnectionUsage> {
+    pub fn usage(&self) -> Vec<ConnectionUsage> {
         let tables = self.tables();
         let mut all = BTreeMap::<_, ConnectionUsage>::new();
-        for (party, count, bytes) in
+        for (tenant, count, bytes) in
             tables.admitted.holders().chain(tables.unauthenticated.holders())
         {
-            let usage = all.entry(party.credential()).or_default();
+            let usage = all.entry(tenant.credential()).or_default();
             usage.connections += count as u64;
             usage.bytes += bytes as u64;
         }
-        for (party, count, _) in tables.streams.holders() {
-            all.entry(party.credential()).or_default().streams += count as u64;
+        for (tenant, count, _) in tables.streams.holders() {
+            all.entry(tenant.credential()).or_default().streams += count as u64;
         }
         all.into_iter()
             .map(|(name, usage)| ConnectionUsage {
@@ -270,7 +230,7 @@ impl OpenConnections {
             .set((tables.admitted.weight() + tables.unauthenticated.weight()) as i64);
     }
 
-    fn evict(&self, table: &mut PartyTable, victim: ConnectionId) {
+    fn evict(&self, table: &mut TenantTable, victim: ConnectionId) {
         table.remove(victim).expect("a victim is in its table").notify_one();
         self.closing.fetch_add(1, Ordering::Relaxed);
         self.meter.connections_evicted.inc();
@@ -292,23 +252,22 @@ pub struct ConnectionTicket {
 struct Place {
     id: ConnectionId,
     /// None until a request has authenticated and found room.
-    party: Option<Party>,
+    tenant: Option<Tenant>,
     bytes: usize,
 }
 
 impl ConnectionTicket {
     /// Attributes the connection to the authenticated client of its latest request, because a proxy
     /// uses one connection for many credentials. Returns false if the client has used up its share.
-    pub fn admit(&self, caller: &Principal) -> bool {
+    pub fn admit(&self, tenant: &Tenant) -> bool {
         let mut place = self.place();
-        if place.party.as_ref().is_some_and(|party| party.has_credential_of(caller)) {
+        if place.tenant.as_ref() == Some(tenant) {
             return true;
         }
 
-        let party = Party::of(caller);
         let mut tables = self.all.tables();
-        if place.party.is_none() && tables.admitted.len() >= tables.limits.admitted {
-            let Some(victim) = tables.admitted.victim_for(&party, place.bytes) else {
+        if place.tenant.is_none() && tables.admitted.len() >= tables.limits.admitted {
+            let Some(victim) = tables.admitted.victim_for(tenant, place.bytes) else {
                 self.all.meter.connections_rejected.inc();
                 return false;
             };
@@ -317,19 +276,19 @@ impl ConnectionTicket {
 
         // Another thread may have evicted this connection a moment ago.
         let Some(evicted) = tables.table_of(&place).remove(place.id) else { return false };
-        place.id = tables.admitted.insert(party.clone(), place.bytes, 0, evicted);
-        place.party = Some(party);
+        place.id = tables.admitted.insert(tenant.clone(), place.bytes, 0, evicted);
+        place.tenant = Some(tenant.clone());
         self.all.enforce_bytes(&mut tables);
         self.all.room.notify_one();
         true
     }
 
     pub fn is_admitted(&self) -> bool {
-        self.place().party.is_some()
+        self.place().tenant.is_some()
     }
 
     /// Sets the bytes that the connection holds beyond those of an idle one. That may evict any
-    /// connection, including this one. A holder loses its stalled streams first, because a stream
+    /// connection, including this one. A tenant loses its stalled streams first, because a stream
     /// can resume, while a command would be left with an unknown outcome.
     pub fn set_buffered(&self, bytes: usize, is_stalled_stream: bool) {
         let mut place = self.place();
@@ -383,16 +342,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_largest_party_lacks_room_and_only_if_it_has_no_stalled_stream() {
+    async fn only_the_largest_tenant_lacks_room_and_only_if_it_has_no_stalled_stream() {
         let all = OpenConnections::new(Meter::default());
         all.set_limits(ConnectionLimits { bytes: 4 << 20, ..ConnectionLimits::default() });
-        let [greedy, other] =
-            [1, 2].map(|host| Principal::unknown().at(Some([10, 0, 0, host].into())));
+        let [greedy, other] = [1, 2].map(|host| Tenant::at(Some([10, 0, 0, host].into())));
         let quarter = (1 << 20) - CONNECTION_BYTES;
         let mut tickets = Vec::new();
         for _ in 0..4 {
             assert!(all.has_room_to_grow(&greedy));
-            let ticket = all.accept(greedy.address()).await;
+            let ticket = all.accept(None).await;
             assert!(ticket.admit(&greedy));
             ticket.set_buffered(quarter, false);
             tickets.push(ticket);

@@ -1,0 +1,74 @@
+//! The open watches and inboxes of a server.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::request_error::RequestError;
+use crate::limits::{OpenConnections, StreamTicket};
+use crate::service::Principal;
+
+/// The kinds of streams.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum StreamKind {
+    Watch,
+    Inbox,
+}
+
+/// A server's open streams, which last until the server stops or the client disconnects.
+pub(super) struct Streams {
+    connections: Arc<OpenConnections>,
+    max: usize,
+    /// One counter for each kind of stream. The reference count is the number of open streams plus
+    /// one.
+    open: [Arc<()>; 2],
+    stop: watch::Sender<bool>,
+}
+
+/// A permit for one open stream.
+pub(super) struct StreamPermit {
+    stop: watch::Receiver<bool>,
+    pub ticket: StreamTicket,
+    _open: Arc<()>,
+}
+
+impl Streams {
+    pub fn new(connections: Arc<OpenConnections>, max: usize) -> Self {
+        Self { connections, max, open: Default::default(), stop: watch::Sender::new(false) }
+    }
+
+    /// Returns a permit for one more stream, or rejects the request.
+    pub fn acquire(
+        &self,
+        kind: StreamKind,
+        caller: &Principal,
+    ) -> Result<StreamPermit, RequestError> {
+        let ticket = self.connections.open_stream(&caller.tenant(), self.max);
+        let ticket = ticket.ok_or_else(|| {
+            RequestError::overloaded("this server has reached its limit of open streams")
+        })?;
+        Ok(StreamPermit {
+            stop: self.stop.subscribe(),
+            ticket,
+            _open: self.open[kind as usize].clone(),
+        })
+    }
+
+    /// Returns the number of open streams of a kind.
+    pub fn open(&self, kind: StreamKind) -> usize {
+        Arc::strong_count(&self.open[kind as usize]) - 1
+    }
+
+    /// Ends all open streams. Streams that are opened later end immediately.
+    pub fn end(&self) {
+        self.stop.send_replace(true);
+    }
+}
+
+impl StreamPermit {
+    /// Waits until the server stops. Safe to cancel.
+    pub async fn ended(&mut self) {
+        // An error means that the server is gone.
+        let _ = self.stop.wait_for(|stop| *stop).await;
+    }
+}
