@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all, try_join3};
 use quorate_api::{
-    ClusterStatus, Code, FailureReason, Mode, NodeId, NodeStatus, Page, Query, ReadyBody, Revision,
-    fully_connected, quorum_of,
+    ClusterStatus, Code, CredentialBody, FailureReason, Mode, NodeId, NodeStatus, Page, Query,
+    ReadyBody, Revision, fully_connected, quorum_of,
 };
 use serde::Serialize;
 
@@ -68,9 +68,13 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if no endpoint responds, or with the code `node_unknown` if there is no such server.
+    /// Fails if no endpoint responds, with the code `node_unknown` if there is no such server, and
+    /// with `forbidden` if the credential may write nothing.
     pub async fn can_stop(&self, server: Option<&str>) -> Result<StopVerdict, Error> {
         let first = self.call(Call::cluster()).await?;
+        if first.settings.as_ref().is_some_and(|settings| settings.credentials.is_some()) {
+            self.call(Call::checked_credential(check_writer)).await?;
+        }
         let reports = self.run_survey(self.options().timeout).await;
         let responses = self.ask_members(&first, &reports).await;
         // The first server may be partitioned, and know only former members.
@@ -136,6 +140,16 @@ impl Client {
         }
         Responses { members, failures, options }
     }
+}
+
+/// Rejects a credential with which every voter would seem to fail its self-check.
+fn check_writer(rights: &CredentialBody) -> Result<(), String> {
+    if rights.write.is_empty() && rights.write_exact.is_empty() {
+        return Err("can-stop tests a write, so it needs a credential that may write something: \
+            `quorate credential new NAME --write-exact can-stop` creates one"
+            .to_owned());
+    }
+    Ok(())
 }
 
 fn find_member<'a>(status: &'a ClusterStatus, server: &str) -> Result<&'a NodeStatus, Error> {

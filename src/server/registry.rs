@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, Meta, Mode, Name,
-    Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage,
-    WatchRequest,
+    Action, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta,
+    Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token,
+    WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -27,6 +27,12 @@ pub trait Registry: Send + Sync + 'static {
         action: Action,
         call: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure>;
+
+    /// Returns a generated lease id, with which a caller can revoke a lease after an unknown
+    /// outcome. Returns `None` if only the creation can generate an id.
+    fn new_lease_id(&self) -> Option<LeaseId> {
+        None
+    }
 
     /// Returns whether this registry may have issued a revision. If not, nobody should wait for it.
     fn may_have_issued(&self, _: &Revision) -> bool {

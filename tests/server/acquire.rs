@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use test_support::nodes::{HttpResponse, Nodes, http};
+use test_support::until;
 
 const CANDIDATE: &str = r#"{"owner":"worker","ttl_ms":600000}"#;
 
@@ -143,4 +144,22 @@ fn malformed_requests_and_batches_create_no_lease() {
         }
         assert!(api.leases().is_empty());
     });
+}
+
+#[test]
+fn a_request_that_gives_up_at_any_step_leaves_no_lease() {
+    let nodes = Nodes::start(1, &["--enable-faults"]);
+    let send = |method, path: &str, body| http(nodes.http_port(0), method, path, body).unwrap();
+    assert_eq!(send("PUT", "/v1/faults", r#"{"disk":{"sync_delay_ms":400}}"#).status, 200);
+    // The first request gives up during the lease's write, and the second just after it.
+    for timeout_ms in [200, 700] {
+        let path = format!("/v1/cp/groups/g/members/m?timeout_ms={timeout_ms}");
+        let response = send("PUT", &path, r#"{"ttl_ms":86400000}"#);
+        assert_eq!(response.json()["outcome"], "not_applied", "{}", response.body);
+        // This write follows that of the lease in the log.
+        assert!(send("PUT", "/v1/cp/groups/g/members/other?timeout_ms=9000", "").status < 300);
+        until("the lease is revoked", || {
+            send("GET", "/v1/cp/leases", "").json()["leases"] == json!([])
+        });
+    }
 }

@@ -11,11 +11,10 @@ use test_support::{temporary, until};
 fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     let dir = temporary();
     let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    // Without any permission, a credential can still run both commands.
-    let [common, extra] = ["common", "extra"].map(|name| {
-        let name = name.parse().unwrap();
-        create_credential(&Rights::none(name))
-    });
+    let none = |name: &str| Rights::none(name.parse().unwrap());
+    let write_exact = vec!["can-stop".parse().unwrap()];
+    let common = create_credential(&Rights { write_exact, ..none("common") });
+    let extra = create_credential(&none("extra"));
     fs::write(file("token"), &common.token).unwrap();
     fs::write(file("1"), format!("{}\n{}", common.line, extra.line)).unwrap();
     fs::write(file("2"), &common.line).unwrap();
@@ -56,6 +55,9 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     let warnings =
         stderr(&quorate(&["cluster", &first, "--credential-file", &file("other-token")]));
     assert!(warnings.contains("different credentials (digest "), "{warnings}");
+    let rejected =
+        quorate(&["cluster", "can-stop", &first, "--credential-file", &file("other-token")]);
+    assert!(stderr(&rejected).contains("--write-exact can-stop"), "{}", stderr(&rejected));
 
     // Follow the advice. Different budgets are only worth a note.
     fs::write(file("1"), &common.line).unwrap();

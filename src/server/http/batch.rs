@@ -12,13 +12,8 @@ use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
-use crate::limits::Resource;
+use crate::limits::{Resource, SMALL_COMMAND_BYTES};
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
-
-/// A batch of at most this many bytes costs about as much as any other request.
-const SHORT_BATCH_BYTES: usize = 2 * 1024;
-/// The typical size of a batch that deletes a full page.
-const DELETION_BYTES: usize = 64 * 1024;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -59,7 +54,7 @@ pub fn routes() -> Vec<Route> {
 }
 
 async fn delete_prefix(request: HttpRequest) -> HandlerResult {
-    let (options, _, sent) = request.read_command().await?;
+    let (options, _, sent) = request.read_page_command().await?;
     let deletion = parse_json::<DeletePrefixBody>(&sent)?;
     if !(1..=IDENT_LEN_MAX).contains(&deletion.prefix.len()) {
         let reason = format!(
@@ -68,7 +63,7 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         return Err(RequestError::malformed(reason));
     }
     request.caller().check_write_prefix(&deletion.prefix)?;
-    let _room = request.begin_bulk_command(DELETION_BYTES, options.deadline).await?;
+    request.begin_bulk_command(options.deadline).await?;
     // The request is short, but the node holds a whole page until the batch is applied.
     take_or_reject(request.permit(), Resource::ResponseBytes, PAGE_BYTES_MAX)?;
 
@@ -80,10 +75,9 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
 
 async fn apply(request: HttpRequest) -> HandlerResult {
     let (options, _, sent) = request.read_command().await?;
-    let _room = match sent.len() > SHORT_BATCH_BYTES {
-        true => request.begin_bulk_command(sent.len(), options.deadline).await?,
-        false => None,
-    };
+    if sent.len() > SMALL_COMMAND_BYTES {
+        request.begin_bulk_command(options.deadline).await?;
+    }
     let actions = actions(&request, sent)?;
     let mut result =
         request.service().batch(request.caller(), request.mode, actions, options).await?;

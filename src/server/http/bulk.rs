@@ -6,13 +6,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use quorate_api::{Consistency, Mode, Page, Query, QueryResult};
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::wakeups::poll_when_woken;
-use crate::limits::{WindowKind, WorkClass};
+use crate::limits::WorkClass;
 use crate::registry::QueryOptions;
 
 /// A list with at most this many items costs about as much as any other request.
@@ -22,25 +21,6 @@ const SHORT_LIST_LEN: usize = 32;
 const WAIT_MIN: Duration = Duration::from_millis(200);
 
 impl HttpRequest {
-    /// Waits for room in a window of the client. `ap` needs none, because it does the work within
-    /// the request's own turn.
-    pub async fn reserve_window(
-        &self,
-        kind: WindowKind,
-        amount: usize,
-        deadline: Instant,
-    ) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
-        if self.mode == Mode::Ap {
-            return Ok(None);
-        }
-        // A request that began late would time out after it has cost the leader all its work.
-        let wait_max = deadline.saturating_duration_since(Instant::now()) / 4;
-        let reserving = self.context().windows.reserve(kind, self.caller().tenant(), amount);
-        // Boxed, so that the future of a small request does not grow.
-        let reserved = Box::pin(timeout(wait_max, reserving)).await;
-        reserved.map(Some).map_err(|_| RequestError::congested())
-    }
-
     /// Runs work that changes nothing, with a turn for each step. One turn would not do, because a
     /// linearizable read is expensive only after the leader has responded. The last turn also
     /// covers encoding the response.
@@ -72,16 +52,10 @@ impl HttpRequest {
         poll_when_woken(steps).await
     }
 
-    /// Waits until a command of this many bytes may begin, and returns its room in the window. It
-    /// takes no further bulk turns, because it cannot be rejected once it has begun.
-    pub async fn begin_bulk_command(
-        &self,
-        len: usize,
-        deadline: Instant,
-    ) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
-        let room = self.reserve_window(WindowKind::BatchBytes, len, deadline).await?;
-        self.read_in_bulk(deadline, async {}).await?;
-        Ok(room)
+    /// Waits until a command may begin. It takes no further bulk turns, because it cannot be
+    /// rejected once it has begun.
+    pub async fn begin_bulk_command(&self, deadline: Instant) -> Result<(), RequestError> {
+        self.read_in_bulk(deadline, async {}).await
     }
 
     /// Runs the work for a list: in bulk, unless the list is known to be short.

@@ -36,8 +36,9 @@ pub fn routes() -> Vec<Route> {
                 "Tests whether this server can write to `cp` and connect to its peers anew.",
             )
             .description(
-                "The write changes no entry. The test can take 4 s, so pass a longer \
-                 `timeout_ms`. `quorate cluster can-stop` sends this request.",
+                "The write changes no entry, but needs a credential that may write something. The \
+                 test can take 4 s, so pass a longer `timeout_ms`. \
+                 `quorate cluster can-stop` sends this request.",
             )
             .params(&[TIMEOUT])
             .json_response::<SelfCheckBody>(200, "The write has reached this server's disk.")
@@ -144,7 +145,7 @@ async fn conflicts(request: HttpRequest) -> HandlerResult {
     };
     let more = records.len() > limit;
     records.truncate(limit);
-    let next = records.last().filter(|_| more).map(|record| record.id.to_string());
+    let next = if more { records.last().map(|record| record.id.to_string()) } else { None };
     let conflicts = records.iter().map(ConflictBody::of).collect();
     Ok(json(200, write::bytes(1_024, &ConflictsBody { conflicts, next })))
 }

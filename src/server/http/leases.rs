@@ -10,7 +10,6 @@ use quorate_api::{
     KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Rejection,
     Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
 };
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::params::{
     AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS,
@@ -180,7 +179,7 @@ async fn revoke(request: HttpRequest) -> HandlerResult {
 }
 
 async fn revoke_all(request: HttpRequest) -> HandlerResult {
-    let (options, mut params, _) = request.read_command().await?;
+    let (options, mut params, _) = request.read_page_command().await?;
     let credential = request.segment(&CREDENTIAL)?;
     let after = params.take(&AFTER).map(String::from);
     let revoking = request.service().revoke_leases_of(
@@ -194,8 +193,8 @@ async fn revoke_all(request: HttpRequest) -> HandlerResult {
 }
 
 async fn keep_alive(request: HttpRequest) -> HandlerResult {
-    let (options, mut params, sent) = request.read_command().await?;
-    let _room = reserve_ids(&request, &sent, options).await?;
+    let (options, mut params, sent) = request.read_unlogged().await?;
+    reserve_ids(&request, &sent, options).await?;
     let KeepAliveBody { tokens, seen } = parse_optional_json(&sent)?;
     let required = params.token()?;
     let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
@@ -215,8 +214,8 @@ async fn keep_alive(request: HttpRequest) -> HandlerResult {
 }
 
 async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
-    let (options, _, sent) = request.read_command().await?;
-    let _room = reserve_ids(&request, &sent, options).await?;
+    let (options, _, sent) = request.read_unlogged().await?;
+    reserve_ids(&request, &sent, options).await?;
     let KeepAliveEachBody { leases, seen } = parse_json(&sent)?;
     if leases.is_empty() {
         return Err(RequestError::malformed("leases must contain at least one id"));
@@ -239,16 +238,16 @@ async fn reserve_ids(
     request: &HttpRequest,
     sent: &[u8],
     options: WriteOptions,
-) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
+) -> Result<(), RequestError> {
     // This is an upper bound. Parsing the body would make a rejection expensive.
     let ids = 1 + sent.iter().filter(|byte| **byte == b',').count();
     if ids <= FEW_IDS {
-        return Ok(None);
+        return Ok(());
     }
     if request.turns().is_some_and(|turns| turns.has_backlog(WorkClass::Request, BACKLOG_AGE_MAX)) {
         return Err(RequestError::congested());
     }
-    request.reserve_window(WindowKind::KeepAliveIds, ids, options.deadline).await
+    request.reserve_room(WindowKind::KeepAliveIds, ids, options.deadline).await
 }
 
 /// Parses a list in the body of a keep-alive.

@@ -67,7 +67,7 @@ async fn send_to(
     request: &HttpRequest,
     recipient: impl FnOnce() -> Result<Recipient, RequestError>,
 ) -> HandlerResult {
-    let (options, _, sent) = request.read_command().await?;
+    let (options, _, sent) = request.read_unlogged().await?;
     let to = recipient()?;
     let MessageBody { message } = parse_json(&sent)?;
     if message.get().len() > MESSAGE_LEN_MAX {

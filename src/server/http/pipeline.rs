@@ -11,16 +11,46 @@ use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::route::HandlerResult;
+use crate::limits::WindowKind;
 use crate::registry::QueryOptions;
 use crate::service::WriteOptions;
 
+/// The bytes of a command in the log, beyond those that its client has sent.
+const COMMAND_OVERHEAD_BYTES: usize = 64;
+/// The typical size of the commands that delete a whole page.
+const PAGE_COMMAND_BYTES: usize = 64 * 1024;
+
+/// The options, the other parameters and the body of a request that may change something.
+type WriteInput<'a> = (WriteOptions, Params<'a>, Bytes);
+
 impl HttpRequest {
-    /// Reads a request that may change something: its options, the other parameters, and the body.
-    pub async fn read_command(&self) -> Result<(WriteOptions, Params<'_>, Bytes), RequestError> {
+    /// Reads a command, and charges it to its tenant by the size of its keys and its body.
+    pub fn read_command(&self) -> impl Future<Output = Result<WriteInput<'_>, RequestError>> {
+        self.read_write(Some(COMMAND_OVERHEAD_BYTES + self.head.uri.path().len()))
+    }
+
+    /// Reads and charges a short request that stands for a page of commands.
+    pub async fn read_page_command(&self) -> Result<WriteInput<'_>, RequestError> {
+        self.read_write(Some(PAGE_COMMAND_BYTES)).await
+    }
+
+    /// Reads a keep-alive or a message, neither of which enters the log.
+    pub async fn read_unlogged(&self) -> Result<WriteInput<'_>, RequestError> {
+        self.read_write(None).await
+    }
+
+    /// `logged_bytes` is what the request adds to the log besides its body (protocol M7).
+    async fn read_write(
+        &self,
+        logged_bytes: Option<usize>,
+    ) -> Result<WriteInput<'_>, RequestError> {
         let mut params = self.params()?;
         let options = params.write_options()?;
         self.check_key()?;
         let sent = self.read_body(options.deadline).await?;
+        if let Some(bytes) = logged_bytes.map(|bytes| bytes + sent.len()) {
+            self.reserve_room(WindowKind::of_command(bytes), bytes, options.deadline).await?;
+        }
         Ok((options, params, sent))
     }
 
@@ -60,9 +90,15 @@ impl HttpRequest {
         check_ttl(ttl_ms)?;
 
         // Boxed, so that the future of an ordinary write does not grow.
-        let result =
-            Box::pin(self.service().acquire(self.caller(), self.mode, action, ttl_ms, options))
-                .await?;
+        let result = Box::pin(self.service().acquire(
+            self.caller(),
+            self.mode,
+            action,
+            ttl_ms,
+            options,
+            self.take_room(),
+        ))
+        .await?;
         Ok(self.outcome(result, false))
     }
 

@@ -20,7 +20,7 @@ use super::ApiContext;
 use super::endpoint::{Admitted, RequestSource, take_or_reject};
 use super::params::{Param, Params, Place};
 use super::request_error::RequestError;
-use crate::limits::{ConnectionTurns, Permit, Resource};
+use crate::limits::{ConnectionTurns, Permit, Resource, WindowKind, WindowPermit};
 use crate::service::{Principal, Service};
 
 /// The longest body, in bytes.
@@ -37,6 +37,8 @@ pub(super) struct HttpRequest {
     admitted: Arc<Admitted>,
     /// The lock lets handlers share the request across an `await`, which `Body` does not allow.
     body: Mutex<Option<Body>>,
+    /// The request's room in a window of its tenant.
+    room: Mutex<Option<WindowPermit>>,
 }
 
 impl<S: Sync> FromRequest<S> for HttpRequest {
@@ -52,7 +54,8 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
         let is_probe = endpoint.mode.is_none() && head.method.is_safe();
         let has_stray_body = !endpoint.takes_body && !is_probe && !body.is_end_stream();
 
-        let request = Self { head, mode, admitted, body: Mutex::new(Some(body)) };
+        let request =
+            Self { head, mode, admitted, body: Mutex::new(Some(body)), room: Mutex::default() };
         request.reject_undeclared_conditions()?;
         if has_stray_body {
             // Boxed, so that the future of an ordinary request does not grow.
@@ -128,6 +131,28 @@ impl HttpRequest {
 
     pub fn permit(&self) -> &Permit {
         &self.admitted.permit
+    }
+
+    /// Waits for room in a window of the tenant, and keeps it until the request ends. `ap` needs
+    /// none, because it does the work within the request's own turn.
+    pub async fn reserve_room(
+        &self,
+        kind: WindowKind,
+        amount: usize,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if self.mode == Mode::Cp {
+            let windows = &self.context().windows;
+            let room = windows.reserve(kind, self.caller().tenant(), amount, deadline).await;
+            let room = room.ok_or_else(RequestError::congested)?;
+            *self.room.lock().expect("no panic while held") = Some(room);
+        }
+        Ok(())
+    }
+
+    /// Takes the request's room, for work that may continue after the response.
+    pub fn take_room(&self) -> Option<WindowPermit> {
+        self.room.lock().expect("no panic while held").take()
     }
 
     /// Returns the turns of the request's connection. A request from within the process has none.

@@ -37,4 +37,4 @@ pub use self::growth::Growth;
 pub use self::requests::{Permit, RequestLimits, Resource, Usage};
 pub use self::table::{Reservation, TableAdmission, TableLimits};
 pub use self::tenant::Tenant;
-pub use self::windows::{TenantWindows, WindowKind};
+pub use self::windows::{SMALL_COMMAND_BYTES, TenantWindows, WindowKind, WindowPermit};

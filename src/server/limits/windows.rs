@@ -1,4 +1,4 @@
-//! Limits the large `cp` commands and keep-alives that one tenant has in progress (protocol M7).
+//! Limits the `cp` commands and large keep-alives that one tenant has in progress (protocol M7).
 //!
 //! Most of their work happens in the leader's queues, where it is served in order of arrival and
 //! takes no turns. A tenant's excess therefore has to wait here, where it delays nobody else.
@@ -7,21 +7,34 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
 
 use super::tenant::Tenant;
 
-/// The quantities that are limited. They are separate, so that keep-alives never wait for batches.
+/// Maximum size of a small command, which costs about as much as any other request.
+pub const SMALL_COMMAND_BYTES: usize = 2 * 1024;
+
+/// Room in a window, which is released when this is dropped.
+pub type WindowPermit = OwnedSemaphorePermit;
+
+/// The windows of a tenant. They are separate, so that its locks never wait for its own bulk load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WindowKind {
-    BatchBytes,
+    SmallCommandBytes,
+    LargeCommandBytes,
     KeepAliveIds,
 }
 
 impl WindowKind {
+    /// Returns the window for a command of this size.
+    pub fn of_command(bytes: usize) -> Self {
+        if bytes > SMALL_COMMAND_BYTES { Self::LargeCommandBytes } else { Self::SmallCommandBytes }
+    }
+
     fn size(self) -> usize {
         match self {
             // The windows at three servers leave room in the leader's backlog (protocol C17).
-            Self::BatchBytes => 512 * 1024,
+            Self::SmallCommandBytes | Self::LargeCommandBytes => 512 * 1024,
             // One keep-alive round is under way while the next one is collected.
             Self::KeepAliveIds => 20_000,
         }
@@ -33,16 +46,25 @@ impl WindowKind {
 pub struct TenantWindows(Mutex<BTreeMap<(WindowKind, Tenant), Weak<Semaphore>>>);
 
 impl TenantWindows {
+    /// Waits for room in a window, for at most a quarter of the time until the deadline. A request
+    /// that began later would time out after it has cost the leader all its work.
     pub async fn reserve(
         &self,
         kind: WindowKind,
         tenant: Tenant,
         amount: usize,
-    ) -> OwnedSemaphorePermit {
+        deadline: Instant,
+    ) -> Option<WindowPermit> {
         // Any two requests fit, so that one can be parsed while the other is replicated.
         let amount = amount.min(kind.size() / 2) as u32;
-        let reserving = self.window(kind, tenant).acquire_many_owned(amount);
-        reserving.await.expect("the semaphore is never closed")
+        let window = self.window(kind, tenant);
+        if let Ok(permit) = window.clone().try_acquire_many_owned(amount) {
+            return Some(permit);
+        }
+
+        let wait_max = deadline.saturating_duration_since(Instant::now()) / 4;
+        // Boxed, so that the future of a request that does not wait stays small.
+        Box::pin(timeout(wait_max, window.acquire_many_owned(amount))).await.ok()?.ok()
     }
 
     fn window(&self, kind: WindowKind, tenant: Tenant) -> Arc<Semaphore> {
@@ -61,23 +83,24 @@ impl TenantWindows {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
+    use super::WindowKind::{KeepAliveIds, LargeCommandBytes, SmallCommandBytes};
     use super::*;
 
-    #[test]
-    fn a_full_window_delays_neither_other_credentials_nor_keep_alives() {
+    #[tokio::test]
+    async fn a_full_window_delays_neither_other_tenants_nor_other_kinds() {
         let windows = TenantWindows::default();
         let reserve = |kind, name: &str| {
-            windows.reserve(kind, Tenant::Credential(name.parse().unwrap()), 1 << 20).now_or_never()
+            let tenant = Tenant::Credential(name.parse().unwrap());
+            windows.reserve(kind, tenant, 1 << 20, Instant::now())
         };
-        let first = reserve(WindowKind::BatchBytes, "greedy").unwrap();
-        let _second = reserve(WindowKind::BatchBytes, "greedy").unwrap();
-        assert!(reserve(WindowKind::BatchBytes, "greedy").is_none());
-        assert!(reserve(WindowKind::BatchBytes, "honest").is_some());
-        assert!(reserve(WindowKind::KeepAliveIds, "greedy").is_some());
+        let first = reserve(LargeCommandBytes, "greedy").await.unwrap();
+        let _second = reserve(LargeCommandBytes, "greedy").await.unwrap();
+        assert!(reserve(LargeCommandBytes, "greedy").await.is_none());
+        assert!(reserve(LargeCommandBytes, "honest").await.is_some());
+        assert!(reserve(SmallCommandBytes, "greedy").await.is_some());
+        assert!(reserve(KeepAliveIds, "greedy").await.is_some());
 
         drop(first);
-        assert!(reserve(WindowKind::BatchBytes, "greedy").is_some());
+        assert!(reserve(LargeCommandBytes, "greedy").await.is_some());
     }
 }

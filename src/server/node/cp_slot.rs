@@ -6,8 +6,8 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome, Position,
-    Query, QueryResult, Rejection, Reply, Token, WatchRequest,
+    Action, DiskStatus, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name, Outcome,
+    Position, Query, QueryResult, Rejection, Reply, Token, WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -127,6 +127,10 @@ impl CpSlot {
 impl Registry for CpSlot {
     fn mode(&self) -> Mode {
         Mode::Cp
+    }
+
+    fn new_lease_id(&self) -> Option<LeaseId> {
+        self.get()?.registry.new_lease_id()
     }
 
     async fn execute(

@@ -22,7 +22,7 @@ const QUEUE_LEN_MAX: usize = 256;
 pub struct Relay {
     links: Links,
     peers: RpcClients,
-    /// All relayed requests share the limits of one credential, which has no permissions.
+    /// All relayed requests share the limits of one credential, which may access no key.
     caller: Principal,
     /// The reference is weak, because the API owns this value.
     api: OnceLock<Weak<HttpApi>>,
@@ -32,7 +32,10 @@ impl Relay {
     pub fn new(links: Links) -> Self {
         let late = LateResponse::ClosesSilentConnection;
         let peers = RpcClients::new(links.clone(), Purpose::Relay, QUEUE_LEN_MAX, late);
-        let caller = Principal::with(Rights::none("relayed".parse().expect("the name is valid")));
+        let rights = Rights::none("relayed".parse().expect("the name is valid"));
+        // The self-check needs a writer, which the relaying node has verified. No key can begin
+        // with this prefix.
+        let caller = Principal::with(Rights { write: vec!["\0".to_owned()], ..rights });
         Self { links, peers, caller, api: OnceLock::new() }
     }
 

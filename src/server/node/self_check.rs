@@ -22,7 +22,7 @@ const TIMEOUT_FACTOR: u32 = 10;
 
 type CheckResult = Result<SelfCheckBody, FailureReason>;
 
-/// Runs one check at a time, because any client may ask for one.
+/// Runs one check at a time, because any writer may ask for one.
 pub struct SelfCheck {
     env: Env,
     timeout: Duration,

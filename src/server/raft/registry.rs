@@ -41,8 +41,8 @@ use crate::registry::{
     WatchFailure, WatchStream,
 };
 
-/// Maximum number of commands in flight at this node. A large command counts once for each
-/// [`COMMAND_UNIT`] bytes. Further commands are rejected as overloaded, without being applied.
+/// Maximum number of forwarded commands in flight, in case a peer ignores the limits on its
+/// clients. A large command counts once for each [`COMMAND_UNIT`] bytes.
 const COMMANDS_MAX: usize = 16 * 1024;
 const COMMAND_UNIT: usize = 4 * 1024;
 
@@ -166,12 +166,6 @@ impl RaftRegistry {
             }
             Box::pin(self.leadership.wait(target, retry_until)).await;
         }
-    }
-
-    /// Returns a new lease id: a decimal number that is random, so that two nodes do not choose the
-    /// same one.
-    fn new_lease_id(&self) -> LeaseId {
-        self.env.random().to_string().parse().expect("digits make an id")
     }
 
     /// Asks the leader for a lease's remaining TTL, and waits until this node has applied the
@@ -309,6 +303,11 @@ impl Registry for RaftRegistry {
         Mode::Cp
     }
 
+    /// Returns a decimal number that is random, so that two nodes do not choose the same one.
+    fn new_lease_id(&self) -> Option<LeaseId> {
+        Some(self.env.random().to_string().parse().expect("digits make an id"))
+    }
+
     async fn execute(
         &self,
         action: Action,
@@ -317,7 +316,7 @@ impl Registry for RaftRegistry {
         let action = match action {
             // Choose the id before proposing, so that every replica stores the same id.
             Action::CreateLease { lease: None, ttl_ms, credential } => {
-                Action::CreateLease { lease: Some(self.new_lease_id()), ttl_ms, credential }
+                Action::CreateLease { lease: self.new_lease_id(), ttl_ms, credential }
             }
             action => action,
         };
@@ -339,7 +338,7 @@ impl Registry for RaftRegistry {
             )));
         };
         let Some(CommandResult { outcome: value, mut revision }) =
-            self.execute_step(proposal, call).await?.pop()
+            self.execute_proposal(proposal, call).await?.pop()
         else {
             return Err(CommandFailure::Unknown(FailureReason::Internal(
                 "a command had no outcome".into(),
@@ -427,7 +426,7 @@ impl Registry for RaftRegistry {
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
-        let applied = self.execute_step(proposal, call).await?;
+        let applied = self.execute_proposal(proposal, call).await?;
         match applied.last().map(|last| last.revision) {
             Some(revision) if applied.len() == count => {
                 let value = applied.into_iter().map(|one| one.outcome).collect();
@@ -450,9 +449,6 @@ impl Registry for RaftRegistry {
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         // This mode has no conflict records.
         keep.seen.clear();
-        let len = keep.leases.iter().map(|id| id.as_str().len()).sum::<usize>()
-            + size_of_val(&keep.tokens[..]);
-        let _permit = self.admit(len)?;
         match self.at_leader(ForwardRequest::KeepAlive(keep), call).await? {
             ForwardReply::KeptAlive { leases, revision } => Ok(Reply {
                 value: leases,
@@ -604,12 +600,11 @@ impl RaftRegistry {
     }
 
     /// Executes a command or a batch, and returns the result of each command.
-    async fn execute_step(
+    async fn execute_proposal(
         &self,
         proposal: Proposal,
         call: &CommandOptions,
     ) -> Result<Vec<CommandResult>, CommandFailure> {
-        let _permit = self.admit(proposal.bytes().len())?;
         match self.at_leader(ForwardRequest::Command { proposal }, call).await? {
             ForwardReply::Applied(results) => Ok(results),
             _ => Err(unexpected_reply()),
@@ -625,7 +620,7 @@ impl RaftRegistry {
             ForwardRequest::Command { proposal } => {
                 self.check_version(&proposal)?;
                 let permit = self.admit_to_log(&proposal, deadline).await?;
-                let permit = Some(permit).filter(|_| !injected!(self.bugs, UnlimitedBacklog));
+                let permit = (!injected!(self.bugs, UnlimitedBacklog)).then_some(permit);
                 until_deadline(deadline, self.proposals.call((proposal, permit)))
                     .await
                     .map(ForwardReply::Applied)

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Service;
 use super::principal::{Forbidden, Principal};
 use super::requests::{CommandResult, WriteOptions};
+use crate::limits::WindowPermit;
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
 const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);
@@ -26,7 +27,8 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
     /// Creates a lease, and applies a registration or a join under it. All steps share one
-    /// deadline. The request is not idempotent, because a retry gets another lease.
+    /// deadline, and the `room` in the window. The request is not idempotent, because a retry gets
+    /// another lease.
     pub async fn acquire(
         &self,
         caller: &Principal,
@@ -34,15 +36,18 @@ impl Service {
         mut action: Action,
         ttl_ms: u64,
         options: WriteOptions,
+        room: Option<WindowPermit>,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         caller.check_action(&action)?;
         if let Some(rejection) = self.reject_if_taken(caller, mode, &action, options).await? {
             return Ok(rejection);
         }
 
-        // A peer that acknowledges the entry also has the lease, which this node created earlier.
-        let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
+        let discard = |lease| self.discard_lease(mode, lease, options.deadline, room);
+        let chosen = self.registry(mode).new_lease_id();
+        let create = Action::CreateLease { lease: chosen.clone(), ttl_ms, credential: None };
         let began = Instant::now();
+        // A peer that acknowledges the entry also has the lease, which this node created earlier.
         let lease =
             match self.execute(caller, mode, create, WriteOptions { acks: 1, ..options }).await? {
                 Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
@@ -53,11 +58,17 @@ impl Service {
                     return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(reason))));
                 }
                 // Even if the lease may exist, the entry has certainly not been written.
-                Err(failure) => return Ok(Err(CommandFailure::NotApplied(failure.into()))),
+                Err(failure) => {
+                    if let (CommandFailure::Unknown(_), Some(lease)) = (&failure, chosen) {
+                        discard(lease).await;
+                    }
+                    return Ok(Err(CommandFailure::NotApplied(failure.into())));
+                }
             };
         // The entry takes about as long as the lease. Without that time, its outcome would be
-        // unknown. The empty lease simply expires.
+        // unknown.
         if Instant::now() + began.elapsed() >= options.deadline {
+            discard(lease).await;
             return Ok(Err(TOO_LATE));
         }
 
@@ -75,7 +86,7 @@ impl Service {
                 return Ok(Err(TOO_LATE));
             }
             // After an unknown outcome, this also frees a name that nobody knows they hold.
-            Ok(_) | Err(_) => self.discard_lease(mode, lease, options.deadline).await,
+            Ok(_) | Err(_) => discard(lease).await,
         }
         Ok(result)
     }
@@ -141,12 +152,19 @@ impl Service {
 
     /// Revokes the lease of a failed request. If that fails too, the lease expires after its TTL.
     /// The audit log is bypassed, because it would report that an admin had revoked a lease.
-    async fn discard_lease(&self, mode: Mode, lease: LeaseId, deadline: Instant) {
+    async fn discard_lease(
+        &self,
+        mode: Mode,
+        lease: LeaseId,
+        deadline: Instant,
+        room: Option<WindowPermit>,
+    ) {
         let revoke = Action::RevokeLease { lease, by: None };
         let registry = self.shared_registry(mode).clone();
         let options = CommandOptions::new(Instant::now() + DISCARD_TIMEOUT);
         let revoking = tokio::spawn(async move {
             let _ = timeout_at(options.deadline, registry.execute(revoke, &options)).await;
+            drop(room);
         });
         let _ = timeout_at(deadline, revoking).await;
     }

@@ -17,6 +17,7 @@ use crate::registry::{CommandFailure, CommandOptions};
 
 /// Maximum number of conflict records that a node keeps.
 const RECORDS_MAX: usize = 100_000;
+const SELF_CHECK: &str = "test whether a server can write";
 
 impl Service {
     pub fn status(&self, caller: &Principal) -> Result<ClusterStatus, Forbidden> {
@@ -71,12 +72,12 @@ impl Service {
         caller: &Principal,
         deadline: Instant,
     ) -> Result<Result<SelfCheckBody, FailureReason>, Forbidden> {
-        caller.check_known()?;
+        caller.check_writer(SELF_CHECK)?;
         let check = timeout_at(deadline, self.backends.cluster.check_self()).await;
         Ok(check.unwrap_or(Err(FailureReason::Timeout)))
     }
 
-    /// Asks another member for something that any credential may read.
+    /// Asks another member for something that any credential may read, or for its self-check.
     pub async fn relay(
         &self,
         caller: &Principal,
@@ -85,6 +86,9 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<RelayedBody, FailureReason>, Forbidden> {
         caller.check_known()?;
+        if path.starts_with("/v1/cluster/self-check") {
+            caller.check_writer(SELF_CHECK)?;
+        }
         let response = timeout_at(deadline, self.backends.cluster.relay(to, path, deadline)).await;
         Ok(response.unwrap_or(Err(FailureReason::Timeout)))
     }

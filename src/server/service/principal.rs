@@ -240,12 +240,12 @@ impl Principal {
                 .is_some_and(|rights| !rights.write.is_empty() || !rights.write_exact.is_empty())
     }
 
-    /// Rejects a client that may write nothing, and so has no use for this resource.
-    pub(super) fn check_writer(&self, resource: &str) -> Result<(), Forbidden> {
+    /// Rejects a client that may write nothing, so that it causes no log entry and holds nothing.
+    pub(super) fn check_writer(&self, action: &str) -> Result<(), Forbidden> {
         match self.is_writer() {
             true => Ok(()),
             false => Err(Forbidden(format!(
-                "have {resource}, because it may write nothing; give it a --write prefix"
+                "{action}, because it may write nothing; give it a --write prefix"
             ))),
         }
     }
@@ -269,8 +269,9 @@ impl Principal {
             Action::Join { group, .. } | Action::Leave { group, .. } => {
                 self.check_write(group.as_str())
             }
-            Action::CreateLease { .. } => self.check_writer("a lease"),
-            Action::RevokeLease { .. } => self.check_known(),
+            Action::CreateLease { .. } | Action::RevokeLease { .. } => {
+                self.check_writer("have a lease")
+            }
         }
     }
 

@@ -172,7 +172,7 @@ impl Service {
         mode: Mode,
         owner: &Owner,
     ) -> Result<InboxReader, Forbidden> {
-        caller.check_writer("an inbox")?;
+        caller.check_writer("have an inbox")?;
         let caller = caller.clone();
         Ok(self
             .backends

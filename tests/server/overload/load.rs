@@ -14,10 +14,17 @@ const IN_FLIGHT_MAX: usize = 9_000;
 /// Maximum number of overdue requests. A generator that is further behind skips the rest.
 const BURST_MAX: usize = 1_000;
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of clients that measure the capacity.
-const POLITE_CLIENTS: usize = 48;
 
 type Connection = BufReader<TcpStream>;
+
+/// The rule by which requests are sent.
+#[derive(Clone, Copy)]
+pub enum Pace {
+    /// A fixed number of requests per second.
+    Rate(f64),
+    /// This many clients, each of which waits for its response.
+    Clients(usize),
+}
 
 /// The rates of responses per second.
 #[derive(Debug, Default)]
@@ -42,16 +49,15 @@ impl Load {
         Arc::new(Self { request, pools })
     }
 
-    /// Sends requests at a fixed rate. Without a rate, a few clients each wait for their responses.
-    pub async fn run(self: &Arc<Self>, rate: Option<f64>, time: Duration) -> Rates {
+    pub async fn run(self: &Arc<Self>, pace: Pace, time: Duration) -> Rates {
         let began = Instant::now();
         let mut requests = JoinSet::new();
         let mut sent = 0;
         let mut rates = Rates::default();
         while began.elapsed() < time {
-            let due = match rate {
-                Some(rate) => (began.elapsed().as_secs_f64() * rate) as usize,
-                None => sent + POLITE_CLIENTS - requests.len(),
+            let due = match pace {
+                Pace::Rate(rate) => (began.elapsed().as_secs_f64() * rate) as usize,
+                Pace::Clients(clients) => sent + clients - requests.len(),
             };
             for number in (sent..due).take(BURST_MAX.min(IN_FLIGHT_MAX - requests.len())) {
                 // A generator that cannot keep up must still read its responses.
@@ -80,7 +86,7 @@ impl Load {
     }
 
     /// Sends the request once, and returns the status.
-    async fn send(self: Arc<Self>, number: usize) -> io::Result<u16> {
+    pub async fn send(self: Arc<Self>, number: usize) -> io::Result<u16> {
         let (port, pool) = &self.pools[number % self.pools.len()];
         let idle = pool.lock().unwrap().pop();
         let mut connection = match idle {
@@ -103,7 +109,7 @@ impl Load {
             if copy_buf(&mut (&mut connection).take(len), &mut sink()).await? < len {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-        } else {
+        } else if self.request.contains("initial=true") {
             let mut line = String::new();
             while !line.starts_with("event: synced") {
                 line.clear();

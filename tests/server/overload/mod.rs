@@ -1,9 +1,13 @@
 //! Overload by one credential costs the others no lock, and causes no election (protocol M6).
 //!
-//! `OVERLOAD_KINDS` selects kinds of requests, `OVERLOAD_SECONDS` sets the time at each rate, and
-//! `QUORATE_PROGRAM` replaces the servers' program. Use `taskset` to test on one core.
+//! This file tries the most expensive requests at rates far above the capacity, and [`routes`]
+//! tries every route.
+//!
+//! `OVERLOAD_KINDS` and `OVERLOAD_ROUTES` select requests, `OVERLOAD_SECONDS` sets the time at each
+//! rate, and `QUORATE_PROGRAM` replaces the servers' program. Use `taskset` to test on one core.
 
 mod load;
+mod routes;
 
 use std::net::SocketAddr;
 use std::process::Child;
@@ -18,7 +22,7 @@ use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use self::load::Load;
+use self::load::{Load, Pace};
 use crate::lock::lock;
 use crate::security::new_credential;
 
@@ -108,11 +112,14 @@ struct LockedCluster {
 }
 
 impl LockedCluster {
-    async fn start() -> Self {
-        let (greedy_token, greedy) = new_credential(&["greedy", "--admin"]);
-        let (honest_token, honest) = new_credential(&["honest", "--write", "lock-"]);
+    async fn start(permission: &str) -> Self {
+        let limit = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+
+        let (greedy_token, greedy) = new_credential(&["greedy", permission]);
+        let (honest_token, honest) = new_credential(&["honest", "--admin"]);
         let ports = (0..3).map(|_| (free_port(), free_port())).collect();
-        let mut nodes = Nodes::unstarted("127.0.0.1", ports, &[]);
+        let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--enable-faults"]);
         let file = nodes.dir.path().join("credentials");
         fs::write(&file, format!("{greedy}\n{honest}\n")).unwrap();
         nodes.extra.extend(["--credentials".to_owned(), file.display().to_string()]);
@@ -191,7 +198,7 @@ fn request(target: &str, token: &str, headers: &str, body: &str) -> String {
 /// Sends one kind of request at twice and at five times the capacity. Returns whether all was well.
 async fn withstands(flood: &Flood, time: Duration) -> bool {
     let Flood { name, target, headers, body, checks_goodput } = flood;
-    let mut cluster = LockedCluster::start().await;
+    let mut cluster = LockedCluster::start("--admin").await;
     let term = cluster.term().await;
     let greedy = request(target, &cluster.greedy_token, headers, body);
     // Unlike the holders, some clients open a connection for each request.
@@ -201,9 +208,9 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
     let mut goodputs = Vec::new();
     let (load, capacity, twice) = loop {
         let load = Load::new(&cluster.ports, greedy.clone());
-        let capacity = load.run(None, time / 3).await.successful;
+        let capacity = load.run(Pace::Clients(48), time / 3).await.successful;
         assert!(capacity > 0.0, "{name}: no request succeeds, even without overload");
-        let twice = load.run(Some(2.0 * capacity), time / 2).await;
+        let twice = load.run(Pace::Rate(2.0 * capacity), time / 2).await;
         goodputs.push(twice.successful / capacity);
         if !checks_goodput || goodputs.len() == GOODPUT_ROUNDS {
             break (load, capacity, twice);
@@ -214,9 +221,9 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
     // The probe has its own thread, so that it does not wait for the load generator.
     let probing = spawn_blocking(move || {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(probe.run(Some(PROBE_RATE), time))
+        runtime.block_on(probe.run(Pace::Rate(PROBE_RATE), time))
     });
-    let fivefold = load.run(Some(5.0 * capacity), time).await;
+    let fivefold = load.run(Pace::Rate(5.0 * capacity), time).await;
     let honest = probing.await.unwrap();
     drop(load);
     sleep(SETTLING_TIME).await;
@@ -237,8 +244,6 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
 #[tokio::test]
 #[ignore = "long: takes 18 minutes, and needs the whole machine"]
 async fn no_kind_of_request_costs_another_credential_its_locks() {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let seconds = env::var("OVERLOAD_SECONDS").map_or(15, |text| text.parse().unwrap());
     let mut floods = floods();
     if let Ok(kinds) = env::var("OVERLOAD_KINDS") {

@@ -41,14 +41,13 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
             "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe",
         )
         | ("GET", "/v1/cluster/nodes/{id}/relay")
-        | ("GET", "/v1/cluster/self-check" | "/v1/credential" | "/v1/ap/conflicts") => {
+        | ("GET", "/v1/credential" | "/v1/ap/conflicts") => {
             return Some(None);
         }
         ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),
         ("GET", "/groups") => Asked::Query(Query::Groups { page }),
         ("GET", "/leases") => Asked::Query(Query::Leases { page: Page::default(), of: nobody }),
         ("GET", "/leases/{id}") => Asked::Query(Query::Lease { lease, page: Page::default() }),
-        ("DELETE", "/leases/{id}") => Asked::Command(Action::RevokeLease { lease, by: nobody }),
         ("POST", "/leases/keepalive" | "/leases/{id}/keepalive") => {
             Asked::KeepAlive(KeepAlive { leases: vec![lease], by: nobody, ..KeepAlive::default() })
         }

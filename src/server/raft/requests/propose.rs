@@ -18,10 +18,10 @@ use crate::raft::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::registry::{CommandFailure, limit_rejected_metas};
 
 /// The results of a log entry's commands, or one failure for all.
-type StepResult = Result<Vec<CommandResult>, CommandFailure>;
+type ProposalResult = Result<Vec<CommandResult>, CommandFailure>;
 
 /// Commands to propose, each with a result of its own.
-pub type Proposals = Batcher<(Proposal, Option<ProposalPermit>), StepResult>;
+pub type Proposals = Batcher<(Proposal, Option<ProposalPermit>), ProposalResult>;
 
 pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
     let weight = |(proposal, _): &(Proposal, _)| proposal.weight();
@@ -43,7 +43,7 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
 }
 
 /// Proposes one log entry, and waits until it is applied.
-async fn propose(raft: &Raft, leadership: &Leadership, log_command: Proposal) -> StepResult {
+async fn propose(raft: &Raft, leadership: &Leadership, log_command: Proposal) -> ProposalResult {
     let rejected = |reason| match reason {
         // The majority has only just stopped responding and may be back soon, so allow a retry.
         ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
@@ -68,7 +68,7 @@ async fn propose(raft: &Raft, leadership: &Leadership, log_command: Proposal) ->
 }
 
 /// Distributes the results of a log entry among the requests that it combines.
-fn share(proposed: StepResult, callers: usize) -> Vec<StepResult> {
+fn share(proposed: ProposalResult, callers: usize) -> Vec<ProposalResult> {
     match proposed {
         Ok(results) if callers > 1 => {
             assert_eq!(results.len(), callers, "each command has its own result (protocol C9)");
