@@ -90,6 +90,8 @@ impl ClientListener for TcpListener {
             // charge them to this node's cgroup.
             #[cfg(target_os = "linux")]
             let _ = SockRef::from(&stream).set_tcp_notsent_lowat(16 * 1024);
+            #[cfg(target_os = "linux")]
+            let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(CLIENT_TIMEOUT));
             Box::new(stream) as Box<dyn ClientStream>
         })
     }
@@ -128,6 +130,10 @@ pub struct SystemTransport;
 /// the partition lasted.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same timeout for a client. Streams have heartbeats, so it ends those of a machine that has
+/// lost power, which TCP would otherwise keep for a quarter of an hour.
+#[cfg(target_os = "linux")]
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time before the first TCP keep-alive probe, and the interval between probes. During a
 /// partition, the peer may have dropped the connection without this node noticing.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);

@@ -312,3 +312,25 @@ async fn malformed_headers_are_rejected_and_do_not_affect_other_clients() {
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
     }
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+#[ignore = "long: waits for the kernel's timeout of 30 s"]
+async fn the_inbox_of_a_machine_without_power_is_closed() {
+    let server = Server::start(reference()).await;
+    let mut inbox = TcpStream::connect(server.addr).await.unwrap();
+    inbox.write_all(b"GET /v1/cp/inbox/a HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    inbox.read_u8().await.unwrap();
+    // This BPF program is `ret #0`, which drops every packet.
+    let drop_all = socket2::SockFilter::new(0x06, 0, 0, 0);
+    socket2::SockRef::from(&inbox).attach_filter(&[drop_all]).unwrap();
+
+    let receivers = async || {
+        let path = "/v1/cp/names/a/messages";
+        let response = raw::send(server.addr, "POST", path, &[], br#"{"message":1}"#).await;
+        response.json()["receivers"].clone()
+    };
+    assert_eq!(receivers().await, 1);
+    sleep(Duration::from_secs(40)).await;
+    assert_eq!(receivers().await, 0);
+}

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
@@ -493,7 +493,7 @@ pub fn valid_body(method: &str, path: &str) -> &'static str {
 /// Messages between inboxes in memory.
 #[derive(Default)]
 pub struct MemoryMessaging {
-    open: Mutex<Vec<(String, Arc<InboxQueue>)>>,
+    open: Mutex<Vec<(String, Weak<InboxQueue>)>>,
 }
 
 #[async_trait]
@@ -522,15 +522,15 @@ impl Messaging for MemoryMessaging {
         };
         let message = Arc::new(InboxMessage { to, token, text });
         let open = self.open.lock().unwrap();
+        let own = open.iter().filter(|(reader, _)| *reader == owner);
         let taken =
-            open.iter().filter(|(reader, queue)| *reader == owner && queue.put(&message)).count()
-                as u64;
+            own.filter_map(|(_, queue)| Some(u64::from(queue.upgrade()?.put(&message)))).sum();
         Ok(Reply { value: Some(taken), revision, provenance: Provenance::default() })
     }
 
     fn open(&self, _: Mode, owner: &str) -> InboxReader {
         let (inbox, queue) = InboxReader::new();
-        self.open.lock().unwrap().push((owner.to_owned(), queue));
+        self.open.lock().unwrap().push((owner.to_owned(), Arc::downgrade(&queue)));
         inbox
     }
 }

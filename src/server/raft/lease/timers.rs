@@ -97,9 +97,12 @@ impl LeaseTimers {
         match *event {
             LeaseEvent::Began { number, .. } if self.leases.contains_key(&number) => {}
             LeaseEvent::Began { number, ttl_ms } => self.insert(number, ttl_ms, now),
-            // The queue entry is dropped when it comes due.
             LeaseEvent::Ended { number } => {
                 self.leases.remove(&number);
+                // The queue entry may not come due for a day, and no budget counts it.
+                if self.queue.len() > 2 * self.leases.len() {
+                    self.queue.retain(|Reverse((_, number))| self.leases.contains_key(number));
+                }
             }
         }
     }
@@ -328,5 +331,23 @@ impl LeaseClock {
     /// before checking, so that no change is missed.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revoked_leases_leave_no_deadlines() {
+        let now = Instant::now();
+        let mut timers = LeaseTimers::begin(1, [].into_iter(), now);
+        timers.apply(&LeaseEvent::Began { number: 0, ttl_ms: 1_000 }, now);
+        for number in 1..100 {
+            timers.apply(&LeaseEvent::Began { number, ttl_ms: 86_400_000 }, now);
+            timers.apply(&LeaseEvent::Ended { number }, now);
+        }
+        assert!(timers.queue.len() <= 2);
+        assert_eq!(timers.due(now + Duration::from_secs(1), |_| 0), [0]);
     }
 }
