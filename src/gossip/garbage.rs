@@ -61,6 +61,8 @@ impl GarbageCollector {
         now: Now,
         effects: &mut Effects,
     ) {
+        remove_disowned(replica, now);
+
         let is_whole = contacts.count(Liveness::Down) == 0;
         let side = if is_whole { None } else { contacts.reported_sides() };
         let lacks_reports = !is_whole && side.is_none();
@@ -188,6 +190,15 @@ impl GarbageCollector {
             self.incarnations = has_work.then_some(ClosingIncarnations { round, ended, awaited });
         }
     }
+}
+
+/// Removes a batch of the grants whose lease id has passed to another credential. That needs no
+/// round, because their holder can no longer keep them alive here.
+fn remove_disowned(replica: &mut Replica, now: Now) {
+    let map = &mut replica.map;
+    let mut batch = map.disowned.split_off(map.disowned.len().saturating_sub(REMOVE_LEN_MAX));
+    batch.retain(|id| map.grants.get(*id).is_some());
+    replica.remove_all(&batch, &RemoveReason::LeaseEnded, now);
 }
 
 /// Publishes the whole version vector as a list if revisions have become long. No incarnation can

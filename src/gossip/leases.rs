@@ -133,8 +133,7 @@ impl LeaseView<'_> {
             .replica
             .map
             .timers
-            .of(lease)
-            .iter()
+            .supporting(lease)
             .filter(|timer| timer.id.incarnation == self.replica.incarnation);
         own.find_map(|timer| Some((timer.id, *self.own.deadlines_ms.get(&timer.id.number)?)))
     }
@@ -193,7 +192,7 @@ impl LeaseView<'_> {
         if let Some((_, deadline_ms)) = self.own_timer(lease) {
             return deadline_ms.saturating_sub(now.ms);
         }
-        let timers = self.replica.map.timers.of(lease).iter();
+        let timers = self.replica.map.timers.supporting(lease);
         timers
             .map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.incarnation, now)))
             .max()

@@ -125,13 +125,22 @@ impl MapCharges {
         }
     }
 
-    /// Updates the charge for a lease after its timers or its state have changed.
-    pub fn set_lease(&mut self, lease: &LeaseId, state: LeaseState, timers: &[Arc<LeaseTimer>]) {
+    /// Updates the charge for a lease after its timers or its state have changed. Returns the
+    /// credential that was charged before.
+    pub fn set_lease(
+        &mut self,
+        lease: &LeaseId,
+        state: LeaseState,
+        timers: &[Arc<LeaseTimer>],
+    ) -> Option<CredentialName> {
+        let mut former = None;
         self.change_lease(lease, |charge| {
+            former = charge.credential.take();
             charge.state = state;
             charge.credential = terms_of(timers).and_then(|terms| terms.credential.clone());
             charge.timers = timers.len() as u32;
         });
+        former
     }
 
     fn change_lease(&mut self, lease: &LeaseId, change: impl FnOnce(&mut LeaseCharge)) {

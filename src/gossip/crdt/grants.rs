@@ -10,7 +10,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use quorate_api::{
-    Entry, Group, Holder, LeaseId, Member, Meta, Name, Token, TokenDigest, UnixMillis, lease,
+    CredentialName, Entry, Group, Holder, LeaseId, Member, Meta, Name, Token, TokenDigest,
+    UnixMillis, lease,
 };
 
 use super::change_log::ChangeLog;
@@ -140,6 +141,8 @@ pub struct GrantTable {
     by_lease: BTreeMap<LeaseId, BoundGrants>,
     /// Leases with grants and without timers, each with the operation that created it, if known.
     pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
+    /// The credentials that orphaned leases had.
+    pub(super) former_credentials: BTreeMap<LeaseId, CredentialName>,
     /// Names with several owners that have changed since they were last taken.
     changed_contested: BTreeSet<Name>,
     totals: ShownTotals,
@@ -284,6 +287,7 @@ impl GrantTable {
                 self.by_lease.remove(lease);
                 self.orphaned.remove(lease);
                 self.revoked.remove(lease);
+                self.former_credentials.remove(lease);
             }
         }
         self.change_slot(&grant.holder, |slot, charges| {
@@ -347,6 +351,7 @@ impl GrantTable {
                 LeaseState::Absent => self.orphaned.insert(lease.clone(), None),
             };
             self.revoked.remove(lease);
+            self.former_credentials.remove(lease);
             self.stale_leases.insert(lease.clone(), Bound::Unbounded);
             self.recount_some();
         }

@@ -190,11 +190,19 @@ impl TimerTable {
         self.hidden_upto.get(&incarnation).copied().unwrap_or((u64::MAX, u64::MAX))
     }
 
+    /// Returns the timers that keep a lease alive. Those of another credential belong to a later
+    /// lease with the same id.
+    pub fn supporting(&self, lease: &LeaseId) -> impl Iterator<Item = &Arc<LeaseTimer>> {
+        let timers = self.of(lease);
+        let credential = terms_of(timers).map(|terms| &terms.credential);
+        timers.iter().filter(move |timer| Some(&timer.credential) == credential)
+    }
+
     pub fn state(&self, lease: &LeaseId) -> LeaseState {
-        match self.of(lease) {
-            [] => LeaseState::Absent,
-            timers if timers.iter().any(|timer| self.is_active(timer)) => LeaseState::Live,
-            _ => LeaseState::Hidden,
+        match self.supporting(lease).map(|timer| self.is_active(timer)).max() {
+            None => LeaseState::Absent,
+            Some(true) => LeaseState::Live,
+            Some(false) => LeaseState::Hidden,
         }
     }
 

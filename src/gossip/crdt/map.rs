@@ -40,6 +40,9 @@ pub struct ReplicatedMap {
     pub(crate) timers: TimerTable,
     pub(crate) records: LossRecords,
     pub(crate) closed: ClosedIncarnations,
+    /// The grants of leases whose ids have passed to another credential. This node has to remove
+    /// them, or that credential could keep them alive (protocol A2).
+    pub(crate) disowned: Vec<OpId>,
     /// The version of the state whose pages are being merged.
     pub(super) merging: VersionVector,
     /// Leases after this one are in pages that have not been merged yet. `None` if there are no
@@ -309,8 +312,16 @@ impl ReplicatedMap {
 
     fn update_lease(&mut self, lease: &LeaseId) {
         let state = self.timers.state(lease);
-        self.grants.charges.set_lease(lease, state, self.timers.of(lease));
+        let charged = self.grants.charges.set_lease(lease, state, self.timers.of(lease));
+        let former = charged.or_else(|| self.grants.former_credentials.get(lease).cloned());
         self.grants.set_lease(lease, state);
+
+        let Some(former) = former else { return };
+        if self.grants.orphaned.contains_key(lease) {
+            self.grants.former_credentials.insert(lease.clone(), former);
+        } else if self.timers.credential(lease).is_some_and(|current| current != former) {
+            self.disowned.extend(self.grants.bound_to(lease));
+        }
     }
 
     /// Updates one batch of a process's timers, hiding those up to this TTL and activating the

@@ -403,3 +403,44 @@ fn a_large_lease_ends_immediately_for_lookups_and_in_batches_for_watchers() {
         cluster.holds();
     }
 }
+
+#[test]
+fn a_lease_with_the_same_id_keeps_no_entry_of_another_credential_alive() {
+    // The holder dies before or after the heal, alone or together with its node.
+    for (outlives_partition, loses_node) in
+        [(false, false), (false, true), (true, false), (true, true)]
+    {
+        let mut cluster = healthy_cluster(3);
+        let id: LeaseId = "worker-7".parse().unwrap();
+        let create = |ttl_ms, by: &str| Action::CreateLease {
+            lease: Some(id.clone()),
+            ttl_ms,
+            credential: by.parse().ok(),
+        };
+        cluster.partition(&[&[1, 2], &[3]]);
+        cluster.execute(1, create(3_000, "holder"));
+        granted(cluster.register_with(1, "x", "o", &id));
+        cluster.run(1_000);
+        let created = cluster.execute(3, create(86_400_000, "attacker"));
+        assert!(matches!(created, Outcome::LeaseCreated { .. }));
+
+        if outlives_partition {
+            cluster.heal();
+            for node in [1, 3, 1] {
+                cluster.run_keeping(5_000, node, &id);
+                assert_eq!(cluster.owners("x"), all("o", 3));
+            }
+        }
+        if loses_node {
+            cluster.kill(1);
+        }
+        cluster.run(5_000);
+        cluster.heal();
+        cluster.run(5_000);
+        assert_eq!(
+            [2, 3].map(|node| cluster.owner(node, "x")),
+            [None, None],
+            "{outlives_partition} {loses_node}"
+        );
+    }
+}
