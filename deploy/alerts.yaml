@@ -221,7 +221,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The agent at {{ $labels.instance }} has {{ $value }} critical checks"
-          description: List them with /v1/agent/checks on that machine, using an admin's access token.
+          description: List them with /v1/agent/checks on that machine, using the agent's access token.
           runbook_url: docs/operations/runbook.md#quorateagentcriticalchecks
 
       - alert: QuorateAgentUnlistedInstances

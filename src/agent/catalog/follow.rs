@@ -100,6 +100,7 @@ fn scope_of(prefixes: &[String], rights: CredentialBody) -> Scope {
         watched: if prefixes.is_empty() { vec![String::new()] } else { prefixes.to_vec() },
         readable: rights.read,
         readable_exact: rights.read_exact,
+        readable_groups: rights.read_groups,
     }
 }
 
@@ -229,7 +230,7 @@ impl Follower {
         }
         if !wanted.has_all_groups {
             // A server rejects the whole watch for one group that the agent may not read.
-            let groups = wanted.groups.iter().filter(|group| scope.contains(group.as_str()));
+            let groups = wanted.groups.iter().filter(|group| scope.contains_group(group.as_str()));
             filter.groups = groups.cloned().collect();
             if !fits_request(&filter) {
                 self.catalog.change_demand(|demand| demand.want(Need::AllServices));

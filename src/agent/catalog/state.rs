@@ -72,18 +72,28 @@ pub(super) struct Scope {
     pub watched: Vec<String>,
     pub readable: Vec<String>,
     pub readable_exact: Vec<String>,
+    pub readable_groups: Vec<String>,
 }
 
+/// [`Scope::may_read_service`] or [`Scope::may_read_name`].
+type ReadCheck = fn(&Scope, &str) -> bool;
+
 impl Scope {
-    pub fn contains(&self, key: &str) -> bool {
-        let covers = |prefix: &String| key.starts_with(prefix);
+    pub fn contains_group(&self, group: &str) -> bool {
+        let covers = |prefix: &String| group.starts_with(prefix);
+        let mut prefixes = self.readable.iter().chain(&self.readable_groups);
         self.watched.iter().any(covers)
-            && (self.readable.iter().any(covers) || self.readable_exact.iter().any(|it| it == key))
+            && (prefixes.any(covers) || self.readable_exact.iter().any(|it| it == group))
     }
 
-    fn may_read_any_spelling(&self, key: &str) -> bool {
-        covers_any_spelling(&self.readable, key)
-            || self.readable_exact.iter().any(|exact| exact.eq_ignore_ascii_case(key))
+    /// Returns whether any spelling of a name is readable.
+    fn may_read_name(&self, name: &str) -> bool {
+        covers_any_spelling(&self.readable, name)
+            || self.readable_exact.iter().any(|exact| exact.eq_ignore_ascii_case(name))
+    }
+
+    fn may_read_service(&self, service: &str) -> bool {
+        self.may_read_name(service) || covers_any_spelling(&self.readable_groups, service)
     }
 }
 
@@ -234,7 +244,7 @@ impl CatalogState {
         let found = all.filter(|instance| instance.has_tags(tags)).collect::<Vec<_>>();
         if found.is_empty() {
             self.check_loaded(Need::Service(service))?;
-            self.check_absent(service)?;
+            self.check_absent(service, Scope::may_read_service)?;
         }
         Ok(found)
     }
@@ -242,14 +252,14 @@ impl CatalogState {
     /// Returns the instances of one member of exactly this group.
     pub fn member(&self, group: &Group, member: &Member) -> Result<&[Arc<Instance>], Uncertain> {
         match self.services.get(group).and_then(|service| service.members.get(member)) {
-            None => self.check_absent(group.as_str()).map(|()| &[][..]),
+            None => self.check_absent(group.as_str(), Scope::may_read_service).map(|()| &[][..]),
             Some(found) => Ok(found),
         }
     }
 
     /// Returns whether the agent shows this group to all its clients.
     pub fn is_public(&self, group: &Group) -> bool {
-        self.scope.contains(group.as_str())
+        self.scope.contains_group(group.as_str())
     }
 
     /// Finds the group with exactly this name, or else the one in lower case, or else the oldest
@@ -281,7 +291,7 @@ impl CatalogState {
         self.check_loaded(Need::Names)?;
         match self.owners.get(name) {
             Some((host, port)) => Ok(Some((host, *port))),
-            None => self.check_absent(name).map(|()| None),
+            None => self.check_absent(name, Scope::may_read_name).map(|()| None),
         }
     }
 
@@ -290,17 +300,17 @@ impl CatalogState {
     }
 
     /// Fails unless the key's absence from the copy proves its absence from the registry.
-    fn check_absent(&self, key: &str) -> Result<(), Uncertain> {
-        self.check_scope(key)?;
+    fn check_absent(&self, key: &str, may_read: ReadCheck) -> Result<(), Uncertain> {
+        self.check_scope(key, may_read)?;
         self.check_current()
     }
 
-    fn check_scope(&self, key: &str) -> Result<(), Uncertain> {
+    fn check_scope(&self, key: &str, may_read: ReadCheck) -> Result<(), Uncertain> {
         if !covers_any_spelling(&self.scope.watched, key) {
             return Err(Uncertain::NotWatched(key.to_owned()));
         }
-        if !self.scope.may_read_any_spelling(key) {
-            if self.past_scopes.iter().any(|scope| scope.may_read_any_spelling(key)) {
+        if !may_read(&self.scope, key) {
+            if self.past_scopes.iter().any(|scope| may_read(scope, key)) {
                 return Err(Uncertain::NoLongerReadable(key.to_owned()));
             }
             return Err(Uncertain::NotReadable(key.to_owned()));
@@ -316,7 +326,8 @@ impl CatalogState {
         match need {
             _ if self.demand.is_wanted(need) => false,
             Need::Service(service) if !self.demand.is_listed(service) => {
-                let can_look_up = !self.has_fault() && self.check_scope(service).is_ok();
+                let can_look_up =
+                    !self.has_fault() && self.check_scope(service, Scope::may_read_service).is_ok();
                 can_look_up && self.demand.begin_lookup(service, now)
             }
             Need::Service(_) | Need::AllServices | Need::Names => {

@@ -109,14 +109,18 @@ fn apply(
 ) -> Vec<DefinitionReport> {
     let mut reports = files.reports.clone();
     files.definitions.retain(|definition| {
-        let result = verdicts[&definition.token].clone().and_then(|requester| {
-            match definition.body.clone() {
-                DefinitionBody::Service(service, checks) => {
-                    table.register_service(&requester, service, checks, false)
-                }
-                DefinitionBody::Check(service_id, check) => {
-                    table.register_check(&requester, service_id.as_deref(), check)
-                }
+        let verdict = match (&verdicts[&definition.token], &definition.body) {
+            (Err(_), DefinitionBody::Check(None, _)) => {
+                Ok(Requester { is_operator: true, ..Requester::unverified(&definition.token) })
+            }
+            (verdict, _) => verdict.clone(),
+        };
+        let result = verdict.and_then(|requester| match definition.body.clone() {
+            DefinitionBody::Service(service, checks) => {
+                table.register_service(&requester, service, checks, false)
+            }
+            DefinitionBody::Check(service_id, check) => {
+                table.register_check(&requester, service_id.as_deref(), check)
             }
         });
         let report = report(table, definition, &result);
@@ -152,7 +156,7 @@ fn report(
         Err(RegistrationError::Forbidden(reason)) => {
             let flag = match &definition.body {
                 DefinitionBody::Service(service, _) => format!("--write-exact {}", service.name),
-                DefinitionBody::Check(..) => "--write ''".to_owned(),
+                DefinitionBody::Check(..) => "--write-exact SERVICE".to_owned(),
             };
             let reason = definition.token.expose().map_or("it has none", |_| reason);
             let advice = format!("set \"token\" to one from `quorate credential new NAME {flag}`");

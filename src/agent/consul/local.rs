@@ -45,7 +45,7 @@ pub(super) async fn checks(
     request.allow(&[])?;
     let requester = reader(&api, &request).await;
     respond(&api, &request, 200, |table| {
-        table.readable(&requester).flat_map(|row| show_checks(&api, row, 0)).collect()
+        table.readable(&requester).flat_map(|row| show_checks(&api, &requester, row, 0)).collect()
     })
     .await
 }
@@ -85,24 +85,16 @@ pub(super) async fn node_checks(
         let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index };
         let mut checks = vec![shapes.check(own_node, &node_check(), None)];
         for row in table.rows() {
-            let shown = show_checks(&api, row, index).into_iter().map(|(_, check)| check);
-            if requester.may_read(row) {
-                checks.extend(shown);
-            } else if requester.knows(row)
-                && row.service.iter().all(|it| catalog.read().is_public(&it.name))
-            {
-                checks.extend(shown.map(without_output));
+            let is_public = row.service.iter().all(|it| catalog.read().is_public(&it.name));
+            if requester.may_read(row) || (requester.knows(row) && is_public) {
+                let shown = show_checks(&api, &requester, row, index);
+                checks.extend(shown.into_iter().map(|(_, check)| check));
             }
         }
         checks.into()
     };
     let response = respond(&api, &request, 200, describe).await?;
     Ok(with_index(response, index, catalog.read().is_current()))
-}
-
-fn without_output(mut check: Value) -> Value {
-    check["Output"] = "".into();
-    check
 }
 
 /// Returns one service. With `?hash` the request blocks while the service has that hash.
@@ -161,8 +153,9 @@ pub(super) async fn health(
         });
 
     let describe = |table: &RegistrationTable| {
-        let mut entries =
-            select(table, &requester, selector).into_iter().map(|rows| health_entry(api, &rows));
+        let mut entries = select(table, &requester, selector)
+            .into_iter()
+            .map(|rows| health_entry(api, &requester, &rows));
         let absent = json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null });
         match selector {
             HealthSelector::Id(_) => entries.next().unwrap_or(absent),
@@ -204,8 +197,9 @@ fn aggregate(rows: &[&LocalRegistration]) -> (u16, &'static str) {
     }
 }
 
-fn health_entry(api: &ConsulApi, rows: &[&LocalRegistration]) -> Value {
-    let checks = rows.iter().flat_map(|row| show_checks(api, row, 0)).map(|(_, mut check)| {
+fn health_entry(api: &ConsulApi, requester: &Requester, rows: &[&LocalRegistration]) -> Value {
+    let checks = rows.iter().flat_map(|row| show_checks(api, requester, row, 0));
+    let checks = checks.map(|(_, mut check)| {
         // Consul sends an empty definition here. A real one could reveal a password.
         check["Definition"] = json!({
             "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s",
@@ -227,6 +221,7 @@ fn show_service(api: &ConsulApi, row: &LocalRegistration) -> Option<Value> {
 /// Returns the checks of a registration, each with its id.
 fn show_checks<'a>(
     api: &ConsulApi,
+    requester: &Requester,
     row: &'a LocalRegistration,
     index: u64,
 ) -> Vec<(&'a str, Value)> {
@@ -239,7 +234,8 @@ fn show_checks<'a>(
             &check.summary(row.service.is_none()),
             instance.as_ref(),
         );
-        shown["Output"] = check.output.as_str().into();
+        shown["Output"] =
+            if requester.may_read_output(row) { check.output.as_str() } else { "" }.into();
         (check.id(), shown)
     };
     row.checks.iter().map(show).collect()
@@ -248,7 +244,13 @@ fn show_checks<'a>(
 /// Returns the client, with its rights if they matter. Without them it sees its own registrations.
 async fn reader(api: &ConsulApi, request: &ConsulRequest) -> Requester {
     let unverified = Requester::unverified(&request.token);
-    match api.registrar.read(|table| table.has_unreadable(&unverified)) {
+    let needs_rights = |table: &RegistrationTable| match request.token.expose() {
+        Some(_) => {
+            table.rows().iter().any(|row| unverified.knows(row) && !unverified.may_read_output(row))
+        }
+        None => table.has_unreadable(&unverified),
+    };
+    match api.registrar.read(needs_rights) {
         true => api.verify(&request.token).await.unwrap_or(unverified),
         false => unverified,
     }

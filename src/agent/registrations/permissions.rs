@@ -48,12 +48,44 @@ pub(crate) enum RegistrationError {
     Unsaved(String),
 }
 
+/// The permissions of a credential at this agent.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalRights {
+    credential: CredentialBody,
+    /// The key that stands for this machine in permissions. Nothing is stored under it.
+    machine_key: String,
+}
+
+impl LocalRights {
+    fn new(credential: CredentialBody, config: &Config) -> Self {
+        Self { credential, machine_key: format!("_node/{}", config.node_name) }
+    }
+
+    /// Fails unless the credential may write a [`LocalRegistration::scope`].
+    fn check_write(&self, scope: &str) -> Result<(), String> {
+        let Self { credential, machine_key } = self;
+        match scope {
+            "" if credential.may_write(machine_key) => Ok(()),
+            "" => Err(format!(
+                "a check of the whole machine needs an access token from `quorate credential new \
+                 NAME --write-exact {machine_key}`"
+            )),
+            group if credential.may_write(group) => Ok(()),
+            group => Err(format!("this credential may not write {group:?}")),
+        }
+    }
+
+    fn may_read(&self, scope: &str) -> bool {
+        self.credential.may_read_group(if scope.is_empty() { &self.machine_key } else { scope })
+    }
+}
+
 /// The sender of a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Requester {
     pub token: AccessToken,
     /// None if no server was asked, or if none has responded.
-    pub rights: Option<CredentialBody>,
+    pub rights: Option<LocalRights>,
     /// True for a file in `--config-dir`, which may take an id from any registration.
     pub is_operator: bool,
 }
@@ -79,10 +111,14 @@ impl Requester {
                         .to_owned(),
                 );
             }
-            scopes.iter().try_for_each(|scope| check_scope(rights, scope))
+            let rights = LocalRights::new(rights.clone(), config);
+            scopes.iter().try_for_each(|scope| rights.check_write(scope))
         });
         match client.without_retries().call(call.with_access_token(token)).await {
-            Ok(rights) => Ok(Self { rights: Some(rights), ..Self::unverified(token) }),
+            Ok(rights) => Ok(Self {
+                rights: Some(LocalRights::new(rights, config)),
+                ..Self::unverified(token)
+            }),
             Err(error) => match error.cause() {
                 Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
                     Err(RegistrationError::Forbidden(detail.trim_end_matches('.').to_owned()))
@@ -103,11 +139,16 @@ impl Requester {
     }
 
     pub fn may_read(&self, registration: &LocalRegistration) -> bool {
+        // A check of the machine is part of the health of everybody's services.
+        self.may_read_output(registration)
+            || (self.knows(registration) && registration.service.is_none())
+    }
+
+    /// Returns whether the client may see the output of the checks, which has their URLs.
+    pub fn may_read_output(&self, registration: &LocalRegistration) -> bool {
         let is_covered =
             self.rights.as_ref().is_some_and(|rights| rights.may_read(registration.scope()));
-        // A check of the machine is part of the health of everybody's services.
-        self.owns(registration)
-            || (self.knows(registration) && (is_covered || registration.service.is_none()))
+        self.owns(registration) || (self.knows(registration) && is_covered)
     }
 
     /// Fails unless the client owns the registration, or may write its scope.
@@ -118,11 +159,11 @@ impl Requester {
         match self.check_write(registration) {
             _ if self.owns(registration) || self.is_operator => Ok(()),
             // The client may not be allowed to know the name of that service.
-            Err(RegistrationError::Forbidden(_)) => Err(RegistrationError::Forbidden(
-                "this service id or check id belongs to a registration that this credential may \
-                 not write"
-                    .to_owned(),
-            )),
+            Err(RegistrationError::Forbidden(_)) if registration.service.is_some() => {
+                let reason = "this service id or check id belongs to a registration that this \
+                              credential may not write";
+                Err(RegistrationError::Forbidden(reason.to_owned()))
+            }
             result => result,
         }
     }
@@ -135,18 +176,6 @@ impl Requester {
         let Some(rights) = &self.rights else {
             return Err(RegistrationError::Unverified(registration.label().to_owned()));
         };
-        check_scope(rights, registration.scope()).map_err(RegistrationError::Forbidden)
-    }
-}
-
-/// Fails unless the rights cover a [`LocalRegistration::scope`].
-fn check_scope(rights: &CredentialBody, scope: &str) -> Result<(), String> {
-    match scope {
-        _ if rights.may_write(scope) => Ok(()),
-        "" => {
-            Err("a check of the whole machine needs a credential that may write everything"
-                .to_owned())
-        }
-        group => Err(format!("this credential may not write {group:?}")),
+        rights.check_write(registration.scope()).map_err(RegistrationError::Forbidden)
     }
 }

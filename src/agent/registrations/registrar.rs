@@ -115,7 +115,7 @@ impl Registrar {
         let wanted = self.wanted.borrow().clone();
         let differing = wanted.keys().filter(|key| self.differs(key, &wanted)).count();
         let table = self.lock();
-        let suspended = table.authorised().filter(|row| row.is_suspended).count();
+        let suspended = table.authorised().filter(|row| !row.is_active()).count();
         let checks = table.authorised().flat_map(|row| &row.checks);
         let critical = checks.filter(|check| check.status == HealthStatus::Critical).count();
         metrics.unlisted_instances.set((differing + suspended) as i64);

@@ -104,7 +104,7 @@ pub(crate) struct LocalRegistration {
     pub(super) token: AccessToken,
     /// True until a server has confirmed that the access token may write the scope.
     pub(super) is_provisional: bool,
-    /// True while the servers reject an access token that they once accepted.
+    /// True while the servers reject the access token.
     #[serde(default)]
     pub is_suspended: bool,
     /// The result of [`LocalRegistration::measure`].
@@ -117,8 +117,7 @@ impl LocalRegistration {
         self.service.as_ref().map(|service| service.id.as_str())
     }
 
-    /// Returns the key that a client needs permission for. A check of the machine affects every
-    /// service, so it requires permission for the empty prefix.
+    /// Returns the group that a client needs permission for, or an empty text for the machine.
     pub(super) fn scope(&self) -> &str {
         self.service.as_ref().map_or("", |service| service.name.as_str())
     }
@@ -134,7 +133,15 @@ impl LocalRegistration {
 
     /// Returns whether the registration is probed, and published while it is healthy.
     pub(super) fn is_active(&self) -> bool {
-        !self.is_provisional && !self.is_suspended
+        !self.is_provisional && (!self.is_suspended || !self.needs_token())
+    }
+
+    /// Returns false for a machine's check from a file. It is published with the access tokens of
+    /// the services, so its own only decides who may change it without a server.
+    pub(super) fn needs_token(&self) -> bool {
+        let is_requested =
+            |check: &LocalCheck| check.definition.source == DefinitionSource::Request;
+        self.service.is_some() || self.checks.iter().any(is_requested)
     }
 
     pub(super) fn is_critical(&self) -> bool {

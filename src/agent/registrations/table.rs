@@ -48,7 +48,8 @@ impl fmt::Display for DefinitionId {
 ///   provisional registrations of different access tokens can overlap, so that a made-up access
 ///   token cannot occupy an id during an outage.
 /// - A provisional registration is neither published nor probed, and replaces no authorised one.
-/// - A suspended registration is neither published nor probed, but keeps its ids.
+/// - A suspended registration keeps its ids. If it needs an access token, it is neither published
+///   nor probed.
 /// - All services with one name, address and port fit into one member, even if all are healthy.
 /// - A request that fails has changed nothing.
 /// - Every change that has to be saved or published goes through [`RegistrationTable::touch`].
@@ -319,13 +320,15 @@ impl RegistrationTable {
             is_suspended: false,
             cost: 0,
         };
-        match requester.rights {
-            Some(_) => requester.check_write(&row)?,
-            // A service that registers again during an outage must not lose its place.
-            None => {
-                row.is_provisional =
-                    !self.authorised().any(|it| requester.owns(it) && it.scope() == row.scope())
-            }
+        // A service that registers again during an outage must not lose its place.
+        let was_accepted =
+            self.authorised().any(|it| requester.owns(it) && it.scope() == row.scope());
+        match requester.check_write(&row) {
+            Ok(()) => {}
+            Err(RegistrationError::Unverified(_)) if was_accepted => {}
+            Err(_) if requester.is_operator && row.service.is_none() => row.is_suspended = true,
+            Err(RegistrationError::Unverified(_)) => row.is_provisional = true,
+            Err(error) => return Err(error),
         }
         if row.is_provisional && requester.is_operator {
             // A file can be tried again, and its errors have to reach the operator.
@@ -499,6 +502,10 @@ impl RegistrationTable {
     pub(super) fn scopes_by_token(&self) -> HashMap<AccessToken, BTreeSet<String>> {
         let mut scopes = HashMap::<_, BTreeSet<_>>::new();
         for row in self.authorised() {
+            // Asking again would only fill the servers' audit log with rejections.
+            if row.is_suspended && !row.needs_token() {
+                continue;
+            }
             scopes.entry(row.token.clone()).or_default().insert(row.scope().to_owned());
         }
         scopes
@@ -520,7 +527,9 @@ impl RegistrationTable {
                 continue;
             }
             row.is_suspended = rejection.is_some();
-            if let Some(error) = rejection {
+            if !row.needs_token() {
+                tracing::info!("{:?} keeps running without its access token", row.label());
+            } else if let Some(error) = rejection {
                 tracing::warn!(
                     %error,
                     "{:?} is suspended, because the servers reject its access token: restore the \

@@ -79,10 +79,18 @@ pub struct CredentialBody {
     /// The exact names and groups that the client may also write. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub write_exact: Vec<String>,
+    /// The prefixes of the groups that the client may also read. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub read_groups: Vec<String>,
 }
 
 impl CredentialBody {
-    /// Returns whether the client may read this name or group.
+    /// Returns whether the client may read this group.
+    pub fn may_read_group(&self, group: &str) -> bool {
+        self.may_read(group) || self.read_groups.iter().any(|prefix| group.starts_with(prefix))
+    }
+
+    /// Returns whether the client may read both the name and the group with this key.
     pub fn may_read(&self, key: &str) -> bool {
         self.read.iter().any(|prefix| key.starts_with(prefix))
             || self.read_exact.iter().any(|exact| exact == key)

@@ -30,6 +30,10 @@ pub(crate) enum CredentialCommand {
         /// more)
         #[arg(long, value_name = "NAME")]
         write_exact: Vec<Name>,
+        /// Allow reading only the groups with this prefix, as an agent does (repeat for more; ''
+        /// matches all)
+        #[arg(long, value_name = "PREFIX")]
+        read_groups: Vec<String>,
         /// Allow everything, including cluster changes, fault injection and access to all leases
         #[arg(long)]
         admin: bool,
@@ -40,9 +44,17 @@ pub(crate) enum CredentialCommand {
 }
 
 pub(crate) fn run(command: CredentialCommand) -> Exit {
-    let CredentialCommand::New { name, read, write, read_exact, write_exact, admin, json } =
-        command;
-    let rights = Rights { name, read, write, read_exact, write_exact, admin };
+    let CredentialCommand::New {
+        name,
+        read,
+        write,
+        read_exact,
+        write_exact,
+        read_groups,
+        admin,
+        json,
+    } = command;
+    let rights = Rights { name, read, write, read_exact, write_exact, read_groups, admin };
     if rights == Rights::none(rights.name.clone()) {
         eprintln!(
             "note: this access token allows only /metrics and /v1/cluster; for more, add --read, \

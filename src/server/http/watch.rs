@@ -19,7 +19,7 @@ use super::streams::StreamKind;
 use super::wakeups::poll_when_woken;
 use crate::limits::{CpuJob, WorkClass};
 use crate::registry::WatchItem;
-use crate::service::{Principal, VisibleWatch};
+use crate::service::{Forbidden, VisibleWatch};
 
 const AFTER: Param = Param::query(
     "after",
@@ -131,9 +131,9 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
     let after = params.position(&AFTER)?;
     let initial = params.flag(&INITIAL)?;
     let filter = Filter {
-        names: readable(params.take_all(&NAMES), request.caller())?,
+        names: readable(params.take_all(&NAMES), |it| request.caller().check_read(it))?,
         name_prefixes: params.take_all(&NAME_PREFIXES),
-        groups: readable(params.take_all(&GROUPS), request.caller())?,
+        groups: readable(params.take_all(&GROUPS), |it| request.caller().check_read_group(it))?,
         group_prefixes: params.take_all(&GROUP_PREFIXES),
     };
     let len = filter.names.len()
@@ -161,10 +161,10 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
 /// The service checks it again.
 fn readable<T: FromStr<Err = IdentError>>(
     texts: Vec<String>,
-    caller: &Principal,
+    check: impl Fn(&str) -> Result<(), Forbidden>,
 ) -> Result<Vec<T>, RequestError> {
     let parse = |text: String| {
-        caller.check_read(&text)?;
+        check(&text)?;
         Ok(text.parse()?)
     };
     texts.into_iter().map(parse).collect()

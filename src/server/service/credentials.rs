@@ -92,6 +92,8 @@ struct Line {
     read_exact: Vec<Name>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     write_exact: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    read_groups: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     admin: bool,
 }
@@ -114,6 +116,7 @@ pub fn create_credential(rights: &Rights) -> NewCredential {
         write: rights.write.clone(),
         read_exact: rights.read_exact.clone(),
         write_exact: rights.write_exact.clone(),
+        read_groups: rights.read_groups.clone(),
         admin: rights.admin,
     };
     NewCredential { token, line: serde_json::to_string(&line).expect("a credential is plain data") }
@@ -152,8 +155,9 @@ impl Credentials {
             if entries.iter().any(|(known, _)| *known == hash) {
                 return Err(CredentialsError::SameToken { line });
             }
-            let Line { name, read, write, read_exact, write_exact, admin, .. } = parsed;
-            let rights = Rights { name, read, write, read_exact, write_exact, admin };
+            let Line { name, read, write, read_exact, write_exact, read_groups, admin, .. } =
+                parsed;
+            let rights = Rights { name, read, write, read_exact, write_exact, read_groups, admin };
             let known =
                 names.entry(rights.name.clone()).or_insert_with(|| Principal::with(rights.clone()));
             if known.rights() != Some(&rights) {
@@ -209,8 +213,13 @@ impl Credentials {
 
 fn fingerprint(entries: &[(TokenHash, Principal)]) -> TokenHash {
     let lines = entries.iter().filter_map(|(token, principal)| {
-        let Rights { name, read, write, read_exact, write_exact, admin } = principal.rights()?;
-        let prefixes = [read, write].map(BTreeSet::from_iter);
+        let Rights { name, read, write, read_exact, write_exact, read_groups, admin } =
+            principal.rights()?;
+        let mut prefixes = Vec::from([read, write].map(BTreeSet::from_iter));
+        // Servers of release 0.4.0 must get the same digest for a file that they can read.
+        if !read_groups.is_empty() {
+            prefixes.push(BTreeSet::from_iter(read_groups));
+        }
         let exact = [read_exact, write_exact].map(BTreeSet::from_iter);
         Some((token, name.as_str(), prefixes, exact, admin))
     });

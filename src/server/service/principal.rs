@@ -19,6 +19,8 @@ pub struct Rights {
     /// Each covers only the name and the group that equal it, and never an operation on a prefix.
     pub read_exact: Vec<Name>,
     pub write_exact: Vec<Name>,
+    /// Prefixes that cover only groups, and not their messages.
+    pub read_groups: Vec<String>,
     /// May read and write everything, revoke any lease, change the cluster, and inject faults.
     pub admin: bool,
 }
@@ -32,6 +34,7 @@ impl Rights {
             write: Vec::new(),
             read_exact: Vec::new(),
             write_exact: Vec::new(),
+            read_groups: Vec::new(),
             admin: false,
         }
     }
@@ -169,6 +172,11 @@ impl Principal {
             .map(String::as_str)
     }
 
+    /// Returns the further prefixes under which the client may read groups, but not names.
+    pub(super) fn readable_groups(&self) -> impl Iterator<Item = &str> {
+        self.rights().into_iter().flat_map(|rights| &rights.read_groups).map(String::as_str)
+    }
+
     /// Returns the exact names that a non-admin client may read, including those that it may write.
     pub(super) fn readable_exact(&self) -> impl Iterator<Item = &str> {
         let read_only = self.rights().into_iter().flat_map(|rights| &rights.read_exact);
@@ -185,19 +193,26 @@ impl Principal {
         self.check_known()?;
         let name = self.name().map(String::from);
         let admin = self.is_admin();
-        let (read, write) = match self.rights().filter(|_| !admin) {
-            Some(rights) => (self.readable().map(str::to_owned).collect(), rights.write.clone()),
-            None => (vec![String::new()], vec![String::new()]),
+        let (read, write) = match self.rights() {
+            Some(rights) if !admin => {
+                (self.readable().map(str::to_owned).collect(), rights.write.clone())
+            }
+            Some(_) | None => (vec![String::new()], vec![String::new()]),
         };
         let read_exact = self.readable_exact().map(str::to_owned).collect();
         let write_exact = self.writable_exact().map(str::to_owned).collect();
-        Ok(CredentialBody { name, admin, read, write, read_exact, write_exact })
+        let read_groups = self.readable_groups().map(str::to_owned).collect();
+        Ok(CredentialBody { name, admin, read, write, read_exact, write_exact, read_groups })
     }
 
     pub(super) fn may_read(&self, key: &str) -> bool {
         self.is_admin()
             || self.readable().any(|prefix| key.starts_with(prefix))
             || self.readable_exact().any(|exact| exact == key)
+    }
+
+    pub(super) fn may_read_group(&self, group: &str) -> bool {
+        self.may_read(group) || self.readable_groups().any(|prefix| group.starts_with(prefix))
     }
 
     /// Rejects a client without a valid credential, if the server has credentials.
@@ -210,7 +225,12 @@ impl Principal {
         check(self.is_admin(), "change", "the cluster")
     }
 
-    /// Rejects a name or group that the client may not read.
+    /// Rejects a group that the client may not read.
+    pub fn check_read_group(&self, group: &str) -> Result<(), Forbidden> {
+        check(self.may_read_group(group), "read", group)
+    }
+
+    /// Rejects a name that the client may not read.
     pub fn check_read(&self, key: &str) -> Result<(), Forbidden> {
         check(self.may_read(key), "read", key)
     }
@@ -280,7 +300,7 @@ impl Principal {
         match query {
             Query::Whereis { name, .. } => self.check_read(name.as_str()),
             Query::Membership { group, .. } | Query::Members { group, .. } => {
-                self.check_read(group.as_str())
+                self.check_read_group(group.as_str())
             }
             Query::Names { .. }
             | Query::Groups { .. }

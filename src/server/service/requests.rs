@@ -139,7 +139,7 @@ impl Service {
     ) -> Result<Result<VisibleWatch, WatchFailure>, Forbidden> {
         caller.check_known()?;
         watch.filter.names.iter().try_for_each(|name| caller.check_read(name.as_str()))?;
-        watch.filter.groups.iter().try_for_each(|group| caller.check_read(group.as_str()))?;
+        watch.filter.groups.iter().try_for_each(|group| caller.check_read_group(group.as_str()))?;
         let late = WatchFailure::Failed(FailureReason::Timeout);
         let begun = by_deadline(deadline, late, self.registry(mode).watch(watch, deadline)).await;
         Ok(begun.map(|messages| VisibleWatch::new(messages, caller.clone())))

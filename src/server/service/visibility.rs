@@ -77,9 +77,13 @@ pub(super) async fn query(
     options: &QueryOptions,
     caller: &Principal,
 ) -> Result<Reply<QueryResult>, QueryFailure> {
+    let mut prefixes = Vec::from_iter(caller.readable());
     let (page, list): (&Page, fn(Page) -> Query) = match &query {
         Query::Names { page } => (page, |page| Query::Names { page }),
-        Query::Groups { page } => (page, |page| Query::Groups { page }),
+        Query::Groups { page } => {
+            prefixes.extend(caller.readable_groups());
+            (page, |page| Query::Groups { page })
+        }
         Query::Whereis { .. }
         | Query::Membership { .. }
         | Query::Members { .. }
@@ -90,7 +94,7 @@ pub(super) async fn query(
             return Ok(reply);
         }
     };
-    let parts = readable_parts(page, caller);
+    let parts = readable_parts(page, &prefixes, caller);
     list_readable(registry, page, parts, list, options).await
 }
 
@@ -117,7 +121,7 @@ fn is_all_visible(event: &WatchEvent, caller: &Principal) -> bool {
 }
 
 fn visible_changes(set: &Arc<ChangeSet>, caller: &Principal) -> Option<Arc<ChangeSet>> {
-    ChangeSet::part(set, |subject| caller.may_read(key(subject)))
+    ChangeSet::part(set, |subject| may_see(caller, subject))
 }
 
 /// Returns the part of a watch's event that the client may see, if there is any.
@@ -140,7 +144,14 @@ fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent
 }
 
 fn may_read(caller: &Principal, entry: &Entry) -> bool {
-    caller.may_read(key(Subject::of(&entry.holder)))
+    may_see(caller, Subject::of(&entry.holder))
+}
+
+fn may_see(caller: &Principal, subject: Subject<'_>) -> bool {
+    match subject {
+        Subject::Name(name) => caller.may_read(name.as_str()),
+        Subject::Group(group) => caller.may_read_group(group.as_str()),
+    }
 }
 
 fn key(subject: Subject<'_>) -> &str {
@@ -200,13 +211,13 @@ async fn list_readable(
 }
 
 /// Splits a page into the disjoint parts that a client may read, in order.
-fn readable_parts(whole: &Page, caller: &Principal) -> Vec<PagePart> {
+fn readable_parts(whole: &Page, prefixes: &[&str], caller: &Principal) -> Vec<PagePart> {
     let is_separate = |key: &&str| {
         key.starts_with(&whole.prefix)
             && whole.after.as_deref().is_none_or(|after| after < *key)
-            && !caller.readable().any(|prefix| key.starts_with(prefix))
+            && !prefixes.iter().any(|prefix| key.starts_with(prefix))
     };
-    let pages = readable_pages(whole, caller.readable().collect());
+    let pages = readable_pages(whole, prefixes.to_vec());
     let mut parts =
         Vec::from_iter(pages.into_iter().map(|page| PagePart { page, is_exact: false }));
     for key in BTreeSet::from_iter(caller.readable_exact().filter(is_separate)) {

@@ -9,7 +9,10 @@ use tempfile::TempDir;
 use test_support::nodes::Nodes;
 use test_support::{temporary, until};
 
-use super::support::{Agent, Credential, GuardedNode, at_server, command, node_and_agent, web};
+use super::support::{
+    Agent, Credential, GuardedNode, assert_error, at_server, command, node_and_agent, web,
+};
+use crate::security::new_credential;
 
 struct ConfigDir(TempDir);
 
@@ -173,4 +176,41 @@ fn a_dry_run_reports_each_file_and_registers_nothing() {
         at_server(nodes.http_port(0), "GET", "cp/groups", &Value::Null)["groups"],
         json!([])
     );
+}
+
+#[test]
+fn a_machine_needs_no_access_token_that_reaches_another_teams_names() {
+    let (token, line) = new_credential(&["agent", "--read-groups="]);
+    let own = Credential { token, line };
+    let team = Credential::exact("team", &["web"]);
+    let [machine, neighbour] =
+        ["m1", "m2"].map(|name| Credential::exact(name, &[&format!("_node/{name}")]));
+    let node = GuardedNode::start(&[&own.line, &team.line, &machine.line, &neighbour.line]);
+    let dir = ConfigDir(temporary());
+    let url = format!("http://127.0.0.1:{}/livez?key=secret", node.nodes.http_port(0));
+    dir.write("a.json", json!({ "check": { "id": "disk", "http": url, "interval": "1s" } }));
+    dir.write("web.json", json!({ "service": { "name": "web", "token": team.token } }));
+    let agent = node.agent(&own, &[dir.flags(), ["--node-name", "m1"]].concat());
+    agent.wait_members("web", &["web"]);
+    assert_eq!(agent.members("absent"), Ok(Vec::new()));
+
+    let as_client = |token: &str, call: &str| agent.call(&format!("{call}token={token}"), "");
+    assert!(agent.write(&format!("PUT /v1/kv/web?token={}", team.token), "password"));
+    for token in [&own.token, &machine.token] {
+        assert_eq!(as_client(token, "GET /v1/kv/web?").status, 403);
+        assert_eq!(as_client(token, "GET /v1/kv/?recurse&").status, 404);
+    }
+    for token in ["", &team.token, &neighbour.token] {
+        for path in ["agent/checks", "health/node/m1"] {
+            let checks = as_client(token, &format!("GET /v1/{path}?")).body;
+            assert!(checks.contains("disk") && !checks.contains("secret"), "{checks}");
+        }
+        for call in ["PUT /v1/agent/check/deregister/disk?", "PUT /v1/agent/maintenance?enable&"] {
+            let advice = if token.is_empty() { "" } else { "--write-exact _node/m1" };
+            assert_error(&as_client(token, call), 403, advice);
+        }
+    }
+    assert!(as_client(&machine.token, "GET /v1/agent/checks?").body.contains("secret"));
+    assert_eq!(as_client(&machine.token, "PUT /v1/agent/maintenance?enable&").status, 200);
+    agent.wait_members("web", &[]);
 }

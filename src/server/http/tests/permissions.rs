@@ -292,3 +292,26 @@ async fn an_exact_permission_covers_one_key_and_no_prefix() {
     let rights = send(&api, &team, Method::GET, "/v1/credential", "").await.1;
     assert_eq!([&rights["read"], &rights["write"]], [&json!(["b/"]), &json!([])]);
 }
+
+#[tokio::test]
+async fn a_permission_for_groups_covers_no_name() {
+    let api = router(reference());
+    let admin = caller("root", &[], &[], true);
+    let read_groups = vec!["web".to_owned()];
+    let agent = Principal::with(Rights { read_groups, ..Rights::none("agent".parse().unwrap()) });
+    for key in ["db", "web"] {
+        send(&api, &admin, Method::PUT, &format!("/v1/names/{key}"), r#"{"owner":"x"}"#).await;
+        send(&api, &admin, Method::PUT, &format!("/v1/groups/{key}/members/m"), "").await;
+    }
+
+    let get = async |path| send(&api, &agent, Method::GET, &format!("/v1/{path}"), "").await;
+    assert_eq!(get("groups/web/members").await.0, 200);
+    assert_eq!(get("groups").await.1["groups"].as_array().unwrap().len(), 1);
+    assert_eq!(get("names").await.1["names"], json!([]));
+    for path in ["names/web", "watch?name=web", "changed?name=web", "groups/db/members"] {
+        assert_eq!(get(path).await.0, 403, "{path}");
+    }
+    assert_eq!(send(&api, &agent, Method::DELETE, "/v1/groups/web/members/m", "").await.0, 403);
+    // An agent of 0.4.0 would take a prefix in this field for a permission to read names.
+    assert_eq!(get("credential").await.1["read"], json!([]));
+}
