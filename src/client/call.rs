@@ -441,7 +441,7 @@ impl<'a> Call<'a, (), ()> {
 const NO_BODY: Option<()> = None;
 
 /// Builds a request that is independent of the mode. `path` must end with `?` or `&`.
-fn ask_node<'a, T: DeserializeOwned + 'a>(
+pub(super) fn ask_node<'a, T: DeserializeOwned + 'a>(
     method: Method,
     path: String,
     body: Option<impl Serialize + Send + Sync + 'a>,

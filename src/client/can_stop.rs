@@ -13,7 +13,6 @@ use quorate_api::{
 };
 use serde::Serialize;
 
-use super::access::AccessToken;
 use super::call::Call;
 use super::client::Client;
 use super::error::{Cause, Causes, Error, IoError};
@@ -208,8 +207,7 @@ impl<'a> Responses<'a> {
         let Some(advertised) = servers.find_map(|it| it.at_url(member.http.as_deref()?)) else {
             return false;
         };
-        let anonymous = advertised.with_access_token(&AccessToken::default());
-        let Ok((_, body)) = anonymous.get("/livez", LIVENESS_TIMEOUT).await else { return false };
+        let Ok((_, body)) = advertised.get("/livez", LIVENESS_TIMEOUT).await else { return false };
         serde_json::from_slice::<ReadyBody>(&body).is_ok_and(|body| body.node == member.id)
     }
 

@@ -11,7 +11,7 @@ use quorate_api::{
 use tokio::time::Instant;
 
 use super::access::{Access, AccessToken, UrlError};
-use super::call::{Call, Resend};
+use super::call::{Call, Resend, Target};
 use super::env::ClientEnv;
 use super::error::{AccessError, CallError, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
@@ -336,7 +336,14 @@ impl Client {
         }
         self.ask_servers(call.resend, |caller, options| {
             let call = &call;
-            async move { caller.attempt(call, &options).await }
+            async move {
+                let Target::Leader { removes } = call.target else {
+                    return caller.attempt(call, &options).await;
+                };
+                let endpoints = Vec::from_iter(self.servers.endpoints());
+                let result = caller.request_at_leader(call, removes, &endpoints, options.timeout);
+                result.await.map_err(E::from_command_error)
+            }
         })
         .await
     }

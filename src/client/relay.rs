@@ -7,13 +7,12 @@ use hyper::{HeaderMap, Method};
 use quorate_api::path::quote;
 use quorate_api::{ClusterStatus, Code, NodeId, NodeStatus, RelayedBody, header};
 
-use super::call::Call;
+use super::call::{Call, ask_node};
 use super::client::Client;
 use super::connection::Response;
 use super::error::{Cause, IoError};
 use super::options::CallOptions;
 use super::server_client::ServerClient;
-use super::{request, response};
 
 /// The first protocol version whose servers relay requests.
 const SINCE_VERSION: u16 = 3;
@@ -79,10 +78,7 @@ impl<'a> MemberRoute<'a> {
         let inner = CallOptions { timeout: options.timeout * 4 / 5, ..options.clone() };
         let inner_path = (call.request)(&inner)?.path;
         let path = format!("/v1/cluster/nodes/{member}/relay?path={}&", quote(&inner_path));
-        let request = |options: &CallOptions| {
-            Ok(request::plain(Method::GET, &path, None::<&()>, options.timeout))
-        };
-        let outer = Call::new(call.resend, request, response::plain::<RelayedBody>);
+        let outer = ask_node::<RelayedBody>(Method::GET, path, None::<()>);
         let relayed = self.server.call(outer, options).await.map_err(|cause| match cause {
             Cause::Rejected { code: Code::NoSuchRoute, .. } => unreachable(OLD_RELEASE),
             _ => unreachable("no response through the endpoints"),

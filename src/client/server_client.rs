@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::response::Parts;
@@ -79,9 +80,10 @@ impl ServerClient {
         Self::of(Endpoint { addresses: Some(addresses.into()), ..self.endpoint.clone() })
     }
 
-    /// Returns a client of another server, with the same credential and certificates.
+    /// Returns a client of another server, with the same certificates. It has no access token,
+    /// because that goes only to the endpoints that the user has chosen.
     pub(super) fn at_url(&self, url: &str) -> Option<Self> {
-        self.endpoint.at(url).map(Self::of)
+        Some(Self::of(self.endpoint.at(url)?).with_access_token(&AccessToken::default()))
     }
 
     /// Returns a client of the same server that sends another access token.
@@ -96,8 +98,8 @@ impl ServerClient {
         }
     }
 
-    /// Sends a request once, without retries. Only a membership change may be sent on to the
-    /// leader, because no other node can apply one.
+    /// Sends a request once, without retries. A membership change first transfers the leadership
+    /// to this server, because no other node can apply one.
     pub async fn call<T, E: CallError>(
         &self,
         call: Call<'_, T, E>,
@@ -114,7 +116,7 @@ impl ServerClient {
         match call.target {
             Target::AnyNode => self.request_here(call, options).await,
             Target::Leader { removes } => self
-                .request_at_leader(call, removes, options.timeout)
+                .request_at_leader(call, removes, &[], options.timeout)
                 .await
                 .map_err(E::from_command_error),
         }
@@ -133,13 +135,13 @@ impl ServerClient {
     }
 
     /// Applies a membership change through this server. The leader does not accept forwarded
-    /// membership changes, so if this server is a follower, the client contacts the leader
-    /// directly. If the client cannot reach the leader, it transfers leadership to this server and
-    /// tries again.
-    async fn request_at_leader<T, E: CallError>(
+    /// membership changes, so if this server is a follower, the client looks for the leader among
+    /// its `endpoints`. Failing that, it transfers leadership to this server and tries again.
+    pub(super) async fn request_at_leader<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
         removes: Option<NodeId>,
+        endpoints: &[&ServerClient],
         timeout: Duration,
     ) -> Result<T, CommandError> {
         let deadline = Instant::now() + timeout;
@@ -152,7 +154,9 @@ impl ServerClient {
         };
         let here =
             self.request_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
-        if let Some(leader) = self.leader(&here, left().timeout / 2).await {
+        let searches = endpoints.iter().map(|endpoint| endpoint.find_leader(&here));
+        let search = first_found(searches.collect());
+        if let Ok(Some(leader)) = timeout_at(deadline - left().timeout / 2, search).await {
             return leader.request_here(call, &left()).await.map_err(E::into_command_error);
         }
         // A leader cannot remove itself.
@@ -164,18 +168,18 @@ impl ServerClient {
         self.request_here(call, &left()).await.map_err(E::into_command_error)
     }
 
-    /// Returns a client of the leader, with the same credential and certificates, if the leader is
-    /// reachable at the address that this server reports.
-    async fn leader(&self, here: &ClusterStatus, timeout: Duration) -> Option<ServerClient> {
-        let leader = here.nodes.iter().find(|node| Some(node.id) == here.leader)?;
-        let caller = self.at_url(leader.http.as_deref()?)?;
-        // From the client's network, the address may lead to a different node or even a different
-        // cluster.
-        let there = caller
-            .request_here(&Call::cluster(), &CallOptions::with_timeout(timeout))
-            .await
-            .ok()?;
-        ((there.cluster, there.node) == (here.cluster.clone(), leader.id)).then_some(caller)
+    /// Returns a client of the address of this endpoint at which a cluster's leader responds.
+    async fn find_leader(&self, of: &ClusterStatus) -> Option<ServerClient> {
+        let searches = FuturesUnordered::new();
+        for address in self.host().addresses().await.ok()?.iter() {
+            let server = self.at_address(*address);
+            searches.push(async move {
+                let options = CallOptions::default();
+                let there = server.request_here(&Call::cluster(), &options).await.ok()?;
+                (there.cluster == of.cluster && Some(there.node) == of.leader).then_some(server)
+            });
+        }
+        first_found(searches).await
     }
 
     /// Sends a `GET` for a raw path. Returns the status and the body.
@@ -347,6 +351,17 @@ impl ServerClient {
     fn keep(&self, connection: Connection, response: Response) -> Response {
         self.idle.put(connection);
         response
+    }
+}
+
+/// Runs searches concurrently, until one of them finds something.
+async fn first_found<T>(
+    mut searches: FuturesUnordered<impl Future<Output = Option<T>>>,
+) -> Option<T> {
+    loop {
+        if let Some(found) = searches.next().await? {
+            return Some(found);
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 
 use quorate_server::{Rights, create_credential};
-use test_support::nodes::{Nodes, free_port, quorate, stderr};
+use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 use test_support::{temporary, until};
 
 #[test]
@@ -73,5 +73,25 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
         let verdict = String::from_utf8(cluster(&["can-stop", "node-1"]).stdout).unwrap();
         verdict.starts_with("no") && verdict.contains("could not reload --credentials")
     });
+    assert!(eavesdropper.accept().is_err(), "a command has contacted an advertised URL");
+}
+
+#[test]
+fn a_membership_change_reaches_the_leader_only_through_the_endpoints() {
+    let eavesdropper = TcpListener::bind("127.0.0.1:0").unwrap();
+    eavesdropper.set_nonblocking(true).unwrap();
+    let advertise = format!("--advertise-http=http://{}", eavesdropper.local_addr().unwrap());
+    let nodes = Nodes::start(3, &[&advertise]);
+    let cluster = |args: &[&str], servers: &[usize]| {
+        let urls = servers.iter().map(|at| format!("http://127.0.0.1:{}", nodes.http_port(*at)));
+        let endpoints = format!("--endpoints={}", Vec::from_iter(urls).join(","));
+        quorate(&[&["cluster"], args, &[&endpoints]].concat()).status.success()
+    };
+    for (servers, leader) in [(&[2, 1, 0][..], 1), (&[2], 3)] {
+        until("the first server leads", || cluster(&["transfer", "1"], &[0]));
+        assert!(cluster(&["upgrade"], servers));
+        let status = http(nodes.http_port(2), "GET", "/v1/cluster", "").unwrap().json();
+        assert_eq!(status["leader"], leader);
+    }
     assert!(eavesdropper.accept().is_err(), "a command has contacted an advertised URL");
 }
