@@ -112,6 +112,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="QuorateMultipleClusters",job="split"}', value: 1}
 
+  - name: different credentials raise an alert, unless a change is just being rolled out
+    interval: 1m
+    input_series:
+      - {series: 'quorate_credentials_info{instance="a",cluster_id="missed",digest="old"}', values: '1x10'}
+      - {series: 'quorate_credentials_info{instance="b",cluster_id="missed",digest="new"}', values: '1x10'}
+      - {series: 'quorate_credentials_info{instance="c",cluster_id="done",digest="old"}', values: '1 1 1 stale'}
+      - {series: 'quorate_credentials_info{instance="d",cluster_id="done",digest="new"}', values: '1x10'}
+    promql_expr_test:
+      - expr: count by (alertname, cluster_id) (max_over_time(ALERTS{alertstate="firing"}[9m]))
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="QuorateCredentialsDiffer",cluster_id="missed"}', value: 1}
+
   - name: an agent's restart and a short maintenance raise no alert
     interval: 30s
     input_series:

@@ -184,6 +184,15 @@ groups:
           description: Replace the file.
           runbook_url: docs/operations/runbook.md#quoratecertificateends
 
+      - alert: QuorateCredentialsDiffer
+        expr: count by (job, cluster_id) (count by (job, cluster_id, digest) (quorate_credentials_info)) > 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The servers of job {{ $labels.job }} accept different access tokens"
+          description: Run "quorate cluster", and give all servers the same credentials file.
+          runbook_url: docs/operations/runbook.md#quoratecredentialsdiffer
+
       - alert: QuorateReloadFailed
         expr: quorate_reload_failed == 1
         for: 1m

@@ -46,6 +46,7 @@ mod panics;
 mod raft;
 mod registry;
 mod service;
+mod trust;
 
 #[cfg(any(test, feature = "injected-bugs"))]
 mod tests;

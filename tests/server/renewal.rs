@@ -37,14 +37,14 @@ fn wait_for_alert(nodes: &Nodes, value: u8) {
     });
 }
 
-/// Replaces a certificate, and waits until the first server has logged this text once more.
+/// Replaces a file, and waits until a server has logged this text once more.
 #[track_caller]
-fn wait_for_log(nodes: &Nodes, text: &str, replace: impl FnOnce()) {
-    let before = nodes.log(0).matches(text).count();
+fn wait_for_log(nodes: &Nodes, at: usize, text: &str, replace: impl FnOnce()) {
+    let before = nodes.log(at).matches(text).count();
     replace();
-    let pid = rustix::process::Pid::from_raw(nodes.pid(0) as i32).unwrap();
+    let pid = rustix::process::Pid::from_raw(nodes.pid(at) as i32).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
-    until(text, || nodes.log(0).matches(text).count() > before);
+    until(text, || nodes.log(at).matches(text).count() > before);
 }
 
 #[test]
@@ -59,12 +59,12 @@ fn a_peer_certificate_that_peers_would_reject_is_used_only_once_it_passes() {
         "both serverAuth and clientAuth",
     );
     for (defect, reason) in [only_server].into_iter().chain(DEFECTS) {
-        wait_for_log(&nodes, reason, || {
+        wait_for_log(&nodes, 0, reason, || {
             old.issue_with(dir.path(), "node-1", "node-1.quorate", defect);
         });
     }
     let new = Authority::new();
-    wait_for_log(&nodes, "add its CA to that file", || {
+    wait_for_log(&nodes, 0, "add its CA to that file", || {
         new.issue(dir.path(), "node-1", "node-1.quorate");
     });
     wait_for_alert(&nodes, 1);
@@ -106,7 +106,7 @@ fn an_http_certificate_that_clients_would_reject_is_not_used() {
     let serves = || quorate(&["cluster", &url, &roots]).status.success();
     until("the server serves", serves);
     for (defect, reason) in DEFECTS {
-        wait_for_log(&nodes, reason, || {
+        wait_for_log(&nodes, 0, reason, || {
             authority.issue_with(dir.path(), "http", "localhost", defect);
         });
         assert!(serves(), "{reason}");
@@ -134,4 +134,55 @@ fn t11_only_a_cluster_with_the_same_key_suspends_a_cluster_of_one() {
     until("it is suspended", || {
         http(single.http_port(0), "GET", "/readyz", "").unwrap().body.contains("has dialled it")
     });
+}
+
+/// Follows "After a server is compromised" in SECURITY.md. The third server is the attacker.
+#[test]
+fn a_server_whose_key_or_ca_is_withdrawn_loses_its_links_and_stays_out() {
+    for flag in ["--cluster-key-file", "--peer-ca"] {
+        let dir = temporary();
+        let old = Authority::new();
+        let mut nodes = unstarted(dir.path(), &old, new_ports(3));
+        let (stolen, fresh) = if flag == "--peer-ca" {
+            let new = Authority::new();
+            for name in ["node-1", "node-2"] {
+                new.issue(dir.path(), name, &format!("{name}.quorate"));
+            }
+            (format!("{}{}", old.pem(), new.pem()), new.pem())
+        } else {
+            ("5a".repeat(32), "77".repeat(32))
+        };
+        let at = nodes.extra.iter().position(|it| it == flag).unwrap();
+        nodes.extra[at + 1] = format!("{}/trust-{{id}}", dir.path().display());
+        let write = |at: usize, text: &str| {
+            fs::write(dir.path().join(format!("trust-{}", at + 1)), text).unwrap()
+        };
+        (0..3).for_each(|at| write(at, &stolen));
+        (0..3).for_each(|at| nodes.restart(at));
+        (0..3).for_each(|at| nodes.wait_ready(at));
+        let [first, _, attacker] = [0, 1, 2].map(|at| nodes.http_port(at));
+        let endpoints = format!("--endpoints=http://127.0.0.1:{first}");
+        let run = |args: &[&str]| quorate(&[args, &[&endpoints]].concat()).status.success();
+        until("the attacker leads", || run(&["cluster", "transfer", "node-3"]));
+
+        for text in [format!("{stolen}\n{fresh}"), format!("{fresh}\n{stolen}"), fresh] {
+            (0..2).for_each(|at| wait_for_log(&nodes, at, "trust-", || write(at, &text)));
+        }
+        let members = || http(first, "GET", "/v1/cluster", "").unwrap().json()["nodes"].clone();
+        until("the attacker is down", || members()[2]["state"] == "down");
+        until("the others write", || run(&["register", "new", "--owner=a"]));
+        let read = http(attacker, "GET", "/v1/cp/names/new?consistency=stale", "").unwrap();
+        assert_eq!(read.status, 404, "{}", read.body);
+
+        until("it is removed", || run(&["cluster", "remove", "node-3"]));
+        nodes.kill(2);
+        fs::remove_dir_all(nodes.data(2)).unwrap();
+        let logged = nodes.log(2).len();
+        nodes.restart(2);
+        until("its attempts to join are rejected", || {
+            let log = &nodes.log(2)[logged..];
+            log.contains("different cluster keys") || log.contains("do not trust")
+        });
+        assert_eq!(members().as_array().unwrap().len(), 2);
+    }
 }

@@ -169,6 +169,27 @@ async fn with_a_client_ca_only_clients_with_its_certificates_are_accepted() {
     assert_eq!(until(async || livez(node.port, &connector).await.ok()).await.0, 200);
     assert!(livez(node.port, &tls(&ca, None)).await.is_err());
     assert!(livez(node.port, &tls(&ca, Some(&foreign))).await.is_err());
+
+    // Removing one of two CAs closes the connections of its clients, and no others.
+    fs::write(&client_ca, clients.pem() + &authority.pem()).unwrap();
+    let mut inboxes = Vec::new();
+    for connector in [tls(&ca, Some(&foreign)), connector] {
+        let open = async || {
+            let stream = TcpStream::connect(("127.0.0.1", node.port)).await.ok()?;
+            let mut stream =
+                connector.connect("localhost".try_into().unwrap(), stream).await.ok()?;
+            stream.write_all(b"GET /v1/inbox/a HTTP/1.1\r\nHost: localhost\r\n\r\n").await.ok()?;
+            let mut status = [0; 12];
+            stream.read_exact(&mut status).await.ok()?;
+            status.ends_with(b"200").then_some(stream)
+        };
+        inboxes.push(until(open).await);
+    }
+    fs::write(&client_ca, clients.pem()).unwrap();
+    assert!(timeout(SOON, inboxes[0].read_to_end(&mut Vec::new())).await.is_ok());
+    assert!(
+        timeout(Duration::from_secs(1), inboxes[1].read_to_end(&mut Vec::new())).await.is_err()
+    );
 }
 
 /// Returns the access token of a new credential, and its line for the credentials file.

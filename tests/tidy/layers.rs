@@ -66,11 +66,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/live_page", &[]),
     ("server/metrics", &["cluster", "log_queue"]),
     ("server/env", &["panics"]),
-    ("server/net", &["panics", "env"]),
+    ("server/trust", &[]),
+    ("server/net", &["panics", "env", "trust"]),
     ("server/gossip", &["limits", "registry", "cluster", "feed", "net", "panics", "env"]),
     ("server/raft", &["limits", "registry", "cluster", "feed", "metrics", "net", "panics", "env"]),
     ("server/delivery", &["registry", "messages", "net"]),
-    ("server/service", &["limits", "registry", "messages", "cluster", "metrics"]),
+    ("server/service", &["limits", "registry", "messages", "cluster", "metrics", "trust"]),
     (
         "server/http",
         &[
@@ -82,6 +83,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "metrics",
             "panics",
             "live_page",
+            "trust",
+            "net",
             "env",
         ],
     ),
@@ -89,7 +92,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "server/node",
         &[
             "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft",
-            "delivery", "service", "http", "panics", "env", "limits",
+            "delivery", "service", "http", "panics", "env", "limits", "trust",
         ],
     ),
     ("check/call", &[]),

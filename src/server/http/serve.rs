@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use axum::body::{Body, HttpBody};
 use axum::http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -21,7 +20,6 @@ use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 
 use super::buffers::ConnectionBuffers;
 use super::cluster_id::ClusterIdHeader;
@@ -37,13 +35,17 @@ use crate::env::network::{ClientListener, ClientStream};
 use crate::limits::{
     ConnectionLimits, ConnectionTicket, ConnectionTurns, CpuScheduler, OpenConnections, Tenant,
 };
+use crate::net::tls::{HttpTls, PeerCertificate};
 use crate::panics::contained;
 use crate::service::WaitingService;
+use crate::trust::Trusted;
 
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
 /// How long requests in flight may take after shutdown has begun.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for a connection's last response after the CA of its client has been removed.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The encrypted bytes that wait for a slow client.
@@ -56,7 +58,7 @@ const NO_HTTP_2: &[u8] =
 #[derive(Clone)]
 pub struct ServeOptions {
     /// The server's certificate, if clients have to use TLS. It may be replaced at any time.
-    pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
+    pub tls: Option<Arc<Trusted<HttpTls>>>,
     pub limits: ConnectionLimits,
     /// The time for the TLS handshake and the head of the first request together.
     pub handshake_timeout: Duration,
@@ -171,6 +173,7 @@ async fn serve_stream(
         options: &options,
         buffers: &buffers,
         has_request: AtomicBool::new(false),
+        is_distrusted: AtomicBool::new(false),
     };
     let mut is_aborted = {
         let serving = pin!(connection.serve(&buffers.socket, stopping.clone()));
@@ -230,6 +233,8 @@ struct HttpConnection<'a> {
     options: &'a ServeOptions,
     buffers: &'a ConnectionBuffers,
     has_request: AtomicBool,
+    /// True once the CA of the client's certificate has been removed.
+    is_distrusted: AtomicBool,
 }
 
 impl HttpConnection<'_> {
@@ -256,7 +261,7 @@ impl HttpConnection<'_> {
         // Closing frees grown buffers without harm, while an eviction might break a later request.
         let is_costly =
             self.buffers.socket.had_long_input() && self.api.connections.is_nearly_full();
-        if !may_stay || is_costly {
+        if !may_stay || is_costly || self.is_distrusted.load(Ordering::Relaxed) {
             close_after(response);
         }
     }
@@ -270,7 +275,8 @@ impl HttpConnection<'_> {
         let handshake = async {
             match socket.speaks_tls().await? {
                 true => {
-                    TlsAcceptor::from(tls.load_full()).accept(plain()).await.map(Box::new).map(Some)
+                    let acceptor = TlsAcceptor::from(tls.load().config.clone());
+                    acceptor.accept(plain()).await.map(Box::new).map(Some)
                 }
                 false => Ok(None),
             }
@@ -282,7 +288,19 @@ impl HttpConnection<'_> {
         match done {
             Ok(Some(mut stream)) => {
                 stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_LEN));
-                self.serve_http(stream, Encryption::Tls, stopping).await;
+                let client = stream.get_ref().1.peer_certificates().map(PeerCertificate::new);
+                let withdrawn = Box::pin(async move {
+                    let Some(client) = client else { return pending().await };
+                    tls.withdrawn(|current| current.trusts(&client)).await;
+                    // In a rotation, an honest client may have a request in progress.
+                    self.is_distrusted.store(true, Ordering::Relaxed);
+                    sleep(WITHDRAWAL_TIMEOUT).await;
+                });
+                tokio::select! {
+                    biased;
+                    () = withdrawn => {}
+                    () = self.serve_http(stream, Encryption::Tls, stopping) => {}
+                }
             }
             Ok(None) => self.serve_http(plain(), Encryption::Missing, stopping).await,
             // A failed handshake is the client's fault, and a TLS alert has said why.

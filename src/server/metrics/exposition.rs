@@ -64,6 +64,12 @@ impl Scrape {
             "The id of the cluster that this server belongs to",
             id,
         )?;
+        let digest = status.settings.as_ref().map(|settings| {
+            let digest = settings.credentials.as_deref().unwrap_or("none");
+            ([("cluster_id", status.cluster.as_str()), ("digest", digest)], 1)
+        });
+        let help = "A digest of --credentials, which should be the same on all servers";
+        page.gauges("quorate_credentials_info", help, digest)?;
         overview(page, &status.release, status.quorum)?;
         page.gauge(
             "quorate_cp_has_leader",

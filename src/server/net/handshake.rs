@@ -21,6 +21,7 @@ use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
 use super::links::{AdmittedPeer, DialError, Shared};
 use super::peers::{Admission, ForeignMember, PeerRejection};
+use super::security::{PeerEvidence, PeerSecurity};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use super::unproven::{UnprovenConnections, UnprovenPlace};
 use crate::env::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
@@ -190,10 +191,9 @@ pub(super) async fn dial(
                 shared.rejections.add_by_me(to, &reason);
                 DialError::Rejected(reason)
             };
-            let mismatch =
-                certificate_mismatch(them, &info.name, certificate.as_ref()).or_else(|| {
-                    shared.key_mismatch(them, &hello.reply_statement(incarnation, &info), proof)
-                });
+            let statement = hello.reply_statement(incarnation, &info);
+            let mismatch = certificate_mismatch(them, &info.name, certificate.as_ref())
+                .or_else(|| shared.key_mismatch(them, &statement, proof));
             let version = mismatch
                 .map_or_else(|| choose_version(shared, them, &info), Err)
                 .map_err(rejected)?;
@@ -204,7 +204,9 @@ pub(super) async fn dial(
                 return Err(rejected(reason));
             }
             let name = info.name.clone();
-            let peer = AdmittedPeer { id: to, incarnation, name, memory: info.memory, version };
+            let evidence = PeerEvidence::of(certificate, statement, proof);
+            let peer =
+                AdmittedPeer { id: to, incarnation, name, memory: info.memory, version, evidence };
             if to != NO_ID {
                 shared.set_info(to, info);
             }
@@ -230,8 +232,10 @@ async fn dial_tls(
     them: &str,
     (reader, writer): (ReadHalf, WriteHalf),
 ) -> Result<(Option<PeerCertificate>, ReadHalf, WriteHalf), DialError> {
-    let Some(tls) = &shared.tls else { return Ok((None, reader, writer)) };
-    match tls.load_full().dial((reader, writer)).await {
+    let Some(PeerSecurity { tls, .. }) = &shared.security else {
+        return Ok((None, reader, writer));
+    };
+    match Arc::clone(&tls.load()).dial((reader, writer)).await {
         Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
             let reason = format!(
@@ -328,7 +332,7 @@ async fn accept(
     let payload = match read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
         Ok(payload) => payload,
         Err(e) => {
-            if shared.tls.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
+            if shared.security.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
                 let error = "it uses TLS, but this server does not: start all servers with \
                     --peer-cert, or none";
                 shared.rejected.add(from, error);
@@ -424,6 +428,7 @@ async fn accept(
         name: hello.info.name.clone(),
         memory: hello.info.memory,
         version,
+        evidence: PeerEvidence::of(certificate, hello.statement(), hello.proof),
     };
     let proof = shared.prove(&hello.reply_statement(me.incarnation, &info));
     let member = Some(peer).filter(|_| admission == Admission::Member && !is_anybody);
@@ -448,7 +453,9 @@ async fn accept_tls(
     shared: &Shared,
     IncomingStream { mut reader, writer, from }: IncomingStream,
 ) -> io::Result<Option<(Option<PeerCertificate>, ReadHalf, WriteHalf)>> {
-    let Some(tls) = &shared.tls else { return Ok(Some((None, reader, writer))) };
+    let Some(PeerSecurity { tls, .. }) = &shared.security else {
+        return Ok(Some((None, reader, writer)));
+    };
     let mut first = [0; TLS_HANDSHAKE.len()];
     reader.read_exact(&mut first).await?;
     let reader = Box::new(Cursor::new(first).chain(reader));
@@ -456,7 +463,7 @@ async fn accept_tls(
         reject_without_tls(shared, reader, writer, from).await?;
         return Ok(None);
     }
-    match tls.load_full().accept((reader, writer)).await {
+    match Arc::clone(&tls.load()).accept((reader, writer)).await {
         Ok((certificate, reader, writer)) => Ok(Some((Some(certificate), reader, writer))),
         Err(e) => {
             // A peer that rejects this node's certificate may disconnect before its alert arrives.

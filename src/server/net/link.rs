@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -149,6 +149,11 @@ impl LinkReader {
     /// Makes the reader stop when `replaced` is notified.
     pub(super) fn until(self, replaced: Arc<Notify>) -> Self {
         Self { replaced, ..self }
+    }
+
+    /// Returns the signal that makes the reader stop.
+    pub(super) fn stop_signal(&self) -> Weak<Notify> {
+        Arc::downgrade(&self.replaced)
     }
 
     pub(super) fn guarded_by(self, guard: LinkGuard) -> Self {

@@ -10,14 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use bytes::BytesMut;
 use quorate_api::NodeId;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cluster_key::{ClusterKeys, KeyProof};
+use super::cluster_key::KeyProof;
 use super::dialer::Dialer;
 use super::fault::{Direction, FaultTable};
 use super::handshake;
@@ -29,7 +28,7 @@ use super::peers::{
     Admission, AdmissionRule, LinkGuard, OpenLinks, RejectedConnections, RejectedTraffic,
     RejectionLog, Rejections, RemovedNodes,
 };
-use super::tls::PeerTls;
+use super::security::{PeerEvidence, PeerSecurity};
 use crate::env::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
 pub use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
@@ -79,8 +78,7 @@ pub(super) struct Shared {
     open: OpenLinks,
     /// Notified when the admission rule may give a different result than before.
     pub(super) members_changed: watch::Sender<()>,
-    pub(super) tls: Option<Arc<ArcSwap<PeerTls>>>,
-    keys: Option<Arc<ArcSwap<ClusterKeys>>>,
+    pub(super) security: Option<PeerSecurity>,
     pub(super) incoming: IncomingLinks,
     pub(super) rejected: RejectedConnections,
     pub(super) table: watch::Sender<LinkTable>,
@@ -102,13 +100,7 @@ pub(super) struct AdmittedPeer {
     pub name: String,
     pub memory: Option<u64>,
     pub version: u16,
-}
-
-/// Mutual TLS and the cluster key. Changes apply to new connections only.
-#[derive(Clone)]
-pub struct PeerSecurity {
-    pub tls: Arc<ArcSwap<PeerTls>>,
-    pub keys: Arc<ArcSwap<ClusterKeys>>,
+    pub evidence: Option<PeerEvidence>,
 }
 
 /// The reason why a dial failed. At most a handshake was sent.
@@ -153,7 +145,6 @@ impl Links {
         faults: FaultTable,
         security: Option<PeerSecurity>,
     ) -> Self {
-        let (tls, keys) = security.map(|PeerSecurity { tls, keys }| (tls, keys)).unzip();
         let shared = Arc::new(Shared {
             table: watch::Sender::new(LinkTable::new(identity.node)),
             identity,
@@ -171,8 +162,7 @@ impl Links {
             copies: Mutex::default(),
             open: OpenLinks::default(),
             members_changed: watch::Sender::default(),
-            tls,
-            keys,
+            security,
             incoming: IncomingLinks::default(),
             rejected: RejectedConnections::default(),
             tasks: Mutex::default(),
@@ -406,8 +396,11 @@ impl Shared {
         reader: LinkReader,
         writer: WriteHalf,
     ) -> Link {
-        let AdmittedPeer { id: peer, incarnation, name, memory, version } = peer;
-        let guard = self.open.guard(peer, self.removed.for_purpose(purpose));
+        let AdmittedPeer { id: peer, incarnation, name, memory, version, evidence } = peer;
+        let mut guard = self.open.guard(peer, self.removed.for_purpose(purpose));
+        if let (Some(security), Some(evidence)) = (&self.security, evidence) {
+            guard.is_withdrawn = Some(security.watch(evidence, reader.stop_signal()));
+        }
         let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
         Link {
             peer,
@@ -432,7 +425,7 @@ impl Shared {
 
     /// Proves that this node has the cluster key. Returns `None` if the cluster has no key.
     pub(super) fn prove(&self, statement: &[u8]) -> Option<KeyProof> {
-        self.keys.as_ref().map(|keys| keys.load().prove(statement))
+        self.security.as_ref().map(|security| security.keys.load().prove(statement))
     }
 
     /// Returns an error message if a peer has not proved that it has the cluster key.
@@ -442,7 +435,7 @@ impl Shared {
         statement: &[u8],
         proof: Option<KeyProof>,
     ) -> Option<String> {
-        let keys = self.keys.as_ref()?.load();
+        let keys = self.security.as_ref()?.keys.load();
         let is_proved = proof.is_some_and(|proof| keys.is_proved(statement, &proof));
         (!is_proved).then(|| {
             let me = self.describe_me();

@@ -10,6 +10,7 @@
 //! - [`unproven`]: the limit on unauthenticated connections
 //! - [`handshake`]: the first frames of a connection, in which two nodes identify each other
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
+//! - [`security`]: closes the links whose CA or key is withdrawn
 //! - [`tls`]: certificates, and mutual TLS between nodes
 //! - [`cluster_key`]: the key that all nodes share
 //! - [`link_table`], [`link_monitor`], [`link_responder`]: which links work, and how to tell
@@ -29,6 +30,7 @@ pub mod link_table;
 pub mod links;
 pub mod peers;
 pub mod rpc;
+pub mod security;
 pub mod tls;
 mod unproven;
 

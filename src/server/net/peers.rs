@@ -233,17 +233,20 @@ impl RemovedNodes {
 pub(super) struct LinkGuard {
     removed: RemovedNodes,
     is_ended: Arc<AtomicBool>,
+    /// True once the peer's CA or cluster key is no longer trusted.
+    pub is_withdrawn: Option<watch::Receiver<bool>>,
 }
 
 impl LinkGuard {
     /// Returns the guard for a handshake, which fails only if the peer is removed.
     pub(super) fn new(removed: RemovedNodes) -> Self {
-        Self { removed, is_ended: Arc::default() }
+        Self { removed, is_ended: Arc::default(), is_withdrawn: None }
     }
 
     /// Fails if the connection must be closed.
     pub(super) fn check(&self, peer: NodeId) -> io::Result<()> {
-        match self.is_ended.load(Ordering::Relaxed) {
+        let is_withdrawn = self.is_withdrawn.as_ref().is_some_and(|flag| *flag.borrow());
+        match is_withdrawn || self.is_ended.load(Ordering::Relaxed) {
             false => self.removed.check(peer),
             true => Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
@@ -263,7 +266,7 @@ impl OpenLinks {
         let mut peers = self.0.lock().expect("no panic while held");
         // Anybody can claim any id, so only ids with a connection are kept.
         peers.retain(|_, is_ended| Arc::strong_count(is_ended) > 1);
-        LinkGuard { removed, is_ended: peers.entry(peer).or_default().clone() }
+        LinkGuard { removed, is_ended: peers.entry(peer).or_default().clone(), is_withdrawn: None }
     }
 
     /// Closes the peer's currently open connections.

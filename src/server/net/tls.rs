@@ -25,7 +25,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{
-    NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
+    NoServerSessionStorage, ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier,
 };
 use tokio_rustls::rustls::{
     self, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
@@ -48,29 +48,40 @@ pub enum TlsError {
     Unfit { file: String, reason: String },
 }
 
-/// Reads the TLS configuration of the HTTP server. With a `client_ca`, clients must present a
-/// certificate that this CA has signed.
-pub fn http_server_config(
-    cert: &Path,
-    key: &Path,
-    client_ca: Option<&Path>,
-) -> Result<ServerConfig, TlsError> {
-    let builder =
-        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.expect("the provider knows the usual versions");
-    let builder = match client_ca {
-        None => builder.with_no_client_auth(),
-        Some(ca) => {
-            let roots = Arc::new(roots(ca)?);
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
-            builder.with_client_cert_verifier(verifier.map_err(|e| unfit(ca, e))?)
-        }
-    };
-    let config = builder.with_single_cert(certificates(cert)?, private_key(key)?);
-    let mut config =
-        config.map_err(|e| unfit(cert, format!("{e} (its key: {})", key.display())))?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(config)
+/// The TLS configuration of the HTTP server.
+pub struct HttpTls {
+    pub config: Arc<ServerConfig>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl HttpTls {
+    /// Reads the files. With a `client_ca`, clients must present a certificate that it has signed.
+    pub fn read(cert: &Path, key: &Path, client_ca: Option<&Path>) -> Result<Self, TlsError> {
+        let client_verifier = match client_ca {
+            None => WebPkiClientVerifier::no_client_auth(),
+            Some(ca) => client_verifier(roots(ca)?).map_err(|e| unfit(ca, e))?,
+        };
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("the provider knows the usual versions")
+            .with_client_cert_verifier(client_verifier.clone())
+            .with_single_cert(certificates(cert)?, private_key(key)?)
+            .map_err(|e| unfit(cert, format!("{e} (its key: {})", key.display())))?;
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(Self { config: Arc::new(config), client_verifier })
+    }
+
+    /// Returns whether the CA of a client's certificate is still trusted.
+    pub fn trusts(&self, client: &PeerCertificate) -> bool {
+        let PeerCertificate { chain, presented_at } = client;
+        self.client_verifier.verify_client_cert(&chain[0], &chain[1..], *presented_at).is_ok()
+    }
+}
+
+fn client_verifier(
+    roots: RootCertStore,
+) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
+    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()
 }
 
 /// Verifies what every client requires of the HTTP server's certificate: its validity period and
@@ -164,8 +175,13 @@ pub struct PeerTls {
     server_verifier: Arc<AuthorityVerifier>,
 }
 
-/// The certificate of a peer, signed by the cluster's CA.
-pub(super) struct PeerCertificate(CertificateDer<'static>);
+/// The certificate that the other side of a connection has presented.
+pub struct PeerCertificate {
+    /// The certificate, followed by its intermediates.
+    chain: Vec<CertificateDer<'static>>,
+    /// The time for which it is verified again, so that its expiry closes no connection.
+    presented_at: UnixTime,
+}
 
 /// Returns the DNS name that a node's certificate must have.
 pub fn certificate_name(node: &str) -> String {
@@ -177,7 +193,7 @@ impl PeerTls {
     pub fn read(cert: &Path, key: &Path, ca: &Path, me: &str) -> Result<Self, TlsError> {
         let chain = certificates(cert)?;
         let roots = roots(ca)?;
-        if !PeerCertificate(chain[0].clone()).is_of(me) {
+        if !PeerCertificate::new(&chain).is_of(me) {
             let name = certificate_name(me);
             return Err(unfit(
                 cert,
@@ -190,10 +206,7 @@ impl PeerTls {
         let pair = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
         let versions = [&version::TLS13];
         let known = "the provider knows TLS 1.3";
-        let client_verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider())
-                .build()
-                .map_err(|e| unfit(ca, e))?;
+        let client_verifier = client_verifier(roots.clone()).map_err(|e| unfit(ca, e))?;
         let mut accepting = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
             .expect(known)
@@ -236,6 +249,17 @@ impl PeerTls {
         })
     }
 
+    /// Returns whether the CA of a peer's certificate is still trusted, for either side of a
+    /// connection.
+    pub(super) fn trusts(&self, peer: &PeerCertificate) -> bool {
+        let PeerCertificate { chain, presented_at } = peer;
+        self.server_verifier.verify_chain(chain, *presented_at).is_ok()
+            || self
+                .client_verifier
+                .verify_client_cert(&chain[0], &chain[1..], *presented_at)
+                .is_ok()
+    }
+
     /// Performs the TLS handshake on a dialled connection. The caller must verify the peer's name.
     pub(super) async fn dial(
         &self,
@@ -257,8 +281,13 @@ impl PeerTls {
 }
 
 impl PeerCertificate {
+    /// Takes a chain that is not empty.
+    pub fn new(chain: &[CertificateDer<'static>]) -> Self {
+        Self { chain: chain.to_vec(), presented_at: UnixTime::now() }
+    }
+
     pub(super) fn is_of(&self, node: &str) -> bool {
-        let Ok(cert) = ParsedCertificate::try_from(&self.0) else { return false };
+        let Ok(cert) = ParsedCertificate::try_from(&self.chain[0]) else { return false };
         ServerName::try_from(certificate_name(node))
             .is_ok_and(|name| verify_server_name(&cert, &name).is_ok())
     }
@@ -391,15 +420,11 @@ struct Reader(Session);
 struct Writer(Session);
 
 fn split(stream: TlsStream<Duplex>) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
-    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
+    let certificate = stream.get_ref().1.peer_certificates().map(PeerCertificate::new);
     // Both configurations require a certificate, so a successful handshake always has one.
     let certificate = certificate.ok_or(io::ErrorKind::InvalidData)?;
     let session = Arc::new(Mutex::new(stream));
-    Ok((
-        PeerCertificate(certificate.into_owned()),
-        Box::new(Reader(session.clone())),
-        Box::new(Writer(session)),
-    ))
+    Ok((certificate, Box::new(Reader(session.clone())), Box::new(Writer(session))))
 }
 
 fn lock(session: &Session) -> MutexGuard<'_, TlsStream<Duplex>> {

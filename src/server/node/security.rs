@@ -16,7 +16,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -26,9 +25,10 @@ use super::flags::number;
 use crate::http::ServeOptions;
 use crate::metrics::{FileGauges, Meter};
 use crate::net::cluster_key::ClusterKeys;
-use crate::net::links::PeerSecurity;
-use crate::net::tls::{self, PeerTls, TlsError};
+use crate::net::security::PeerSecurity;
+use crate::net::tls::{self, HttpTls, PeerTls, TlsError};
 use crate::service::{Credentials, CurrentCredentials};
+use crate::trust::Trusted;
 
 /// The flags of `quorate serve` for certificates, credentials and limits.
 #[derive(Args, Clone, Debug)]
@@ -226,7 +226,7 @@ impl Security {
                 if checks == Checks::All {
                     tls::verify_http_certificate(&cert)?;
                 }
-                let read = tls::http_server_config(&cert, &key, client_ca.as_deref())?;
+                let read = HttpTls::read(&cert, &key, client_ca.as_deref())?;
                 note_expiry(
                     &expiries,
                     [("tls-cert", Some(&cert)), ("tls-client-ca", client_ca.as_ref())],
@@ -314,7 +314,7 @@ impl FileReloader {
         flag: &'static str,
         files: Vec<PathBuf>,
         read: impl Fn(Checks) -> Result<T, E> + Send + 'static,
-    ) -> Result<Arc<ArcSwap<T>>, E> {
+    ) -> Result<Arc<Trusted<T>>, E> {
         self.add_with_salvage(flag, files, read, || None)
     }
 
@@ -326,7 +326,7 @@ impl FileReloader {
         files: Vec<PathBuf>,
         read: impl Fn(Checks) -> Result<T, E> + Send + 'static,
         salvage: impl Fn() -> Option<T> + Send + 'static,
-    ) -> Result<Arc<ArcSwap<T>>, E> {
+    ) -> Result<Arc<Trusted<T>>, E> {
         // The stamps come first, so that a change during the read is seen at the next check.
         let mut last_stamps = stamps(&files);
         let mut last_error = None;
@@ -336,7 +336,7 @@ impl FileReloader {
             last_error = Some(error.to_string());
             Ok::<_, E>(value)
         })?;
-        let current = Arc::new(ArcSwap::from_pointee(first));
+        let current = Trusted::new(first);
         let reloaded = current.clone();
         let failures = self.failures.clone();
         failures.note(flag, last_error.is_some().into());
@@ -355,7 +355,7 @@ impl FileReloader {
                 files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
             match read(Checks::All) {
                 Ok(value) => {
-                    reloaded.store(Arc::new(value));
+                    reloaded.replace(value);
                     last_error = None;
                     tracing::info!("reloaded {names}");
                 }
@@ -366,7 +366,7 @@ impl FileReloader {
                         && !is_salvaged
                         && let Some(value) = salvage()
                     {
-                        reloaded.store(Arc::new(value));
+                        reloaded.replace(value);
                         is_salvaged = true;
                         tracing::error!(
                             "{reason}; only the valid lines of that file are in effect now"

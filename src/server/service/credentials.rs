@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use quorate_api::{CredentialName, Name};
 use ring::digest::{SHA256, digest};
@@ -16,9 +15,9 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use subtle::{ConditionallySelectable, ConstantTimeEq};
-use tokio::sync::watch;
 
 use super::principal::{Principal, Rights, TokenHash};
+use crate::trust::Trusted;
 
 /// The prefix of every access token, which lets secret scanners recognise it.
 const TOKEN_PREFIX: &str = "quorate_";
@@ -29,7 +28,7 @@ const TOKEN_LEN: usize = 32;
 const DIGEST_LEN: usize = 4;
 
 /// Credentials that may be replaced while a server runs.
-pub type CurrentCredentials = Arc<ArcSwap<Credentials>>;
+pub type CurrentCredentials = Arc<Trusted<Credentials>>;
 
 /// All credentials that a server accepts, by the hashes of their access tokens.
 pub struct Credentials {
@@ -37,8 +36,6 @@ pub struct Credentials {
     /// A hash of all entries, regardless of their order. It could confirm a guessed access token,
     /// so it never leaves this type.
     fingerprint: TokenHash,
-    /// Never sends. Its receivers wake up when these credentials are replaced, and so dropped.
-    replaced: watch::Sender<()>,
 }
 
 /// Lets a stream wait for the revocation of its client's access token.
@@ -52,13 +49,7 @@ impl Revocation {
     /// Waits until the client's access token is removed, or its permissions change.
     pub async fn wait(&self) {
         let Some(credentials) = &self.credentials else { return pending().await };
-        let if_valid =
-            |current: &Credentials| current.has(&self.caller).then(|| current.replaced.subscribe());
-        loop {
-            // The credentials must not be held while this waits, or they would never be dropped.
-            let Some(mut replaced) = if_valid(&credentials.load()) else { return };
-            let _ = replaced.changed().await;
-        }
+        credentials.withdrawn(|current| current.has(&self.caller)).await;
     }
 }
 
@@ -176,7 +167,7 @@ impl Credentials {
             entries.iter_mut().for_each(|(_, caller)| *caller = caller.without_competitors());
         }
         let fingerprint = fingerprint(&entries);
-        (Self { entries, fingerprint, replaced: watch::Sender::new(()) }, first_error)
+        (Self { entries, fingerprint }, first_error)
     }
 
     /// Returns a digest that is equal for equal access tokens with equal permissions. It reveals

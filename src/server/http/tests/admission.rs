@@ -1,11 +1,10 @@
 //! Admission: credentials, connections and their timeouts, host names, and malformed requests.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
 use quorate_api::Mode;
+use test_support::certificates::Authority;
 use test_support::raw;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -16,7 +15,9 @@ use super::limits::{LONG, long_list, unread};
 use super::support::{Scripted, Server, reference, state, with_credentials};
 use crate::http::{ServeOptions, router, serve_with};
 use crate::limits::ConnectionLimits;
+use crate::net::tls::HttpTls;
 use crate::service::Credentials;
+use crate::trust::Trusted;
 use crate::{Rights, create_credential};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -31,7 +32,7 @@ fn credential(name: &str) -> (String, String) {
 async fn without_a_credential_only_health_and_the_description_are_served() {
     let (token, line) = credential("team");
     let (next, next_line) = credential("next");
-    let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
+    let credentials = Trusted::new(Credentials::parse(&line).unwrap());
     let server = Server::start_with(
         ServeOptions::default(),
         router(with_credentials(reference(), credentials.clone())),
@@ -98,7 +99,7 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
     // A browser's preflight request carries no credentials.
     let asks = [("Origin", "https://console.example"), ("Access-Control-Request-Method", "PUT")];
     assert_eq!(raw::send(server.addr, "OPTIONS", "/v1/cp/names/x", &asks, b"").await.status, 204);
-    credentials.store(Arc::new(Credentials::parse(&next_line).unwrap()));
+    credentials.replace(Credentials::parse(&next_line).unwrap());
     assert_eq!(get("/v1/cp/names", &[("Authorization", &bearer)]).await.status, 401);
     assert_eq!(
         get("/v1/cp/names", &[("Authorization", &format!("Bearer {next}"))]).await.status,
@@ -145,15 +146,10 @@ async fn slow_request_headers_time_out() {
 
 #[tokio::test]
 async fn a_stalled_tls_handshake_times_out() {
-    let key = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
-    let config = tokio_rustls::rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![key.cert.der().clone()], key.signing_key.into())
-        .unwrap();
-    let tls = Some(Arc::new(ArcSwap::from_pointee(config)));
+    let dir = test_support::temporary();
+    let files = Authority::new().issue(dir.path(), "http", "localhost");
+    let config = HttpTls::read(files.cert.as_ref(), files.key.as_ref(), None).unwrap();
+    let tls = Some(Trusted::new(config));
     let server =
         Server::start_with(ServeOptions { tls, ..short_timeouts() }, router(reference())).await;
     for sent in [&b""[..], b"\x16\x03\x01\x02\x00\x01"] {
@@ -264,7 +260,7 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
     }
     // If the server requires credentials, the page has none.
     let (_, line) = credential("team");
-    let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
+    let credentials = Trusted::new(Credentials::parse(&line).unwrap());
     let server = Server::start_with(
         ServeOptions::default(),
         router(with_credentials(reference(), credentials)),

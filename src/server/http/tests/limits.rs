@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
 use quorate_api::{
     Entry, Holder, Mode, Outcome, Provenance, QueryResult, Rejection, Reply, Revision, Token,
     UnixMillis,
@@ -18,6 +17,7 @@ use super::support::{Scripted, Server, reference, state, with_credentials};
 use crate::http::{HttpState, ServeOptions, router};
 use crate::limits::ConnectionLimits;
 use crate::service::Credentials;
+use crate::trust::Trusted;
 use crate::{Rights, create_credential};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -152,7 +152,7 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
         create_credential(&Rights { write: vec![String::new()], ..Rights::none(name) })
     });
     let lines = created.each_ref().map(|created| created.line.as_str()).join("\n");
-    let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&lines).unwrap()));
+    let credentials = Trusted::new(Credentials::parse(&lines).unwrap());
     let [team, other] = created.map(|created| format!("Bearer {}", created.token));
     let mut state = reference();
     state.max_in_flight = 8;
@@ -185,7 +185,7 @@ async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
         write: vec!["team/".into()],
         ..Rights::none("team".parse().unwrap())
     });
-    let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&created.line).unwrap()));
+    let credentials = Trusted::new(Credentials::parse(&created.line).unwrap());
     let server = Server::start_with(
         ServeOptions::default(),
         router(with_credentials(reference(), credentials)),

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
 
-use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use quorate_api::{
     Action, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus,
@@ -27,6 +26,7 @@ use crate::registry::{
 };
 use crate::service::{Backends, Credentials, Service};
 use crate::tests::memory_registry::Reference;
+use crate::trust::Trusted;
 
 /// The default limit of concurrent requests.
 const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
@@ -472,7 +472,7 @@ pub fn reference() -> HttpState {
 }
 
 /// Returns the state of a server that requires one of these credentials.
-pub fn with_credentials(state: HttpState, credentials: Arc<ArcSwap<Credentials>>) -> HttpState {
+pub fn with_credentials(state: HttpState, credentials: Arc<Trusted<Credentials>>) -> HttpState {
     HttpState { service: state.service.with_credentials(credentials), ..state }
 }
 

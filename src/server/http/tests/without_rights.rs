@@ -1,10 +1,8 @@
 //! A credential without permissions cannot access any name or group, through any route or service
 //! method.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use quorate_api::{
@@ -19,6 +17,7 @@ use crate::cluster::MembershipChange;
 use crate::http::{HttpApi, router};
 use crate::registry::{KeepAlive, QueryOptions};
 use crate::service::{Credentials, Principal, Service, WriteOptions};
+use crate::trust::Trusted;
 use crate::{Rights, create_credential};
 
 fn rights(name: &str, admin: bool) -> Rights {
@@ -85,7 +84,7 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
         [rights("nobody", false), rights("root", true)].map(|rights| create_credential(&rights));
     let credentials = Credentials::parse(&format!("{}\n{}", nobody.line, admin.line)).unwrap();
     let state = state(registries[0].clone(), registries[1].clone());
-    let api = router(with_credentials(state, Arc::new(ArcSwap::from_pointee(credentials))));
+    let api = router(with_credentials(state, Trusted::new(credentials)));
     let document =
         api.respond(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
     let document: Value =

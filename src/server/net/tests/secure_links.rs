@@ -1,10 +1,8 @@
 //! Links between nodes with mutual TLS and the cluster's key.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use test_support::certificates::Authority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -12,9 +10,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::cluster_key::ClusterKeys;
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
-use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
+use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
+use crate::net::security::PeerSecurity;
 use crate::net::tls::{PeerTls, certificate_name};
 use crate::tests::clusters::test_env;
+use crate::trust::Trusted;
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
@@ -36,10 +36,7 @@ fn tls(authority: &Authority, dir: &Path, named: u64) -> PeerTls {
 }
 
 fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
-    PeerSecurity {
-        tls: Arc::new(ArcSwap::from_pointee(tls)),
-        keys: Arc::new(ArcSwap::from_pointee(ClusterKeys::parse(keys).unwrap())),
-    }
+    PeerSecurity { tls: Trusted::new(tls), keys: Trusted::new(ClusterKeys::parse(keys).unwrap()) }
 }
 
 async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> Links {
@@ -238,7 +235,7 @@ async fn the_cluster_key_is_changed_while_nodes_run() {
     let one = bind(identity(1, 100), Some(secured[0].clone())).await;
     let two = bind(identity(2, 200), Some(secured[1].clone())).await;
     let set_keys =
-        |at: usize, text: &str| secured[at].keys.store(Arc::new(ClusterKeys::parse(text).unwrap()));
+        |at: usize, text: &str| secured[at].keys.replace(ClusterKeys::parse(text).unwrap());
     for text in [format!("{old}\n{new}"), format!("{new}\n{old}"), new] {
         for at in 0..2 {
             set_keys(at, &text);
