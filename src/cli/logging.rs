@@ -27,7 +27,7 @@ const EVENTS: &str = "info,openraft=off";
 /// The log filter of local nodes, whose user sees their events on the live page. They are only for
 /// trying things out, so they do not warn about a debug build.
 pub const QUIET: &str =
-    "warn,openraft=off,quorate_server::node::monitor=off,quorate::debug_build=off";
+    "warn,audit=warn,openraft=off,quorate_server::node::monitor=off,quorate::debug_build=off";
 /// The log target of the warnings about a node's configuration, such as an unprotected port. They
 /// are logged even if `RUST_LOG` has a lower default level, or names only other targets.
 pub const CONFIGURATION: &str = "quorate::configuration";
@@ -62,12 +62,13 @@ pub fn start(node: Option<LogFormat>) {
 }
 
 /// Returns the filter in `RUST_LOG`, or else `default`. The directive `audit=debug` enables the
-/// audit of ordinary writes, which have a target of their own instead of that level.
+/// audit of ordinary writes, which have a target of their own instead of that level. The audit log
+/// ignores the default level.
 fn filter(default: &str) -> EnvFilter {
     let translate = |directives: &str| {
         let full_audit = format!("{AUDIT}=info,{AUDIT_WRITES}=info");
         let directives = directives.replace("audit=debug", &full_audit);
-        format!("{AUDIT_WRITES}=off,{CONFIGURATION}=warn,{directives}")
+        format!("{AUDIT}=info,{AUDIT_WRITES}=off,{CONFIGURATION}=warn,{directives}")
     };
     let configured = std::env::var(VARIABLE).unwrap_or_else(|_| default.to_owned());
     EnvFilter::try_new(translate(&configured))

@@ -45,7 +45,7 @@ use self::cgroups::ConfinedNodes;
 const SOON: Duration = Duration::from_secs(5);
 /// The member that lies.
 const LIAR: NodeId = 4;
-const PURPOSES: [Purpose; 9] = [
+const PURPOSES: [Purpose; 10] = [
     Purpose::Replication,
     Purpose::Heartbeat,
     Purpose::Election,
@@ -55,6 +55,7 @@ const PURPOSES: [Purpose; 9] = [
     Purpose::Sync,
     Purpose::Messages,
     Purpose::Probe,
+    Purpose::Relay,
 ];
 
 /// Reads a setting of this test from the environment.

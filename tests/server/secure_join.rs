@@ -85,6 +85,8 @@ impl SecuredCluster {
             .args(["--advertise-http", &format!("https://localhost:{http}")])
             .args(&self.serve)
             .args(more)
+            // The audit log must not depend on the level.
+            .env("RUST_LOG", "warn,openraft=off")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)

@@ -488,3 +488,27 @@ fn no_other_cryptography_is_linked() {
         assert!(!lock.contains(&format!("name = \"{foreign}\"\n")), "{foreign} is a dependency");
     }
 }
+
+#[test]
+fn credentials_with_an_open_peer_port_stop_only_a_new_server() {
+    let dir = temporary();
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    let (token, line) = new_credential(&["boss", "--admin"]);
+    fs::write(file("credentials"), line).unwrap();
+    fs::write(file("token"), token).unwrap();
+    let ports = vec![(free_port(), free_port())];
+    let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--credentials", &file("credentials")]);
+    nodes.peer_host = "0.0.0.0";
+    nodes.restart(0);
+    assert!(!nodes.wait_ended(0).success());
+    assert!(nodes.last_log_line(0).ends_with("pass --allow-open-peer-port"), "{}", nodes.log(0));
+
+    nodes.restart_by(0, |mut command| command.arg("--allow-open-peer-port").spawn());
+    nodes.wait_ready(0);
+    nodes.end(0);
+    nodes.restart(0);
+    nodes.wait_ready(0);
+    let endpoint = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(0));
+    let warnings = stderr(&quorate(&["cluster", &endpoint, "--credential-file", &file("token")]));
+    assert!(warnings.contains("the peer port of node-1"), "{warnings}");
+}

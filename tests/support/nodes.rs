@@ -105,6 +105,8 @@ pub struct Nodes {
     pub environment: Vec<(&'static str, String)>,
     /// The address on which nodes listen for clients.
     pub http_host: &'static str,
+    /// The address on which nodes listen for peers.
+    pub peer_host: &'static str,
     /// The host name by which nodes reach each other.
     host: &'static str,
     /// The number of nodes that bootstrap the cluster. Later nodes join through another node,
@@ -144,6 +146,7 @@ impl Nodes {
             extra,
             environment: Vec::new(),
             http_host: "127.0.0.1",
+            peer_host: "127.0.0.1",
             host,
             initial_members: count,
             joiners: Vec::new(),
@@ -171,7 +174,7 @@ impl Nodes {
                 "--http",
                 &format!("{}:{http}", self.http_host),
                 "--peer",
-                &format!("127.0.0.1:{peer}"),
+                &format!("{}:{peer}", self.peer_host),
             ])
             .arg("--data")
             .arg(self.data(at))

@@ -197,6 +197,10 @@ pub struct ServerSettings {
     /// `--credentials`. Its key is a secret of the member with the lowest id, so it cannot be used
     /// to test a guessed access token, and it changes when that member is removed.
     pub credentials: Option<String>,
+    /// True if the server requires access tokens, but other machines can join through its peer port
+    /// without authentication. Absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub open_peer_port: bool,
 }
 
 /// The limit of a registry's entries and leases, and its cause.

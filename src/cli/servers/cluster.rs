@@ -187,6 +187,7 @@ fn show(connect: &Connect) -> anyhow::Result<Exit> {
                 difference.text
             );
         }
+        warn_about_open_peer_ports(&statuses);
 
         let voters = status.voters().count();
         let stalled = status.voters().any(|voter| voter.replication_stalled_ms.is_some());
@@ -200,6 +201,19 @@ fn show(connect: &Connect) -> anyhow::Result<Exit> {
             Exit::Yes
         })
     }))
+}
+
+fn warn_about_open_peer_ports(statuses: &[ClusterStatus]) {
+    let open = statuses.iter().filter(|it| it.settings.iter().any(|it| it.open_peer_port));
+    let names = Vec::from_iter(open.filter_map(|it| Some(it.member(it.node)?.name.as_str())));
+    if !names.is_empty() {
+        eprintln!(
+            "warning: anyone who reaches the peer port of {} can join, and so bypass \
+             --credentials: give all servers --peer-cert, --peer-key, --peer-ca and \
+             --cluster-key-file",
+            names.join(", ")
+        );
+    }
 }
 
 /// Returns the first status, with the stalls of replication, which only the leader measures.

@@ -56,6 +56,7 @@ pub struct NodeView {
     pub started: Instant,
     pub default_mode: Mode,
     pub credentials: Option<CurrentCredentials>,
+    pub has_open_peer_port: bool,
     pub self_check: SelfCheck,
     pub relay: Relay,
     pub reload_failures: FileGauges,
@@ -154,7 +155,11 @@ impl NodeView {
         // All members know each other's disk ids, and no client does.
         let secret = self.identity.current().members.get(raft.members.keys().next()?)?.disk;
         let credentials = self.credentials.as_ref().map(|current| current.load().digest(secret));
-        Some(ServerSettings { default_mode: self.default_mode, credentials })
+        Some(ServerSettings {
+            default_mode: self.default_mode,
+            credentials,
+            open_peer_port: self.has_open_peer_port,
+        })
     }
 
     pub fn memory_status(&self) -> MemoryStatus {

@@ -30,6 +30,8 @@ use crate::net::tls::{self, HttpTls, PeerTls, TlsError};
 use crate::service::{Credentials, CurrentCredentials};
 use crate::trust::Trusted;
 
+const PEER_ADVICE: &str = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
+
 /// The flags of `quorate serve` for certificates, credentials and limits.
 #[derive(Args, Clone, Debug)]
 pub struct SecurityArgs {
@@ -60,6 +62,10 @@ pub struct SecurityArgs {
     /// base64; during a key rotation, the file has two lines
     #[arg(long, env = "QUORATE_CLUSTER_KEY_FILE", value_name = "FILE")]
     pub cluster_key_file: Option<PathBuf>,
+    /// Let a new server with --credentials start without --peer-cert, because a firewall protects
+    /// its peer port
+    #[arg(long, env = "QUORATE_ALLOW_OPEN_PEER_PORT")]
+    pub allow_open_peer_port: bool,
     /// Maximum number of client connections; at the limit, the credential that holds the most loses
     /// one [default: what --memory and the limit of open files allow]
     #[arg(
@@ -78,6 +84,7 @@ pub struct Security {
     pub http_tls: Option<HttpTlsFiles>,
     pub credentials: Option<PathBuf>,
     pub peers: Option<PeerSecurityFiles>,
+    pub allows_open_peer_port: bool,
     pub max_connections: Option<usize>,
 }
 
@@ -138,6 +145,7 @@ impl TryFrom<SecurityArgs> for Security {
             http_tls,
             credentials: args.credentials,
             peers,
+            allows_open_peer_port: args.allow_open_peer_port,
             max_connections: args.max_connections.map(|max| max as usize),
         })
     }
@@ -146,6 +154,24 @@ impl TryFrom<SecurityArgs> for Security {
 impl Security {
     pub fn http_scheme(&self) -> &'static str {
         if self.http_tls.is_some() { "https" } else { "http" }
+    }
+
+    /// Returns whether other machines can bypass the credentials by joining the cluster.
+    pub fn has_open_peer_port(&self, peer: SocketAddr) -> bool {
+        self.credentials.is_some() && self.peers.is_none() && !peer.ip().is_loopback()
+    }
+
+    /// Rejects a new node that would only look protected. A member is not checked, because its
+    /// upgrade would fail.
+    pub(super) fn check_new_node(&self, peer: SocketAddr) -> Result<(), String> {
+        if self.has_open_peer_port(peer) && !self.allows_open_peer_port {
+            return Err(format!(
+                "anyone who reaches {peer} could join the cluster, and so bypass --credentials: \
+                 {PEER_ADVICE}. If a firewall protects that port, or the other servers do not use \
+                 TLS yet, pass --allow-open-peer-port"
+            ));
+        }
+        Ok(())
     }
 
     /// Returns a warning for each missing protection of an address that others can reach. A
@@ -168,16 +194,17 @@ impl Security {
             http,
             "anyone who reaches it can change everything: pass --credentials",
         );
-        let advice = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
         warn(
             self.peers.is_none(),
             peer,
-            &format!("anyone who reaches it can join the cluster or pose as a server: {advice}"),
+            &format!(
+                "anyone who reaches it can join the cluster or pose as a server: {PEER_ADVICE}"
+            ),
         );
         if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
             warnings.push(format!(
                 "every user of this machine can join the cluster or pose as a server at {peer}, \
-                 and so bypass --credentials: {advice}"
+                 and so bypass --credentials: {PEER_ADVICE}"
             ));
         }
         warnings

@@ -158,6 +158,9 @@ impl StartingNode {
             .open_peers(name.clone(), &mut reloader, &meter)
             .map_err(NodeError::Security)?;
         let identity = open_identity(config.clone(), &env, name).await?;
+        if identity.node == NO_ID {
+            config.security.check_new_node(config.peer).map_err(NodeError::Security)?;
+        }
 
         let http_error = |e| listen_error("clients", "--http", config.http, e);
         let peer_error = |e| listen_error("peers", "--peer", config.peer, e);
@@ -334,6 +337,7 @@ impl StartingNode {
             started: Instant::now(),
             default_mode: self.config.mode,
             credentials: self.credentials.clone(),
+            has_open_peer_port: self.config.security.has_open_peer_port(self.config.peer),
             self_check: SelfCheck::new(self.env.clone(), self.config.election_timeout),
             reload_failures: self.meter.reload_failures.clone(),
         }))
