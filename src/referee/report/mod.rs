@@ -25,7 +25,8 @@ mod prose;
 mod rows;
 mod table;
 
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
@@ -57,14 +58,37 @@ impl CheckedRuns {
 
 /// Writes `index.html` and `report.json` into a directory, and returns the path of the page.
 pub fn write_report(checked: &CheckedRuns, out_dir: &Path) -> io::Result<PathBuf> {
-    std::fs::write(out_dir.join("report.json"), json::text(checked)?)?;
+    replace_file(&out_dir.join("report.json"), json::text(checked)?)?;
     let index = out_dir.join("index.html");
-    std::fs::write(&index, page::html(checked)?)?;
+    replace_file(&index, page::html(checked)?)?;
     Ok(index)
+}
+
+/// Writes a file without following a link, because somebody else may have sent the directory.
+fn replace_file(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        result => result?,
+    }
+    File::create_new(path)?.write_all(content.as_ref())
 }
 
 /// Returns the report for a terminal of `width` columns: what went wrong, a summary, and what an
 /// application would have noticed.
 pub fn terminal_table(checked: &CheckedRuns, width: u16) -> String {
     table::text(checked, width)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_overwrites_nothing_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [link, victim] = ["index.html", "victim"].map(|name| dir.path().join(name));
+        std::os::unix::fs::symlink(&victim, &link).unwrap();
+        replace_file(&link, "page").unwrap();
+        assert!(link.exists() && !victim.exists());
+    }
 }

@@ -49,7 +49,8 @@ pub fn clean(dir: &Path) -> Result<Vec<PathBuf>, CleanError> {
         return Err(CleanError::UnderWay { dir: dir.to_owned(), process: mark.process });
     }
     let mut removed = Vec::new();
-    for system in list(dir)?.into_iter().filter(|path| path.is_dir()) {
+    // In a run from somebody else, a link could lead anywhere. `remove_dir_all` follows none.
+    for system in list(dir)?.into_iter().filter(|path| path.is_dir() && !path.is_symlink()) {
         for path in list(&system)?.into_iter().filter(|path| is_node_data(path)) {
             let result =
                 if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -103,6 +104,9 @@ mod tests {
         {
             fs::write(system.join(file), "x").unwrap();
         }
+        let elsewhere = tempfile::tempdir().unwrap();
+        fs::create_dir(elsewhere.path().join("node-modules")).unwrap();
+        std::os::unix::fs::symlink(elsewhere.path(), dir.path().join("ap")).unwrap();
         assert!(matches!(clean(dir.path()), Err(CleanError::NoRun { .. })));
         mark(dir.path(), "quorate compare").unwrap();
         assert_eq!(
