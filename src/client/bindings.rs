@@ -235,7 +235,7 @@ impl Bindings {
         }
         let is_final = self.recovery == Recovery::Never;
         for token in &reply.unconfirmed {
-            if let Some(name @ Holder::Owner(..)) = self.tokens.get(token).filter(|_| is_final) {
+            if is_final && let Some(name @ Holder::Owner(..)) = self.tokens.get(token) {
                 // The grant has not been deleted, and may become visible later.
                 self.add_stray(name.clone(), *token);
             }

@@ -60,7 +60,10 @@ impl LagMeter {
 
     /// Returns when the watch falls behind, unless a heartbeat arrives first.
     pub fn deadline(&self) -> Option<Instant> {
-        let last = self.last.filter(|_| !self.is_behind)?;
+        if self.is_behind {
+            return None;
+        }
+        let last = self.last?;
         Some(last.arrived + BEHIND_AGE.saturating_sub(last.lag()))
     }
 

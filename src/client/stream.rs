@@ -121,7 +121,7 @@ impl EventStream {
 
 /// Parses a watch event. Returns `None` for event types from newer releases.
 pub(super) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
-    let id = event.id.as_deref().filter(|_| event.has_id);
+    let id = if event.has_id { event.id.as_deref() } else { None };
     read_message(mode, &event.event, id, &event.data)
         .map_err(|error| Cause::InvalidResponse(error.to_string()))
 }

@@ -238,12 +238,12 @@ impl Watch {
 
     /// Handles the next event. Returns without one when the watch falls behind.
     async fn read_event(&mut self) -> Result<(), Cause> {
-        let event = match self.lag.deadline().filter(|_| self.pages.is_none()) {
-            None => self.stream.next().await?,
-            Some(deadline) => match timeout_at(deadline, self.stream.next()).await {
+        let event = match (self.lag.deadline(), &self.pages) {
+            (Some(deadline), None) => match timeout_at(deadline, self.stream.next()).await {
                 Ok(event) => event?,
                 Err(_) => return Ok(()),
             },
+            _ => self.stream.next().await?,
         };
         if event.event == HeartbeatBody::EVENT {
             let heartbeat = serde_json::from_str(&event.data)
@@ -390,7 +390,9 @@ impl Watch {
             WatchFrom::After(position) | WatchFrom::Resume(position) => Some(&position.revision),
             WatchFrom::Now => changes.first().and_then(Change::entry).map(|entry| &entry.revision),
         };
-        if let Some(revision) = revision.filter(|_| !changes.is_empty()).cloned() {
+        if !changes.is_empty()
+            && let Some(revision) = revision.cloned()
+        {
             self.ready.push_back(WatchUpdate::Change(ChangeSet { revision, changes }));
         }
     }

@@ -261,8 +261,10 @@ impl PeerContacts {
     pub(crate) fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (node, peer) in &mut self.peers {
-            let responding = self.heartbeats.responding(*node, now).filter(|_| peer.is_member);
-            if responding == peer.incarnation.filter(|_| peer.liveness != Liveness::Down) {
+            let responding =
+                if peer.is_member { self.heartbeats.responding(*node, now) } else { None };
+            let known = if peer.liveness == Liveness::Down { None } else { peer.incarnation };
+            if responding == known {
                 continue;
             }
             match peer.liveness {

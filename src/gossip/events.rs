@@ -125,7 +125,8 @@ fn end_reason(
     {
         return None;
     }
-    match operation.filter(|_| is_removed) {
+    match operation {
+        _ if !is_removed => {}
         Some(Operation::Remove { reason: RemoveReason::LeaseEnded, .. }) => {
             return Some(EndReason::LeaseExpired);
         }

@@ -39,13 +39,17 @@ impl BugInjector {
         message: &mut Message,
         sync: SyncHandler,
     ) -> bool {
-        match (&mut *message, sync.exchange.pull_id().filter(|_| injected!(self.bugs, MixPages))) {
-            (Message::State(page), Some(id)) => {
-                page.id = id;
-                page.delta.receiver = VersionVector::default();
+        if injected!(self.bugs, MixPages)
+            && let Some(id) = sync.exchange.pull_id()
+        {
+            match message {
+                Message::State(page) => {
+                    page.id = id;
+                    page.delta.receiver = VersionVector::default();
+                }
+                Message::Operations(page) => page.id = id,
+                _ => {}
             }
-            (Message::Operations(page), Some(id)) => page.id = id,
-            _ => {}
         }
         if injected!(self.bugs, IgnoreWait)
             && let Message::Reserved { granted, deferred, .. } = message

@@ -127,7 +127,10 @@ impl Startup {
 
     /// Ends the start if this process, which has the operations `own`, need not wait any longer.
     pub fn update(&mut self, contacts: &PeerContacts, own: &VersionVector, now_ms: u64) {
-        let Some(began_ms) = self.began_ms.filter(|_| !self.is_over) else { return };
+        if self.is_over {
+            return;
+        }
+        let Some(began_ms) = self.began_ms else { return };
         let has_state = self.peers.values().any(|phase| match phase {
             PeerPhase::Serving { version, .. } => own.covers_all(version),
             PeerPhase::Unknown | PeerPhase::Starting => false,

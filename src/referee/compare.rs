@@ -193,8 +193,8 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
 
 /// Describes each step of a scenario that began late, for example after a slow restart.
 fn late_steps(plan: &FaultPlan, events: &[HistoryEvent]) -> impl Iterator<Item = String> {
-    let steps = plan.faults.iter().filter(|_| plan.deployment.is_some());
-    steps.filter_map(|step| {
+    let steps = if plan.deployment.is_some() { plan.faults.as_slice() } else { &[] };
+    steps.iter().filter_map(|step| {
         let is_step = |event: &&HistoryEvent| {
             matches!(&event.operation, Operation::Fault(fault) if fault.id == step.id)
         };
@@ -220,10 +220,10 @@ fn bounds(plan: &FaultPlan, pace: Pace) -> Bounds {
     let spans = plan.faults.iter().filter_map(|fault| Some(fault.until()? - fault.at()));
     // Progress is not checked during shorter faults.
     let shortest = spans.filter(|span| *span >= SHORTEST_CHECKED).min();
-    let checked = shortest
-        .filter(|_| plan.deployment.is_none())
-        .map(|span| span - Duration::from_millis(500));
-    let shortened = checked.map_or(usual.election, |checked| checked.min(usual.election));
+    let shortened = match (shortest, &plan.deployment) {
+        (Some(span), None) => usual.election.min(span - Duration::from_millis(500)),
+        _ => usual.election,
+    };
     let allowance = distance_allowance(plan);
     Bounds {
         election: pace.election.unwrap_or(shortened) + allowance,

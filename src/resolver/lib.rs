@@ -125,7 +125,7 @@ impl Host {
         let running = {
             let lookup = self.lookup.borrow();
             let has_addresses = !lookup.addresses.is_empty();
-            lookup.began.filter(|_| lookup.is_running).map(|began| (began, has_addresses))
+            if lookup.is_running { lookup.began.map(|began| (began, has_addresses)) } else { None }
         };
         if let Some((began, has_addresses)) = running {
             let ended =

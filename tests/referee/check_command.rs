@@ -93,7 +93,9 @@ fn add_linearizable_name(set: &mut RunSet, name: &str) {
         event.end_of = (kind == EventKind::Ok).then_some(last.index + 1);
         if let Operation::Register { name: of, result, .. } = &mut event.operation {
             *of = name.to_owned();
-            *result = result.take().filter(|_| kind == EventKind::Ok);
+            if kind != EventKind::Ok {
+                *result = None;
+            }
         }
         run.events.push(event);
     }

@@ -50,7 +50,7 @@ impl Run {
             FaultPlan::new(&self.faults.parse().unwrap(), self.seconds, self.nodes, self.seed)
                 .unwrap();
         let mut environment = TestEnvironment::new(program, out.to_owned());
-        environment.clock_library = clock::library().filter(|_| self.faults.contains("skew"));
+        environment.clock_library = self.faults.contains("skew").then(clock::library).flatten();
         let entrant = |name: &&str| Entrant {
             system: system_named(name, &environment).unwrap(),
             decides: decides(name),

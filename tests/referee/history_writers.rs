@@ -165,7 +165,7 @@ fn joined(token: &Option<TokenValue>, new: bool) -> JoinResult {
 pub fn names_ndjson(calls: &[Call<NameOp, NameRet>]) -> String {
     ndjson(calls, |call, returns| {
         let name = "n".to_owned();
-        let ret = call.result.as_ref().filter(|_| returns);
+        let ret = if returns { call.result.as_ref() } else { None };
         match &call.op {
             NameOp::Register { owner } => Operation::Register {
                 name,
@@ -208,7 +208,7 @@ pub fn names_ndjson(calls: &[Call<NameOp, NameRet>]) -> String {
 pub fn groups_ndjson(calls: &[Call<GroupOp, GroupRet>]) -> String {
     ndjson(calls, |call, returns| {
         let group = "g".to_owned();
-        let ret = call.result.as_ref().filter(|_| returns);
+        let ret = if returns { call.result.as_ref() } else { None };
         match &call.op {
             GroupOp::Join { member } => Operation::Join {
                 group,

@@ -128,9 +128,9 @@ fn rename_all(json: Value, round: u64) -> Value {
         Value::Object(fields) => {
             // Drop digests, because they were computed from the old fencing tokens.
             let kept = fields.into_iter().filter(|(field, _)| field != "digest");
-            kept.map(|(field, value)| match value.as_u64().filter(|_| field == "revision") {
-                Some(revision) => (field, Value::from(revision + round * REVISIONS)),
-                None => (rename(field, round), rename_all(value, round)),
+            kept.map(|(field, value)| match (field.as_str(), value.as_u64()) {
+                ("revision", Some(revision)) => (field, Value::from(revision + round * REVISIONS)),
+                _ => (rename(field, round), rename_all(value, round)),
             })
             .collect()
         }

@@ -132,9 +132,10 @@ impl Running for RunningFake {
         self.leader
     }
     fn cannot(&self, action: ActionName) -> Option<String> {
-        let uncuttable =
-            self.uncuttable.filter(|_| action == ActionName::Partition).map(str::to_owned);
-        uncuttable.or_else(|| self.inner.cannot(action))
+        match (action, self.uncuttable) {
+            (ActionName::Partition, Some(reason)) => Some(reason.to_owned()),
+            _ => self.inner.cannot(action),
+        }
     }
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
         let so_far = {

@@ -101,7 +101,7 @@ fn commands(lines: &[&str], is_console: bool) -> Vec<DocCommand> {
         let begun = if is_console {
             line.strip_prefix("$ ")
         } else {
-            Some(*line).filter(|_| !line.starts_with("# "))
+            (!line.starts_with("# ")).then_some(*line)
         };
         match (begun, commands.last_mut()) {
             (_, Some(last)) if last.is_open() => last.command += &format!("\n{line}"),

@@ -142,11 +142,7 @@ impl Node {
 }
 
 fn insight(machine: &Machine, state: &Mutex<NodeState>) -> Option<RaftInsight> {
-    lock(state)
-        .running
-        .upgrade()
-        .filter(|_| machine.is_alive())
-        .and_then(|node| node.raft_insight())
+    if machine.is_alive() { lock(state).running.upgrade()?.raft_insight() } else { None }
 }
 
 impl Cluster {

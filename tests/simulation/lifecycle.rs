@@ -448,7 +448,9 @@ impl Operator {
                 let is_gone = |dead: &NodeId| {
                     self.servers.iter().all(|id| self.nodes.nodes[id].member() != *dead)
                 };
-                if let Some(dead) = dead.filter(is_gone).filter(|_| !self.removes_dead_voters) {
+                if !self.removes_dead_voters
+                    && let Some(dead) = dead.filter(is_gone)
+                {
                     let client = self.nodes.client_of(&[self.nodes.url(*id)], Mode::Cp);
                     let _ = client.call(Call::remove_node(dead)).await;
                 }

@@ -148,7 +148,8 @@ impl Running for SimulatedSystem {
             self.cluster.nodes[&node].caller.call(Call::probe(PROBE_TIMEOUT), &options).await?;
         let responded = probes
             .into_iter()
-            .filter_map(|(member, responses)| self.cluster.node_of(member).filter(|_| responses));
+            .filter(|(_, responds)| *responds)
+            .filter_map(|(member, _)| self.cluster.node_of(member));
         Ok(Reach { fully: responded.collect(), ..Reach::default() })
     }
 

@@ -211,8 +211,9 @@ pub fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
 
 fn violations(source: &Source) -> Vec<Violation> {
     let (directory, module) = module_of(source);
-    let Some(layer) = module.first().filter(|_| !FLAT.contains(&directory.as_str())) else {
-        return Vec::new();
+    let layer = match module.first() {
+        Some(layer) if !FLAT.contains(&directory.as_str()) => layer,
+        _ => return Vec::new(),
     };
     let layer_named =
         |name: &str| LAYERS.iter().find(|(known, _)| *known == format!("{directory}/{name}"));

@@ -115,8 +115,8 @@ fn public_types(source: &Source) -> impl Iterator<Item = (usize, &str)> {
     let is_kind = |word: &str| matches!(word, "struct" | "enum" | "trait" | "type");
     source.lines().filter_map(move |(number, line)| {
         let (kind, rest) = line.strip_prefix("pub ")?.split_once(' ')?;
-        let name = rest.split(|c: char| !c.is_alphanumeric()).next().filter(|_| is_kind(kind))?;
-        (!COMMON_TYPES.contains(&name)).then_some((number, name))
+        let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
+        (is_kind(kind) && !COMMON_TYPES.contains(&name)).then_some((number, name))
     })
 }
 

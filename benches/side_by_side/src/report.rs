@@ -199,9 +199,10 @@ impl Report {
     }
 
     fn loses(&self, system: &System, row: Row) -> bool {
-        let Some(ours) = self.figure(system, row).filter(|_| system.kind == Kind::Quorate) else {
+        if system.kind != Kind::Quorate {
             return false;
-        };
+        }
+        let Some(ours) = self.figure(system, row) else { return false };
         let (_, metric) = row;
         let others =
             self.systems.iter().filter(|other| matches!(other.kind, Kind::Etcd | Kind::ZooKeeper));

@@ -128,7 +128,9 @@ impl Catalog {
     /// Requests a part, and waits for a bounded time while it is being loaded.
     pub async fn load(&self, need: Need<'_>) {
         let deadline = Instant::now() + LOAD_TIMEOUT;
-        while let Some(load) = self.request(need).filter(|_| Instant::now() < deadline) {
+        while let Some(load) = self.request(need)
+            && Instant::now() < deadline
+        {
             load.progressed().await;
         }
     }

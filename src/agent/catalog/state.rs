@@ -266,14 +266,16 @@ impl CatalogState {
     /// one whose name differs only in case.
     fn find(&self, service: &str) -> Option<&Service> {
         let loaded = &self.demand.loaded;
-        self.services.get(service).filter(|_| loaded.has_group(service)).or_else(|| {
-            let lower = service.to_ascii_lowercase();
-            let groups = self.spellings.get(&lower)?.groups.iter();
-            let groups = groups.filter(|(group, _)| loaded.has_group(group.as_str()));
-            let (group, _) =
-                groups.min_by_key(|(group, token)| (group.as_str() != lower, **token))?;
-            self.services.get(group)
-        })
+        if let Some(exact) = self.services.get(service)
+            && loaded.has_group(service)
+        {
+            return Some(exact);
+        }
+        let lower = service.to_ascii_lowercase();
+        let groups = self.spellings.get(&lower)?.groups.iter();
+        let groups = groups.filter(|(group, _)| loaded.has_group(group.as_str()));
+        let (group, _) = groups.min_by_key(|(group, token)| (group.as_str() != lower, **token))?;
+        self.services.get(group)
     }
 
     /// Returns the instances with this host, node name or node address, which is in lower case.

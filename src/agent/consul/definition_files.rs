@@ -180,7 +180,7 @@ impl DefinitionFiles {
             let (service_id, check) = read_separate_check(fields, source)?;
             Ok(DefinitionBody::Check(service_id, check))
         });
-        if let Some(service_id) = service_id.filter(|_| !is_valid) {
+        if !is_valid && let Some(service_id) = service_id {
             self.unchecked.insert(service_id, path.to_owned());
         }
     }

@@ -138,7 +138,9 @@ impl Key {
             "CreateIndex": self.index(),
             "ModifyIndex": self.index(),
         });
-        if let Some(lease) = self.lease.as_ref().filter(|_| !self.has_lapsed) {
+        if !self.has_lapsed
+            && let Some(lease) = &self.lease
+        {
             pair["Session"] = self
                 .session()
                 .map_or_else(|| lease.to_string(), |session| session.to_string())

@@ -118,10 +118,10 @@ impl<'a> ListWriter<'a> {
     /// Returns a name up to the first separator after the prefix.
     fn shorten<'n>(&self, name: &'n str) -> &'n str {
         let separator = self.request.get("separator").unwrap_or_default();
-        let at = name
-            .strip_prefix(self.prefix)
-            .and_then(|rest| rest.find(separator))
-            .filter(|_| !separator.is_empty());
+        if separator.is_empty() {
+            return name;
+        }
+        let at = name.strip_prefix(self.prefix).and_then(|rest| rest.find(separator));
         at.map_or(name, |at| &name[..self.prefix.len() + at + separator.len()])
     }
 

@@ -210,11 +210,11 @@ impl KeyRead<'_> {
     }
 
     async fn has_same_lock(&self, baseline: &Baseline) -> Result<bool, ApiError> {
-        match baseline.lock.filter(|_| !self.is_stale) {
-            Some((session, had_lapsed)) => {
+        match baseline.lock {
+            Some((session, had_lapsed)) if !self.is_stale => {
                 Ok(has_lapsed(&self.registry, &session).await? == had_lapsed)
             }
-            None => Ok(true),
+            _ => Ok(true),
         }
     }
 
@@ -305,8 +305,8 @@ pub(super) async fn read_key(
     match reply.value {
         QueryResult::Entry(entry) => {
             let mut key = Key::of(entry)?;
-            if let Some(session) =
-                key.session().filter(|_| registry.client.options().consistency.is_none())
+            if let Some(session) = key.session()
+                && registry.client.options().consistency.is_none()
             {
                 key.has_lapsed = has_lapsed(registry, &session).await?;
             }

@@ -91,7 +91,10 @@ impl IntoResponse for ApiError {
 impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         // After an attempt with an unknown outcome, a rejection by another server proves nothing.
-        match error.cause().filter(|_| !matches!(error, Error::Unknown(_))) {
+        if matches!(error, Error::Unknown(_)) {
+            return Self::new(500, error.to_string());
+        }
+        match error.cause() {
             Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
                 Self::forbidden(&detail.trim_end_matches('.'))
             }

@@ -244,8 +244,8 @@ impl<'a> CatalogQuery<'a> {
         }
         if let Some(near) = self.near {
             // A member that `quorate run` has added is known to be local only by its address.
-            let address =
-                self.api.config.advertise.get().filter(|_| near == self.api.config.node_name);
+            let config = &self.api.config;
+            let address = if near == config.node_name { config.advertise.get() } else { None };
             selected.sort_by_cached_key(|it| it.node_name() != near && Some(&it.host) != address);
         }
         selected

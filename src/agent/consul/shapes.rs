@@ -75,7 +75,7 @@ impl Shapes<'_> {
     }
 
     pub fn check(self, node: &str, check: &CheckSummary, instance: Option<&Instance>) -> Value {
-        let instance = instance.filter(|_| !check.is_of_node);
+        let instance = if check.is_of_node { None } else { instance };
         json!({
             "Node": node,
             "CheckID": check.id,
@@ -97,8 +97,7 @@ impl Shapes<'_> {
 /// Returns a service as its own agent shows it.
 pub(super) fn agent_service(instance: &Instance) -> Value {
     let details = instance.details.as_deref();
-    let address =
-        Some(&instance.host).filter(|_| details.is_none_or(|details| details.has_address));
+    let address = details.is_none_or(|details| details.has_address).then_some(&instance.host);
     let mut tagged = Map::new();
     for tag in address.map(family_tags).unwrap_or_default() {
         tagged.insert((*tag).to_owned(), json!({ "Address": address, "Port": instance.port }));

@@ -132,7 +132,7 @@ impl Zone {
             None => ResponseCode::FormErr,
         };
 
-        if let Some(load) = expansion.load.filter(|_| may_defer) {
+        if may_defer && let Some(load) = expansion.load {
             return Attempt::Loading(load);
         }
         if let Some(lookups) = expansion.hosts.finish() {

@@ -194,7 +194,10 @@ impl HttpProbe {
                 .headers
                 .get(LOCATION)
                 .and_then(|location| url.join(str::from_utf8(location.as_bytes()).ok()?).ok());
-            let Some(next) = location.filter(|_| follows) else { return Ok(head.status) };
+            let next = match location {
+                Some(next) if follows => next,
+                _ => return Ok(head.status),
+            };
 
             if next.host() != url.host() {
                 let is_for_first_host =

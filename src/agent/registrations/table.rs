@@ -228,7 +228,9 @@ impl RegistrationTable {
         replaces_checks: bool,
     ) -> Result<(), RegistrationError> {
         let lacks_address = !service.has_address && self.address().is_none();
-        if let Some(address) = self.address().filter(|_| !service.has_address) {
+        if !service.has_address
+            && let Some(address) = self.address()
+        {
             service.host = address.clone();
         }
         let old = self.find(requester, |row| row.service_id() == Some(&service.id))?;
@@ -236,7 +238,7 @@ impl RegistrationTable {
         if lacks_address && !row.is_provisional {
             return Err(RegistrationError::NoAddress);
         }
-        if let Some(old) = old.filter(|_| !replaces_checks) {
+        if !replaces_checks && let Some(old) = old {
             row.checks.clone_from(&self.rows[old].checks);
         }
         if requester.is_operator {

@@ -561,7 +561,7 @@ pub struct Position {
 impl Position {
     /// Parses a position of this mode.
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
-        let Some((revision, cluster)) = text.split_once('-').filter(|_| mode == Mode::Cp) else {
+        let (Mode::Cp, Some((revision, cluster))) = (mode, text.split_once('-')) else {
             return Revision::parse(mode, text).map(Self::from);
         };
         let revision = Revision::parse(mode, revision)?;

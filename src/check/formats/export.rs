@@ -64,8 +64,10 @@ pub fn register(calls: &NameHistory) -> Vec<RegisterCall> {
         .filter_map(|call| {
             let (op, result) = numbers.register_op(&call.op, call.result.as_ref())?;
             // A register can only express that a lease may have expired, so that call stays open.
-            let ends = !matches!(call.op, NameOp::LeaseEnds { .. });
-            let complete = call.complete.filter(|_| ends).map(|complete| complete + 2);
+            let complete = match call.op {
+                NameOp::LeaseEnds { .. } => None,
+                _ => call.complete.map(|complete| complete + 2),
+            };
             Some(Call { process: call.process, op, invoke: call.invoke + 2, complete, result })
         })
         .collect();
@@ -242,7 +244,7 @@ impl<'a> GrantNumbers<'a> {
     }
 
     fn key(&self, (owner, token): Holder<'a>) -> (&'a str, Option<String>) {
-        (owner, token.filter(|_| !self.ambiguous.contains(&**owner)).map(text))
+        (owner, if self.ambiguous.contains(&**owner) { None } else { token.map(text) })
     }
 
     fn number(&self, holder: Holder<'a>) -> Value {

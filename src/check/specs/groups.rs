@@ -157,10 +157,10 @@ impl GroupSpec {
     fn advance(&self, state: &GroupState, token: Option<&TokenValue>) -> Option<u64> {
         match token {
             _ if !self.versioned => Some(state.revision),
-            Some(token @ TokenValue::Number(revision)) => self
-                .tokens
-                .raise(state.revision, token)
-                .filter(|_| is_empty_between(&self.lists, state.revision, *revision)),
+            Some(token @ TokenValue::Number(revision)) => {
+                let raised = self.tokens.raise(state.revision, token)?;
+                is_empty_between(&self.lists, state.revision, *revision).then_some(raised)
+            }
             // The lowest possible revision leaves most room for the others.
             Some(TokenValue::Word(_)) | None => {
                 let next = state.revision.saturating_add(1);

@@ -101,7 +101,7 @@ pub fn run() -> io::Result<()> {
     let group = descendants::group_of(0);
     descendants::adopt_orphans()?;
     let (command, start) = fork_command(&setup, parent)?;
-    let terminal = terminal::leave_group()?.filter(|_| setup.gets_terminal);
+    let terminal = terminal::leave_group(setup.gets_terminal)?;
     descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO, libc::STDERR_FILENO]);
     socket.set_nonblocking(true)?;
     let alarm = alarm::Alarm::new(&socket)?;
@@ -238,7 +238,9 @@ impl Guard<'_> {
     fn on_order(&mut self, order: Order) {
         match order {
             Order::Start => {
-                if let Some(mut start) = self.start.take().filter(|_| !is_due(self.terminate_at)) {
+                if let Some(mut start) = self.start.take()
+                    && !is_due(self.terminate_at)
+                {
                     // This fails if the process was killed, which its exit status will show.
                     let _ = start.write_all(&[0]);
                 }
@@ -259,10 +261,10 @@ impl Guard<'_> {
     fn pass_on(&self, number: c_int, reached_group: bool) {
         // Do not forward the SIGCONT that the guard itself sends to `quorate` after the command has
         // resumed.
-        let Some(command) = self.command.filter(|_| number != libc::SIGCONT || self.is_suspended)
-        else {
+        if number == libc::SIGCONT && !self.is_suspended {
             return;
-        };
+        }
+        let Some(command) = self.command else { return };
         if number == libc::SIGCONT && self.continue_in_foreground() {
             return;
         }

@@ -37,7 +37,7 @@ impl JobTerminal {
 /// The terminal stops a process group only if one of its members has a parent elsewhere in the
 /// session. The guard therefore stays in the session if a shell can resume the job, and leaves the
 /// session otherwise.
-pub fn leave_group() -> io::Result<Option<JobTerminal>> {
+pub fn leave_group(wants_terminal: bool) -> io::Result<Option<JobTerminal>> {
     let group = group_of(0);
     // SAFETY: the call touches no memory.
     let session = unsafe { libc::getsid(0) };
@@ -52,7 +52,7 @@ pub fn leave_group() -> io::Result<Option<JobTerminal>> {
     let is_alone = group == parent_id() as pid_t
         && !is_pipe(io::stdout().as_fd())
         && !is_pipe(io::stderr().as_fd());
-    Ok(is_alone.then_some(JobTerminal { file, job }))
+    Ok((wants_terminal && is_alone).then_some(JobTerminal { file, job }))
 }
 
 /// Treats a socket as a pipe, because some shells build pipelines from sockets.

@@ -120,16 +120,19 @@ fn recheck(dir: &Path, out: &Path, explain: bool) -> Exit {
             return Exit::NotDone;
         }
     };
-    for found in checked.findings.iter().filter(|_| explain) {
-        for guarantee in &found.guarantees {
-            let verdict = guarantee.verdict.as_str();
-            let not = if guarantee.guaranteed { "" } else { ", not claimed" };
-            eprintln!("{}: {}: {verdict}{not}: {}", found.system, guarantee.id, guarantee.detail);
-            guarantee
-                .evidence()
-                .iter()
-                .filter(|_| guarantee.guaranteed)
-                .for_each(|line| eprintln!("  {line}"));
+    if explain {
+        for found in &checked.findings {
+            for guarantee in &found.guarantees {
+                let verdict = guarantee.verdict.as_str();
+                let not = if guarantee.guaranteed { "" } else { ", not claimed" };
+                eprintln!(
+                    "{}: {}: {verdict}{not}: {}",
+                    found.system, guarantee.id, guarantee.detail
+                );
+                if guarantee.guaranteed {
+                    guarantee.evidence().iter().for_each(|line| eprintln!("  {line}"));
+                }
+            }
         }
     }
     match std::fs::create_dir_all(out).and_then(|()| write_report(&checked, out)) {

@@ -154,7 +154,9 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     let out = args.out.clone().unwrap_or_else(|| {
         PathBuf::from("quorate-runs").join(format!("{}-{seed}", started.strftime("%Y%m%dT%H%M%SZ")))
     });
-    if let Some(error) = network::missing().filter(|_| args.net == Net::Netns) {
+    if args.net == Net::Netns
+        && let Some(error) = network::missing()
+    {
         return Ok(usage(&error));
     }
     let place = place(&out)?.prepare(&plan.actions(), args.net == Net::Netns, plan.nodes)?;

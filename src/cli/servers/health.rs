@@ -86,7 +86,7 @@ impl HealthArgs {
     pub async fn waiting_reason(&self) -> String {
         const STARTING: &str = "this server is starting; its log says what it is waiting for";
         // The node may not accept its own certificate from a client.
-        let Some(caller) = self.caller().ok().filter(|_| self.tls_client_ca.is_none()) else {
+        let (None, Ok(caller)) = (&self.tls_client_ca, self.caller()) else {
             return STARTING.to_owned();
         };
         // A successful response can only come from another process that holds the port.

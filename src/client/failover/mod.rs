@@ -403,7 +403,7 @@ impl Attempts<'_> {
         if may_resend && self.next_server().await {
             return None;
         }
-        if let Some(rejecting) = self.rejected_at.filter(|_| is_unanimous) {
+        if is_unanimous && let Some(rejecting) = self.rejected_at {
             // A write that reaches a silent server first has an unknown outcome, so a caller that
             // retries would never learn that it is rejected.
             self.servers.move_on(self.first, rejecting, MoveReason::Failed);

@@ -233,7 +233,9 @@ impl Semaphore {
     ) -> Result<Option<WaitReason>, RecipeError> {
         let limits = ahead.iter().map(|member| limit_of(member).unwrap_or(1));
         let limit = limits.fold(self.limit, usize::min);
-        if let Some(name) = name.filter(|_| limit > 1) {
+        if limit > 1
+            && let Some(name) = name
+        {
             // The name of a holder with a limit of 1 can outlast its place in the queue.
             if limit_of(name) == Some(1) {
                 return Ok(Some(WaitReason::SmallerLimit { limit: 1 }));
@@ -347,8 +349,10 @@ impl Permit {
 
     /// Returns how long the permit can be relied on without another keep-alive.
     pub fn remaining(&self) -> Duration {
-        let remaining = self.entries.iter().map(HeldEntry::remaining).min();
-        remaining.filter(|_| !self.conflict.initialized()).unwrap_or_default()
+        if self.conflict.initialized() {
+            return Duration::ZERO;
+        }
+        self.entries.iter().map(HeldEntry::remaining).min().unwrap_or_default()
     }
 
     /// Waits until the permit is lost, or may be. The holder must then stop immediately.

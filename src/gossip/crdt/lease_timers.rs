@@ -234,7 +234,7 @@ impl TimerTable {
             true => between.take(VIEW_LEN_MAX).collect(),
             false => between.rev().take(VIEW_LEN_MAX).collect(),
         };
-        let last = changed.last().filter(|_| changed.len() == VIEW_LEN_MAX);
+        let last = changed.get(VIEW_LEN_MAX - 1);
         let next = last.map_or(wanted, |(ttl_ms, number)| {
             (*ttl_ms, number.saturating_sub((wanted < former).into()))
         });

@@ -149,7 +149,7 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 lease: (pick % 3 != 0).then(|| format!("l{}", pick % 2).parse().unwrap()),
                 meta: Meta::empty(),
                 since: UnixMillis(0),
-                takes: some.filter(|_| kind == 2).map(|grant| vec![grant.id]).unwrap_or_default(),
+                takes: if let (2, Some(grant)) = (kind, some) { vec![grant.id] } else { vec![] },
             })),
         });
     }

@@ -231,7 +231,7 @@ impl<'t> Knowledge<'t> {
         // If all nodes agree at the end, each node's state reflects everything that any of them
         // knows.
         let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
-        let at_end = at_end.filter(|_| kept_until == u64::MAX).map(|from| from - 1);
+        let at_end = if kept_until == u64::MAX { at_end.map(|from| from - 1) } else { None };
         let running = self
             .observations
             .viewpoints
@@ -241,8 +241,8 @@ impl<'t> Knowledge<'t> {
         let due = running.filter_map(|(place, viewpoint)| {
             let to = viewpoint.node?;
             let caught_up = propagation.caught_up(node, at, to, viewpoint.span);
-            let at_end =
-                at_end.filter(|_| viewpoint.span.to == u64::MAX && self.timeline.in_core(to));
+            let lasts = viewpoint.span.to == u64::MAX && self.timeline.in_core(to);
+            let at_end = if lasts { at_end } else { None };
             let at = propagation
                 .due(at, kept_until, to, viewpoint.span.from)
                 .into_iter()
@@ -299,8 +299,9 @@ impl<'t> Knowledge<'t> {
         for grant in 0..entry.grants.len() {
             for (at, seen) in entry.observations.iter().enumerate().filter(|(_, seen)| seen.is_own)
             {
-                let Some(viewpoint) = seen.viewpoint.filter(|_| self.lacks(grant, seen)) else {
-                    continue;
+                let viewpoint = match seen.viewpoint {
+                    Some(viewpoint) if self.lacks(grant, seen) => viewpoint,
+                    _ => continue,
                 };
                 if self.is_gone(grant, viewpoint, seen.first().to) {
                     continue;

@@ -179,7 +179,8 @@ impl<'t> UsedLease<'t> {
     pub fn must_live(&self, node: Option<NodeId>, span: Span) -> Option<usize> {
         let timeline = self.timeline;
         let until = |op: &ClientOp| (op.invoked + self.history.ttl_ns).saturating_sub(ROUNDING_NS);
-        let Some(node) = node.filter(|_| !timeline.one_order()) else {
+        let node = if timeline.one_order() { None } else { node };
+        let Some(node) = node else {
             return self.last_proof(span.from).filter(|call| span.to < until(&timeline.ops[*call]));
         };
         let (first, created) =
@@ -254,14 +255,16 @@ impl<'t> LeasedGrant<'t> {
         horizons: &Horizons<'h>,
     ) -> Vec<[&'h ObservedView<'h>; 2]> {
         let Some(last_shown) = timeline.last_shown(self.key()) else { return Vec::new() };
-        let pairs =
-            horizons.after(self.grant.invoked).filter(|_| self.is_distinct).filter_map(|views| {
-                let mut with_key = views.iter().take_while(|view| view.seen.at <= last_shown);
-                let first = with_key.position(|view| self.is_in(view.seen.view))?;
-                let next =
-                    first + views[first..].iter().position(|view| !self.is_in(view.seen.view))?;
-                Some([views[next - 1].seen, views[next].seen])
-            });
+        if !self.is_distinct {
+            return Vec::new();
+        }
+        let pairs = horizons.after(self.grant.invoked).filter_map(|views| {
+            let mut with_key = views.iter().take_while(|view| view.seen.at <= last_shown);
+            let first = with_key.position(|view| self.is_in(view.seen.view))?;
+            let next =
+                first + views[first..].iter().position(|view| !self.is_in(view.seen.view))?;
+            Some([views[next - 1].seen, views[next].seen])
+        });
         pairs
             .filter(|[with, next]| {
                 !was_killed(timeline, with.node, Span { from: with.from, to: next.at })

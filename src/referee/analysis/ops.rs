@@ -123,7 +123,7 @@ pub fn pair(
 impl<'a> ClientOp<'a> {
     /// Returns when the operation was acknowledged, if it was.
     pub fn acked(&self) -> Option<u64> {
-        self.ended.filter(|_| self.outcome == OpOutcome::Ok)
+        if self.outcome == OpOutcome::Ok { self.ended } else { None }
     }
 
     /// Returns the period in which the client waited, which is unbounded if the operation never

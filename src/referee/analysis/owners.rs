@@ -141,13 +141,9 @@ pub fn hold_of(timeline: &Timeline, grant: &AckedGrant) -> Span {
         let records = |report: &&ConflictReport| {
             report.records.iter().any(|r| r.name == grant.key && r.loser.1 == grant.token)
         };
-        let reports = timeline.reports.iter().filter(|_| recorded).filter(records);
-        let known = reports
-            .map(|report| report.at)
-            .min()
-            .into_iter()
-            .chain(withdrawn_at(timeline, grant))
-            .min();
+        let reports = timeline.reports.iter().filter(records);
+        let reported = if recorded { reports.map(|report| report.at).min() } else { None };
+        let known = reported.into_iter().chain(withdrawn_at(timeline, grant)).min();
         span.to = span.to.min(known.unwrap_or(u64::MAX)).max(span.from);
     }
     span

@@ -54,11 +54,11 @@ impl<'t> Propagation<'t> {
         let wipes = wipes.map(|span| span.from).collect();
         // With consensus, a response reflects the state of the cluster, not of the node that sends
         // it.
-        let partitions = faults
-            .felt()
-            .filter(|_| !timeline.one_order())
-            .filter_map(|fault| certain_partition(timeline, fault))
-            .collect();
+        let partitions = if timeline.one_order() {
+            Vec::new()
+        } else {
+            faults.felt().filter_map(|fault| certain_partition(timeline, fault)).collect()
+        };
         Self {
             timeline,
             horizons: Horizons::of(timeline),
@@ -182,11 +182,10 @@ impl<'t> Propagation<'t> {
     /// Returns the time from which `node` may drop a grant without a lease because `home`, which
     /// created it at `made`, is unreachable.
     pub fn dropped_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
-        let away = self
-            .disturbances_from(made)
-            .first()
-            .filter(|_| self.drops_with_contact() && node != home);
-        away.map_or(u64::MAX, |span| span.from)
+        if node == home || !self.drops_with_contact() {
+            return u64::MAX;
+        }
+        self.disturbances_from(made).first().map_or(u64::MAX, |span| span.from)
     }
 
     /// Returns whether an entry is dropped when the connection to its node is lost, as in Erlang.

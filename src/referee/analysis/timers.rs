@@ -127,5 +127,5 @@ impl<'t> LeaseTimers<'t> {
 /// failures do so immediately.
 fn killed_by(fault: &RecordedFault) -> Option<u64> {
     let kills_at_once = matches!(fault.action, ActionName::Kill | ActionName::PowerFailure);
-    fault.in_force(u64::MAX).filter(|_| kills_at_once).map(|dead| dead.from)
+    kills_at_once.then_some(fault.in_force(u64::MAX)?.from)
 }

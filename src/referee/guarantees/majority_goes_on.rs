@@ -94,7 +94,7 @@ fn requests_by_server<'t>(timeline: &'t Timeline, span: Span) -> Vec<Vec<Numbere
     for (call, op) in during {
         let has_majority = matches!(op.side, Some(Side::Majority | Side::Whole));
         if has_majority && op.span().to <= span.to && availability::counts(timeline, op) {
-            let server = op.node.filter(|_| !timeline.run.guarantees.leader_only);
+            let server = if timeline.run.guarantees.leader_only { None } else { op.node };
             by_server.entry(server).or_default().push((call, op));
         }
     }

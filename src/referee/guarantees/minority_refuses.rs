@@ -46,7 +46,8 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         }
         rejected += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
-        result.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
+        let acked = if timeline.faults.steady(op.span()) { op.acked() } else { None };
+        result.add(acked.map(|acked| {
             let text = format!(
                 "{} responded at {} without a majority: {}",
                 op.server(),

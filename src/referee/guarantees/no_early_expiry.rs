@@ -112,7 +112,7 @@ fn responses<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
             Operation::KeepAlive { result: Some(KeepAliveResult::Ended), .. }
                 | Operation::Revoke { result: Some(EndResult::Before), .. }
         );
-        let node = op.node.filter(|_| !is_final);
+        let node = if is_final { None } else { op.node };
         Some(Look {
             key: lease.key_of(op),
             span: op.span(),

@@ -36,8 +36,8 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
         let responded = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
         // Without consensus, a node reports an expiry while another one may still have a timer.
-        let reported =
-            lease.expiries.first().map(|(event, _)| event.time).filter(|_| timeline.one_order());
+        let expiry = if timeline.one_order() { lease.expiries.first() } else { None };
+        let reported = expiry.map(|(event, _)| event.time);
         let ended = responded
             .map(|(_, end)| end.span().to)
             .into_iter()
@@ -109,8 +109,10 @@ fn says_ended(op: &ClientOp) -> bool {
 /// Returns whether all timers of the lease must have been inactive at the operation's node.
 /// Revocations are exempt, because they also cancel timers that are merely hidden there.
 fn has_expired(timers: &LeaseTimers, horizons: &Horizons, call: usize, op: &ClientOp) -> bool {
-    let node = op.node.filter(|_| !matches!(op.operation, Operation::Revoke { .. }));
-    node.is_some_and(|node| {
+    if matches!(op.operation, Operation::Revoke { .. }) {
+        return false;
+    }
+    op.node.is_some_and(|node| {
         timers.are_over(node, op.span(), horizons.around(node, op.span()).0, Some(call))
     })
 }

@@ -44,14 +44,17 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
                 result.add(violation);
             }
         }
-        for grant in entry.grants.iter().filter(|_| timeline.run.capabilities.tokens) {
-            let Some(token) = grant.token else { continue };
-            if let Some(other) = tokens.insert(token, grant.call) {
-                let earlier = other.min(grant.call);
-                let later = other.max(grant.call);
-                let [one, two] = [earlier, later].map(|call| timeline.ops[call].describe());
-                let text = format!("fencing token {token} was issued twice: “{one}” and “{two}”");
-                result.violations.push(Violation::of_call(timeline, later, text, [earlier]));
+        if timeline.run.capabilities.tokens {
+            for grant in &entry.grants {
+                let Some(token) = grant.token else { continue };
+                if let Some(other) = tokens.insert(token, grant.call) {
+                    let earlier = other.min(grant.call);
+                    let later = other.max(grant.call);
+                    let [one, two] = [earlier, later].map(|call| timeline.ops[call].describe());
+                    let text =
+                        format!("fencing token {token} was issued twice: “{one}” and “{two}”");
+                    result.violations.push(Violation::of_call(timeline, later, text, [earlier]));
+                }
             }
         }
     }

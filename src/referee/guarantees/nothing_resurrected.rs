@@ -96,7 +96,10 @@ fn reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
 fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Option<Violation> {
     let entry = knowledge.entry;
     let made = &knowledge.entry.grants[grant];
-    let target = EndTarget::Token(made.token.filter(|_| made.lease.is_none())?);
+    if made.lease.is_some() {
+        return None;
+    }
+    let target = EndTarget::Token(made.token?);
     entry.ends.iter().filter(|end| end.acked.is_some() && end.target == target).find_map(|end| {
         let viewpoint = knowledge.viewpoint_of(end).filter(|viewpoint| *viewpoint != CLUSTER)?;
         let known = knowledge.known(grant).get(&viewpoint)?;

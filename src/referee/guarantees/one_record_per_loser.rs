@@ -94,7 +94,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
                 .keys()
                 .find_map(|record| contest.find_error(record))
                 .or(shares_id)
-                .or(unequal.filter(|_| has_waited));
+                .or(if has_waited { unequal } else { None });
             result.add(reason.map(|reason| {
                 let calls = [&record.winner, &record.loser]
                     .map(|party| contest.grant(party).map(|at| entry.grants[at].call));
@@ -117,9 +117,11 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             }));
         }
         let notices = notices.get(name).map_or(&[][..], Vec::as_slice);
-        for grant in (0..entry.grants.len()).filter(|_| is_complete) {
-            if let Some(violation) = contest.loss_without_record(grant, notices) {
-                result.add(Some(violation));
+        if is_complete {
+            for grant in 0..entry.grants.len() {
+                if let Some(violation) = contest.loss_without_record(grant, notices) {
+                    result.add(Some(violation));
+                }
             }
         }
     }

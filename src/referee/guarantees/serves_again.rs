@@ -46,8 +46,9 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut called = BTreeSet::new();
     let mut found = BTreeMap::new();
     for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.ended.is_some()) {
-        let Some(node) = op.node.filter(|_| op.writes() || op.operation.is_read()) else {
-            continue;
+        let node = match op.node {
+            Some(node) if op.writes() || op.operation.is_read() => node,
+            _ => continue,
         };
         let id = (node, op.writes());
         let span = op.span();

@@ -197,10 +197,10 @@ impl<'t> WatcherCheck<'t> {
     fn false_end(&self, received: &ReceivedEvent, change: &WatchedChange) -> Option<&'static str> {
         let timeline = self.timeline;
         let slot = WatchedSlot::of(change);
-        let grant = self
-            .grants
-            .get(&(slot.key, change.token.as_str()))
-            .filter(|_| change.kind == ChangeKind::Ended)?;
+        if change.kind != ChangeKind::Ended {
+            return None;
+        }
+        let grant = self.grants.get(&(slot.key, change.token.as_str()))?;
         let next = timeline.views_from(received.at).find(|seen| seen.node == received.node)?.view;
         // A view has no fencing tokens of members, so it may show a later join.
         let is_shown = slot.member.is_none() && next.names.get(slot.key)?.1 == change.token;
@@ -380,12 +380,10 @@ pub mod tests {
             "a name is said to end and to begin again between two views",
             |real, edit| {
                 let stays = |change: &WatchedChange| {
-                    let grant = real
-                        .grant(&change.key, &change.token)
-                        .filter(|_| change.kind == ChangeKind::Granted);
-                    grant.is_some_and(|grant| {
-                        real.names.may_end_at(grant).is_none() && !real.is_recorded_loser(grant)
-                    })
+                    change.kind == ChangeKind::Granted
+                        && real.grant(&change.key, &change.token).is_some_and(|grant| {
+                            real.names.may_end_at(grant).is_none() && !real.is_recorded_loser(grant)
+                        })
                 };
                 let ((watcher, received), change) = lasting(real, edit, stays)?;
                 let changes = vec![

@@ -84,11 +84,12 @@ pub(super) fn of(
             let is_this = |(period, name): &&(TwoOwners, &str)| {
                 *name == violation.key && period.0 == ms(violation.span.from)
             };
-            let number = two_owners
-                .iter()
-                .find(is_this)
-                .filter(|_| guarantee.id == GuaranteeId::OneOwner)
-                .map(|(period, _)| period.2);
+            let number = match guarantee.id {
+                GuaranteeId::OneOwner => {
+                    two_owners.iter().find(is_this).map(|(period, _)| period.2)
+                }
+                _ => None,
+            };
             list.add(guarantee, violation, number);
         }
     }
@@ -171,7 +172,11 @@ impl Lister<'_> {
             process: of.process,
             node: of.node,
             from: ms(of.invoked),
-            to: of.ended.filter(|_| ClientOutcome::of(of) != ClientOutcome::Unknown).map(ms),
+            to: if ClientOutcome::of(of) == ClientOutcome::Unknown {
+                None
+            } else {
+                of.ended.map(ms)
+            },
             text,
             events,
         });

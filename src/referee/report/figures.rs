@@ -139,7 +139,7 @@ pub(super) fn failures(count: OutcomeCount) -> String {
 fn stale_reads(found: &Findings) -> Option<Measured> {
     let StaleReads { reads, stale, age_max_ms, .. } = found.stale_reads;
     let age = if stale > 0 { format!("up to {} old", duration(age_max_ms)) } else { String::new() };
-    measured(format!("{stale} of {reads}"), age).filter(|_| reads > 0)
+    if reads > 0 { measured(format!("{stale} of {reads}"), age) } else { None }
 }
 
 fn disagreement(found: &Findings) -> Option<Measured> {

@@ -235,9 +235,8 @@ fn fewer_faults(found: &Findings, most: &Findings) -> Option<String> {
 /// Describes the worst that a system's clients noticed, as phrases that follow the system's name.
 pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
     let mut clauses = Vec::new();
-    if let Some(registers) = found
-        .guarantee(GuaranteeId::LinearizableRegisters)
-        .filter(|_| found.verdict == Verdict::Holds)
+    if found.verdict == Verdict::Holds
+        && let Some(registers) = found.guarantee(GuaranteeId::LinearizableRegisters)
     {
         clauses.push(format!("was linearizable on all {}", plural(registers.cases, "key")));
     }

@@ -252,7 +252,9 @@ fn stale_periods(timeline: &Timeline, found: &Findings, name: &str) -> Vec<(Node
     let mut last_reads = BTreeMap::new();
     for stale in &found.stale_reads.list {
         let read = &timeline.ops[stale.read];
-        if let Some(node) = read.node.filter(|_| read.key() == ObjectKey::Name(name)) {
+        if let Some(node) = read.node
+            && read.key() == ObjectKey::Name(name)
+        {
             last_reads.insert((node, read.invoked - stale.age), read.invoked);
         }
     }

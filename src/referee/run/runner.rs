@@ -199,8 +199,10 @@ async fn run_phases(
     let capabilities = system.capabilities();
     let name = || system.name().to_owned();
     on_phase("calm");
-    for node in context.running.nodes().into_iter().filter(|_| capabilities.views) {
-        tasks.observers.spawn(observer::observe_forever(context.clone(), node));
+    if capabilities.views {
+        for node in context.running.nodes() {
+            tasks.observers.spawn(observer::observe_forever(context.clone(), node));
+        }
     }
     tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.

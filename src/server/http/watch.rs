@@ -109,7 +109,8 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     let wants_state = wanted.initial;
     Ok(match request.service().watch(request.caller(), request.mode, wanted, deadline).await? {
         Ok(messages) => {
-            let loading = request.turns().filter(|_| wants_state).map(|turns| StateJobs {
+            let turns = if wants_state { request.turns() } else { None };
+            let loading = turns.map(|turns| StateJobs {
                 beginning: turns.job(WorkClass::Stream),
                 rest: turns.job(WorkClass::State),
                 sent_len: 0,

@@ -373,17 +373,18 @@ async fn accept(
     }
     let mismatch = mismatch.or_else(|| hello.mismatch(shared));
     // Removals apply only within this cluster. A node of another cluster may have the same id.
-    let removal =
-        shared.removal(peer).filter(|_| mismatch.is_none() && hello.from.cluster == me.cluster);
+    let is_of_cluster = mismatch.is_none() && hello.from.cluster == me.cluster;
+    let removal = if is_of_cluster { shared.removal(peer) } else { None };
     let is_removed = removal.is_some();
     let (version, admission) =
         match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err) {
             Ok(version) => (version, wait_for_admission(shared, &hello).await),
             Err(error) => (0, Admission::Rejected(error)),
         };
-    let known = shared
-        .last_start(peer, hello.purpose)
-        .filter(|_| !matches!(admission, Admission::Rejected(_)));
+    let known = match admission {
+        Admission::Rejected(_) => None,
+        _ => shared.last_start(peer, hello.purpose),
+    };
     let has_known = match known.zip(hello.info.start) {
         // This costs a few round trips, but only in the first handshakes after a restart.
         Some((known, start)) if start != known => {
@@ -431,7 +432,7 @@ async fn accept(
         evidence: PeerEvidence::of(certificate, hello.statement(), hello.proof),
     };
     let proof = shared.prove(&hello.reply_statement(me.incarnation, &info));
-    let member = Some(peer).filter(|_| admission == Admission::Member && !is_anybody);
+    let member = (admission == Admission::Member && !is_anybody).then_some(peer);
     if member.is_some() {
         shared.set_dialler_info(peer, hello.info);
     }

@@ -463,7 +463,7 @@ impl Shared {
     /// Returns the incarnation that a peer's data directory must list. Bootstrap connections are
     /// exempt, because anybody may open one.
     pub(super) fn last_start(&self, peer: NodeId, purpose: Purpose) -> Option<u64> {
-        self.rule.get().filter(|_| purpose != Purpose::Bootstrap)?.last_start(peer)
+        if purpose == Purpose::Bootstrap { None } else { self.rule.get()?.last_start(peer) }
     }
 
     /// Looks for an incarnation of a peer at the peer's known address. After an ordinary restart,

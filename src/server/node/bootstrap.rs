@@ -291,10 +291,11 @@ impl Newcomer {
                 .nodes
                 .iter()
                 .find(|(_, reply)| reply.incarnation == self.links.identity().incarnation);
-            let own = own.filter(|_| self.config.advertise_peer.is_none());
-            return self
-                .join(leader, own.map_or(&self.address, |(address, _)| address).clone())
-                .await;
+            let address = match own {
+                Some((address, _)) if self.config.advertise_peer.is_none() => address,
+                _ => &self.address,
+            };
+            return self.join(leader, address.clone()).await;
         }
         if let Some(reason) = rejection {
             return Err(Delay::rejected(reason));

@@ -472,7 +472,7 @@ impl Follower {
                 had_leader = Some(Instant::now());
             }
             let is_cut_off = had_leader.is_none_or(|at| at.elapsed() > LEADER_GRACE);
-            self.suspend_if_reported(by.first_key_value().filter(|_| is_cut_off));
+            self.suspend_if_reported(if is_cut_off { by.first_key_value() } else { None });
 
             // The first rejections may come before the log has the voters.
             if let Ok(Err(_)) = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await {

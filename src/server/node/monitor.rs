@@ -124,7 +124,9 @@ impl Monitor {
             checks.tick().await;
             let Some(view) = node.upgrade() else { return };
             let obstacle = view.promotion_obstacle();
-            if let Some(reason) = obstacle.as_ref().filter(|_| obstacle != last_obstacle) {
+            if obstacle != last_obstacle
+                && let Some(reason) = &obstacle
+            {
                 tracing::warn!("{reason}");
             }
             last_obstacle = obstacle;

@@ -91,7 +91,7 @@ impl Seed {
         }
         let raft = self.view.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
-        if let Some(id) = known.filter(|_| !replaces) {
+        if !replaces && let Some(id) = known {
             let error = empty_disk(id, &name);
             if id != me.node {
                 self.view.links.note_rejection(id, &error);
@@ -105,7 +105,8 @@ impl Seed {
                  {RESTORE}"
             ));
         };
-        let Some(address) = join_at.filter(|_| *id == me.node) else {
+        let join_here = if *id == me.node { join_at } else { None };
+        let Some(address) = join_here else {
             let address = |id: &NodeId, member: &MemberStatus| {
                 self.view.links.address(*id).unwrap_or(member.peer.clone())
             };

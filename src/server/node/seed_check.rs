@@ -225,7 +225,7 @@ impl SeedCheck {
 
     fn update_suspension(&self) {
         let reason = objection_to_dial(&self.identity.current())
-            .or_else(|| self.find_objection().filter(|_| self.may_be_stray()));
+            .or_else(|| if self.may_be_stray() { self.find_objection() } else { None });
         let before = self.suspension.send_replace(reason.clone());
         match reason {
             _ if reason == before => {}
@@ -263,7 +263,7 @@ impl SeedCheck {
         // Silent seeds are to be expected if the cluster has shrunk, or was meant to have one node.
         let is_alone_on_purpose =
             !self.at_start.removed.is_empty() || self.config.expected_nodes() == Some(1);
-        let cause = foreign.or(unknown.or(missing).filter(|_| !is_alone_on_purpose))?;
+        let cause = if is_alone_on_purpose { foreign? } else { foreign.or(unknown).or(missing)? };
 
         let StoredIdentity { name, cluster, .. } = &self.at_start;
         Some(format!(
@@ -322,7 +322,10 @@ fn has_always_been_alone(identity: &StoredIdentity) -> bool {
 
 /// Returns why a node must not serve, if another cluster counts it as a member.
 fn objection_to_dial(identity: &StoredIdentity) -> Option<String> {
-    let member = identity.dialled_by.as_ref().filter(|_| has_always_been_alone(identity))?;
+    if !has_always_been_alone(identity) {
+        return None;
+    }
+    let member = identity.dialled_by.as_ref()?;
     let ForeignMember { cluster, name, address } = member;
     let [theirs, dialler, seed] = [cluster, name, address].map(|text| text.escape_debug());
     let StoredIdentity { name, cluster, .. } = identity;

@@ -515,9 +515,9 @@ fn own_info(
     peer: String,
 ) -> NodeInfo {
     // A node that listens on all addresses is reached at the host that its peers dial.
-    let address = match peer.rsplit_once(':').filter(|_| http.ip().is_unspecified()) {
-        Some((host, _)) => format!("{host}:{}", http.port()),
-        None => http.to_string(),
+    let address = match peer.rsplit_once(':') {
+        Some((host, _)) if http.ip().is_unspecified() => format!("{host}:{}", http.port()),
+        _ => http.to_string(),
     };
     NodeInfo {
         name: identity.name.clone(),

@@ -81,7 +81,7 @@ fn leak(token: &str, mode: &str, ports: &[u16], until: Instant) -> usize {
             let (status, body) =
                 call(port, token, "POST", &format!("/v1/{mode}/{path}"), &body.to_string())?;
             rejected += usize::from(status == 507);
-            serde_json::from_str::<Value>(&body).ok().filter(|_| status < 300)
+            if status < 300 { serde_json::from_str::<Value>(&body).ok() } else { None }
         };
         if let Some(created) = post("leases", json!({"ttl_ms": 86_400_000})) {
             last_lease = created["lease"].clone();

@@ -113,7 +113,8 @@ fn sled_keeps_a_prefix_of_its_changes_in_every_crash_state() {
     let mut states = 0;
     let mut beyond_commit = 0;
     for event in &events {
-        for _ in (0..states_per_sync).filter(|_| is_sync(event)) {
+        let crashes = if is_sync(event) { states_per_sync } else { 0 };
+        for _ in 0..crashes {
             let root = directory.path().join(states.to_string());
             let survival = Survival::draw(&mut random);
             fs::create_dir(&root).unwrap();

@@ -91,8 +91,7 @@ fn next_record(bytes: &[u8]) -> Option<(StoredChange, &[u8])> {
     let (crc, rest) = rest.split_first_chunk()?;
     let (record, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
     let is_whole = crc32c::crc32c(record) == u32::from_le_bytes(*crc);
-    let change = postcard::from_bytes(record).ok().filter(|_| is_whole)?;
-    Some((change, rest))
+    if is_whole { Some((postcard::from_bytes(record).ok()?, rest)) } else { None }
 }
 
 impl Database for DatabaseModel {

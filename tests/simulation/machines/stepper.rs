@@ -227,12 +227,16 @@ impl Stepper {
             self.running.remove(&place);
         }
         let starting = lock(&machine.0.status).starting.take();
-        if let Some((program, process)) = starting.filter(|_| machine.is_alive()) {
+        if let Some((program, process)) = starting
+            && machine.is_alive()
+        {
             let running = RunningProcess::new(machine, process.clone());
             running.runtime.spawn(async move { process.exit(&program(process.clone()).await) });
             self.running.insert(place, running);
         }
-        if let Some(running) = self.running.get(&place).filter(|_| machine.is_running()) {
+        if let Some(running) = self.running.get(&place)
+            && machine.is_running()
+        {
             running.take_turn(machine, step_ms, std::future::pending::<()>());
         }
     }

@@ -60,7 +60,8 @@ impl JepsenHistory {
         let completions = log.calls.iter().filter_map(|call| {
             let (kind, (at, event)) = match call.ended(Kind::Ok) {
                 Some(ok) => ("ok", ok),
-                None => ("fail", call.ended(Kind::Fail).filter(|_| log.failed_cas_is_mismatch)?),
+                None if log.failed_cas_is_mismatch => ("fail", call.ended(Kind::Fail)?),
+                None => return None,
             };
             let words = short(format_args!(
                 "process {} :{kind} :{} {}",
@@ -149,10 +150,9 @@ impl JepsenHistory {
         }
         let first_try =
             self.check_from(Some(initial.map_or(&Value::Nil, |initial| &initial.0)), budget);
-        let Some(unexplained) =
-            first_try.violation().filter(|_| initial.is_none() && self.depends_on_initial_value())
-        else {
-            return first_try.into();
+        let unexplained = match first_try.violation() {
+            Some(violation) if initial.is_none() && self.depends_on_initial_value() => violation,
+            _ => return first_try.into(),
         };
         match self.check_from(None, budget) {
             CheckResult::Linearizable if self.check_from(Some(&ZERO), budget).is_linearizable() => {

@@ -120,7 +120,9 @@ pub(super) fn read<'a>(
         .iter()
         .find(|call| call.completion.is_none() && !crashed.contains(&*call.invocation.process));
     // A line that seemed to belong to the analysis may also be the missing completion.
-    if let Some(call) = lost.filter(|_| is_complete || must_be_last.is_some()) {
+    if let Some(call) = lost
+        && (is_complete || must_be_last.is_some())
+    {
         let advice = "Check the run's history.edn, or add the lost line";
         return Err(call
             .invocation

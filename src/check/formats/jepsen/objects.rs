@@ -152,7 +152,7 @@ fn tuple<'e, 'a>(element: &'e Edn<'a>) -> Option<(&'e Edn<'a>, &'e Edn<'a>)> {
 fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
     let is_sequence = |element: &Edn| matches!(element, Edn::Sequence(_));
     let shows = |event: &LogEvent| {
-        let Some((first, second)) = tuple(&event.value).filter(|_| event.key.is_none()) else {
+        let (None, Some((first, second))) = (&event.key, tuple(&event.value)) else {
             return Some(false);
         };
         match (model, event.f) {

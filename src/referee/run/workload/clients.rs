@@ -217,7 +217,9 @@ pub async fn read_everything(
         let run = run.clone();
         tasks.spawn(async move {
             let mut failures = 0;
-            while let Some(read) = reads.front().filter(|_| Instant::now() < deadline) {
+            while let Some(read) = reads.front()
+                && Instant::now() < deadline
+            {
                 if !matches!(run.call(&mut caller, read).await, Completion::Ok(_)) {
                     failures += 1;
                     if finds_leader {

@@ -263,8 +263,10 @@ impl PoolKey {
     /// Returns the fencing token for a removal. One in five is stale, to find out whether a former
     /// holder can remove the entry of its successor.
     fn choose_token(&self, member: &str, rng: &mut Xoshiro256PlusPlus) -> Option<String> {
-        let stale = self.stale_tokens.get(member).filter(|_| rng.random_ratio(1, 5));
-        stale.or(self.tokens.get(member)).cloned()
+        match self.stale_tokens.get(member) {
+            Some(stale) if rng.random_ratio(1, 5) => Some(stale.clone()),
+            _ => self.tokens.get(member).cloned(),
+        }
     }
 }
 

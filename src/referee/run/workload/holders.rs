@@ -170,7 +170,10 @@ impl HoldingClient {
     /// Force-deletes one of the lease's names, or else its membership, if that is due. The claim
     /// keeps its fencing token, because the holder is not supposed to know.
     fn force_delete(&mut self, now: Duration) -> Option<HolderStep> {
-        let held = self.held.as_mut().filter(|_| self.capabilities.tokens)?;
+        if !self.capabilities.tokens {
+            return None;
+        }
+        let held = self.held.as_mut()?;
         held.loses_at.take_if(|at| *at <= now)?;
         let entry =
             |claim: &Claim| claim.token.is_some().then(|| (claim.key.clone(), claim.token.clone()));

@@ -28,7 +28,7 @@ impl TokenOrder {
             return Some(Self(vec![number]));
         }
         let numbers = token.split('.').map(|part| u64::from_str_radix(part, 16).ok());
-        numbers.collect::<Option<_>>().filter(|_| token.contains('.')).map(Self)
+        if token.contains('.') { numbers.collect::<Option<_>>().map(Self) } else { None }
     }
 }
 

@@ -421,7 +421,7 @@ impl Running for ExternalCluster {
             let mut responses = join_all(servers.iter().map(|node| node.leads())).await.into_iter();
             servers.retain(|_| matches!(responses.next(), Some(Ok(true))));
         }
-        servers.first().filter(|_| servers.len() == 1).map(|node| node.id)
+        if let [only] = servers.as_slice() { Some(only.id) } else { None }
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {

@@ -175,7 +175,8 @@ impl System for Quorate {
     fn rules_out(&self, action: ActionName, has_namespaces: bool) -> Option<String> {
         match action {
             ActionName::PowerFailure | ActionName::FillDisk => disk::missing(),
-            _ => network::cannot(action).filter(|_| has_namespaces),
+            _ if has_namespaces => network::cannot(action),
+            _ => None,
         }
     }
 

@@ -113,7 +113,7 @@ pub fn command(
         prop_oneof![
             // Only a name has another owner to hide.
             (entry(mode, name), option::of(hidden)).prop_map(move |(entry, hides)| {
-                Outcome::Granted { entry, hides: hides.filter(|_| name) }
+                Outcome::Granted { entry, hides: if name { hides } else { None } }
             }),
             entry(mode, name).prop_map(|entry| Outcome::Held { entry }),
             rejection(mode, name).prop_map(Outcome::Rejected),

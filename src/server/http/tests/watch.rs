@@ -92,7 +92,7 @@ async fn a_stream_has_the_events_of_the_registry() {
         senders[0].send(message.clone()).await.unwrap();
         let event = stream.next().await.unwrap();
         assert!(!event.data.contains('\n'));
-        let id = event.id.as_deref().filter(|_| event.has_id);
+        let id = if event.has_id { event.id.as_deref() } else { None };
         let read = read_message(Mode::Cp, &event.event, id, &event.data).unwrap();
         assert_eq!(read.as_ref(), Some(message), "{event:?}");
     }

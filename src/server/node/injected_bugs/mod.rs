@@ -43,8 +43,9 @@ pub fn wrap_registries(
     cp: &Arc<CpSlot>,
     backends: Backends,
 ) -> Backends {
-    let Some(cp) = cp.get().filter(|_| !bugs.is_empty()).map(|cp| cp.registry.clone()) else {
-        return backends;
+    let cp = match cp.get() {
+        Some(cp) if !bugs.is_empty() => cp.registry.clone(),
+        _ => return backends,
     };
     if injected!(bugs, WallClockLeases) {
         tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), env.clock.clone()));

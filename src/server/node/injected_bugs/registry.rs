@@ -129,7 +129,8 @@ async fn acknowledge_early(
     call: &CommandOptions,
 ) -> Result<Reply<Outcome>, CommandFailure> {
     // The copy would choose a different id for a new lease than the node does.
-    let table = raft.table_if_leading().filter(|_| !matches!(action, Action::CreateLease { .. }));
+    let table =
+        if let Action::CreateLease { .. } = action { None } else { raft.table_if_leading() };
     let Some(mut table) = table else { return raft.execute(action, call).await };
     let command = raft.command(action.clone());
     let raft = raft.clone();
@@ -150,9 +151,11 @@ impl Registry for BuggyRegistry {
         call: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = self.damage_action(action);
-        let mut reply = match self.raft.as_ref().filter(|_| injected!(self.bugs, AckEarly)) {
-            Some(raft) => acknowledge_early(raft, action, call).await?,
-            None => self.inner.execute(action, call).await?,
+        let mut reply = match &self.raft {
+            Some(raft) if injected!(self.bugs, AckEarly) => {
+                acknowledge_early(raft, action, call).await?
+            }
+            _ => self.inner.execute(action, call).await?,
         };
         self.damage_outcome(&mut reply.value);
         Ok(reply)

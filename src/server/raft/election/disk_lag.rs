@@ -39,11 +39,9 @@ impl DiskLag {
     ) -> Duration {
         let is_new = last > self.samples.back().map(|sample| sample.index)
             && self.samples.len() < SAMPLES_MAX;
-        self.samples.extend(last.filter(|_| is_new).map(|index| EntrySample {
-            index,
-            appended: now,
-            committed: None,
-        }));
+        if is_new && let Some(index) = last {
+            self.samples.push_back(EntrySample { index, appended: now, committed: None });
+        }
         self.samples.retain(|sample| sample.index >= durable);
         let committed = self.samples.iter_mut().filter(|sample| Some(sample.index) <= committed);
         let lags = committed.map(|sample| {

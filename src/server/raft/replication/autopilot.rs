@@ -121,12 +121,15 @@ impl Autopilot {
             let min_voters = policy.and_then(|policy| policy.min_voters);
             let has_enough = min_voters.is_some_and(|min| working + caught_up.len() >= min);
             // A newcomer replaces one dead voter even if it could be promoted without a removal.
-            let successor = newcomer.filter(|_| self.last_successor != newcomer || !may_promote);
+            let has_replaced = self.last_successor == newcomer;
+            let successor = if has_replaced && may_promote { None } else { newcomer };
             if has_enough || successor.is_some() {
                 steps.push(Step::Remove { dead, successor });
             }
         }
-        steps.extend(newcomer.filter(|_| may_promote).map(Step::Promote));
+        if may_promote {
+            steps.extend(newcomer.map(Step::Promote));
+        }
         if let Some(dead) = policy.and_then(|policy| self.longest_dead(&joining, policy)) {
             steps.push(Step::Remove { dead, successor: None });
         }

@@ -277,16 +277,10 @@ impl RaftRegistry {
     async fn ask_versions(&self, membership: &Membership) -> BTreeMap<NodeId, Option<u16>> {
         let ask = async |(id, addr): (NodeId, String)| {
             // Use a new handshake, because the member may have been downgraded since the last one.
-            let responses = id == self.node
+            let responds = id == self.node
                 || self.links.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
-            (
-                id,
-                self.links
-                    .node_infos()
-                    .get(&id)
-                    .filter(|_| responses)
-                    .map(|info| info.versions.max),
-            )
+            let version = self.links.node_infos().get(&id).map(|info| info.versions.max);
+            (id, if responds { version } else { None })
         };
         join_all(membership.members().into_iter().map(ask)).await.into_iter().collect()
     }
@@ -339,10 +333,10 @@ impl RaftRegistry {
         if node == self.node {
             return Some(self.log.stall()).filter(|stall| *stall >= self.timing.election_max);
         }
-        let stall_ms = self.contacts.report().stalls_ms.get(&node).copied();
-        stall_ms
-            .filter(|_| self.leadership.leader() != KnownLeader::Nobody)
-            .map(Duration::from_millis)
+        if self.leadership.leader() == KnownLeader::Nobody {
+            return None;
+        }
+        self.contacts.report().stalls_ms.get(&node).copied().map(Duration::from_millis)
     }
 
     /// Returns the index of the first entry that a node lacks, as far as this leader knows.
@@ -564,7 +558,7 @@ fn plan_transfer(to: Option<NodeId>, membership: &Membership, leader: &RaftRegis
             return Plan::Respond(Ok(MembershipOutcome::Leads { node }));
         }
         Some(node) => {
-            to.filter(|_| membership.voters().contains(&node) && leader.is_caught_up(node))
+            (membership.voters().contains(&node) && leader.is_caught_up(node)).then_some(node)
         }
         None => leader.choose_successor(membership),
     };

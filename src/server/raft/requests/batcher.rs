@@ -176,7 +176,9 @@ mod tests {
             let (response, responded) = oneshot::channel::<()>();
             queue.try_send((number, response)).unwrap();
             // Requests with the number 9 are cancelled.
-            waiting.extend(Some(responded).filter(|_| number != 9));
+            if number != 9 {
+                waiting.push(responded);
+            }
         }
         drop(queue);
         let mut batches = Vec::new();

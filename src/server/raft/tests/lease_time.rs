@@ -157,7 +157,8 @@ impl TestCluster {
     /// Elects another leader or, with the injected bug, an earlier one again. The proposal in
     /// flight is inherited or lost.
     fn elect(&mut self, leadership_to_go_on_with: Option<u64>, inherits: bool) {
-        let inherited = self.in_flight.take().filter(|_| inherits);
+        let in_flight = self.in_flight.take();
+        let inherited = if inherits { in_flight } else { None };
         self.leadership += 1;
         let first = |cluster: &mut Self| {
             cluster.led_since_ms = cluster.now_ms;

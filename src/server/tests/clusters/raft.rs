@@ -131,10 +131,8 @@ impl Cluster {
     pub fn delay(&self, node: NodeId, delay: Duration) {
         let late = InjectedFault { delay, ..InjectedFault::default() };
         for (id, links) in &self.links {
-            let peers = self.members.keys().filter(|_| *id == node);
-            links
-                .faults()
-                .set(peers.map(|peer| ((*peer, Direction::Incoming), late)).collect::<Vec<_>>());
+            let delays = self.members.keys().map(|peer| ((*peer, Direction::Incoming), late));
+            links.faults().set(if *id == node { delays.collect() } else { Vec::new() });
         }
     }
 

@@ -125,7 +125,7 @@ impl<'a> DatabaseCopy<'a> {
         // Remove a partial copy that an interrupted start may have left.
         disk.remove(&copying)?;
         let inherited = disk.exists(&kept)?;
-        if let Some(len) = disk.len(&db).filter(|_| !inherited) {
+        if !inherited && let Some(len) = disk.len(&db) {
             let copied = match disk.space(directory).free >= len + SLACK_LEN {
                 true => disk.copy(&db, &copying).and_then(|()| disk.rename(&copying, &kept)),
                 // The rest of the startup needs disk space too.

@@ -129,8 +129,8 @@ impl LogStore {
             }
         };
         let wal = Wal::open(files, &wal_of(path), limits.wal_bytes).map_err(unusable)?;
-        let recovery =
-            cache.last().map(|last| last.index()).filter(|_| cache.last() > cache.committed);
+        let is_committed = cache.last() <= cache.committed;
+        let recovery = if is_committed { None } else { cache.last().map(|last| last.index()) };
         let next = cache.next_index();
         let last = cache.last();
         let committed = cache.committed;
