@@ -1,5 +1,7 @@
 //! Hedged requests (Dean and Barroso, "The Tail at Scale", 2013; protocol H10).
 
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -10,9 +12,55 @@ use super::call::Call;
 use super::client::{Client, final_error};
 use super::error::{CallError, Cause, CommandError, Error};
 use super::event::MoveReason;
-use super::failover::{Attempt, Position};
+use super::failover::{Attempt, Attempts, Position};
 use super::options::CallOptions;
 use super::server_client::ServerClient;
+
+/// The result of one attempt, and its server.
+type Response<T> = (Result<T, CommandError>, Position);
+
+/// The requests that were still under way when the next server was asked.
+struct SlowRequests<F> {
+    pending: FuturesUnordered<Pin<Box<F>>>,
+    errors: Vec<(Position, CommandError)>,
+}
+
+impl<T, F: Future<Output = Response<T>>> SlowRequests<F> {
+    /// Waits for a request to succeed. Returns `None` once all have failed. It is cancel safe.
+    async fn next_success(&mut self) -> Option<(T, Position)> {
+        loop {
+            match self.pending.next().await? {
+                (Ok(value), at) => return Some((value, at)),
+                (Err(error), at) => self.errors.push((at, error)),
+            }
+        }
+    }
+}
+
+/// Sends a request to the current server, and waits for that server's share of the time. A slower
+/// request is left in `unfinished`, and counts as timed out. The caller must record its real
+/// outcome before the whole call fails.
+async fn ask<T, F: Future<Output = Response<T>>>(
+    attempts: &Attempts<'_>,
+    send: impl Fn(Arc<ServerClient>, Position, Duration) -> F,
+    delay_max: Duration,
+    unfinished: &mut Option<Pin<Box<F>>>,
+) -> Result<T, CommandError> {
+    let Attempt { caller, timeout: share, .. } =
+        attempts.next().await.map_err(CommandError::NotApplied)?;
+    let left = attempts.left();
+    let mut request = Box::pin(send(caller.clone(), attempts.server(), left));
+    let delay = share.min(delay_max);
+    if delay >= left {
+        return request.await.0;
+    }
+    if let Ok((result, _)) = timeout(delay, &mut request).await {
+        return result;
+    }
+    caller.close_idle();
+    *unfinished = Some(request);
+    Err(CommandError::NotApplied(Cause::TimedOut))
+}
 
 impl Client {
     /// Sends a request, and keeps waiting for a slow server while it asks the next one. That
@@ -25,63 +73,38 @@ impl Client {
         delay_max: Duration,
     ) -> Result<(T, Position), Error> {
         let call = &call;
+        let send = |server: Arc<ServerClient>, at, timeout| async move {
+            (self.attempt_within(&server, call, timeout).await, at)
+        };
         let mut attempts = self.attempts(time_limit, call.resend);
         let first = attempts.server();
-        let mut slow = FuturesUnordered::new();
-        let mut late_errors = Vec::new();
-        let mut has_attempts = true;
-        while has_attempts || !slow.is_empty() {
+        let mut slow = SlowRequests { pending: FuturesUnordered::new(), errors: Vec::new() };
+
+        let late_success = loop {
             let at = attempts.server();
             let mut unfinished = None;
             let asking = async {
-                let result = match attempts.next().await {
-                    Ok(Attempt { caller, timeout: share, .. }) => {
-                        let left = attempts.left();
-                        let server = caller.clone();
-                        let mut request = Box::pin(async move {
-                            (self.attempt_within(&server, call, left).await, at)
-                        });
-                        let delay = share.min(delay_max);
-                        if delay >= left {
-                            request.await.0
-                        } else if let Ok((result, _)) = timeout(delay, &mut request).await {
-                            result
-                        } else {
-                            caller.close_idle();
-                            unfinished = Some(request);
-                            // The real outcome is recorded below, before the request can fail.
-                            Err(CommandError::NotApplied(Cause::TimedOut))
-                        }
-                    }
-                    Err(cause) => Err(CommandError::NotApplied(cause)),
-                };
+                let result = ask(&attempts, &send, delay_max, &mut unfinished).await;
                 attempts.finish(result).await
             };
-            let slow_success = async {
-                loop {
-                    match slow.next().await? {
-                        (Ok(value), at) => return Some((value, at)),
-                        (Err(error), at) => late_errors.push((at, error)),
-                    }
-                }
-            };
-            tokio::select! {
+            let result = tokio::select! {
                 biased;
-                Some((value, at)) = slow_success => {
-                    self.servers().move_on(first, at, MoveReason::Failed);
-                    return Ok((value, at));
-                }
-                result = asking, if has_attempts => match result {
-                    Some(Ok(value)) => return Ok((value, at)),
-                    Some(Err(_)) => has_attempts = false,
-                    None => {}
-                },
-                else => {}
+                Some(success) = slow.next_success() => break Some(success),
+                result = asking => result,
+            };
+            slow.pending.extend(unfinished);
+            match result {
+                Some(Ok(value)) => return Ok((value, at)),
+                Some(Err(_)) => break slow.next_success().await,
+                None => {}
             }
-            slow.extend(unfinished);
-        }
+        };
 
-        for (at, error) in late_errors {
+        if let Some((value, at)) = late_success {
+            self.servers().move_on(first, at, MoveReason::Failed);
+            return Ok((value, at));
+        }
+        for (at, error) in slow.errors {
             attempts.record_late(at, error);
         }
         Err(final_error::<E>(attempts.error()))

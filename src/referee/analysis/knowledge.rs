@@ -34,7 +34,7 @@ pub enum Basis {
     /// The viewpoint showed it. Holds the index of the observation and the span of the observation.
     Observation(usize, Span),
     /// The viewpoint acknowledged this operation, which deleted the grant.
-    QueryResult(usize),
+    Acknowledged(usize),
     /// Another node acknowledged this operation, and the viewpoint has had time to learn of it.
     Due(usize),
 }
@@ -357,11 +357,11 @@ impl<'t> Knowledge<'t> {
                 {
                     continue;
                 }
-                let result = self.binding_from(end.span.to, Basis::QueryResult(end.call));
+                let own = self.binding_from(end.span.to, Basis::Acknowledged(end.call));
                 for (viewpoint, since) in self
                     .spread(end.node, end.span.to, end.call)
                     .into_iter()
-                    .chain([(viewpoint, result)])
+                    .chain([(viewpoint, own)])
                 {
                     has_changed |= note(&mut self.gone[grant], viewpoint, since);
                 }
@@ -405,7 +405,7 @@ impl<'t> Knowledge<'t> {
     pub fn call_of(&self, since: KnownSince) -> Option<usize> {
         match since.basis {
             Basis::Observation(at, _) => self.entry.observations[at].call,
-            Basis::QueryResult(call) | Basis::Due(call) => Some(call),
+            Basis::Acknowledged(call) | Basis::Due(call) => Some(call),
         }
     }
 
@@ -415,7 +415,7 @@ impl<'t> Knowledge<'t> {
             Basis::Observation(at, look) => {
                 (self.entry.report(self.timeline, &self.entry.observations[at], look), look.from)
             }
-            Basis::QueryResult(call) | Basis::Due(call) => {
+            Basis::Acknowledged(call) | Basis::Due(call) => {
                 let op = &self.timeline.ops[call];
                 let at = seconds(op.span().to);
                 let mut text = format!("{} responded “{}” at {at}", op.server(), op.describe());

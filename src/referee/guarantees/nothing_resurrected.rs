@@ -167,7 +167,7 @@ fn violation(
                 entry.describe(grant)
             )
         }
-        Basis::QueryResult(_) | Basis::Due(_) => {
+        Basis::Acknowledged(_) | Basis::Due(_) => {
             format!("{} had been deleted: {reason}, yet {shown}", entry.describe(grant))
         }
     };

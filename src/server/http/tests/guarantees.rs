@@ -374,14 +374,16 @@ fn short(change: &Change) -> String {
     match change {
         Change::Registered { entry, .. } => format!("registered {}", text(entry)),
         Change::Updated { entry, .. } => format!("updated {}", text(entry)),
-        Change::Ended { entry, reason, .. } => format!("ended {} {}", text(entry), error(reason)),
+        Change::Ended { entry, reason, .. } => {
+            format!("ended {} {}", text(entry), word_for(reason))
+        }
         Change::Joined { entry } => format!("joined {}", text(entry)),
-        Change::Left { entry, reason } => format!("left {} {}", text(entry), error(reason)),
+        Change::Left { entry, reason } => format!("left {} {}", text(entry), word_for(reason)),
         other => format!("{other:?}"),
     }
 }
 
-fn error(reason: &EndReason) -> &'static str {
+fn word_for(reason: &EndReason) -> &'static str {
     match reason {
         EndReason::Given => "given",
         EndReason::LeaseExpired => "expired",

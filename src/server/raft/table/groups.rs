@@ -189,7 +189,7 @@ impl Table {
         events: &mut Events,
     ) -> Outcome {
         let current = self.membership(group, member).map(|grant| grant.token);
-        match self.end_time(current, token) {
+        match self.delete_outcome(current, token) {
             Ok(DeleteOutcome::Now) => {
                 let change =
                     self.end_member(group, member, EndReason::Given).expect("it has joined");

@@ -182,7 +182,7 @@ impl Table {
     ) -> Vec<CommandResult> {
         let revision = self.revision;
         let change_sets = events.change_sets.len();
-        let results = self.execute_step(log_command, events);
+        let results = self.execute_log_command(log_command, events);
         if cfg!(debug_assertions) {
             self.assert_invariants(revision, events.change_sets.len() - change_sets);
         }
@@ -202,7 +202,7 @@ impl Table {
         }
     }
 
-    fn execute_step(
+    fn execute_log_command(
         &mut self,
         log_command: &LogCommand,
         events: &mut Events,
@@ -298,7 +298,7 @@ impl Table {
 
     /// Decides whether a delete with this fencing token removes the current grant, or refers to a
     /// grant that is already gone. Without a token, it refers to the current grant.
-    fn end_time(
+    fn delete_outcome(
         &self,
         current: Option<u64>,
         token: Option<Token>,

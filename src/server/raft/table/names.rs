@@ -130,7 +130,7 @@ impl Table {
         events: &mut Events,
     ) -> Outcome {
         let current = self.held(name).map(|(_, grant)| grant.token);
-        match self.end_time(current, token) {
+        match self.delete_outcome(current, token) {
             Ok(DeleteOutcome::Now) => {
                 let change = self.end_name(name, EndReason::Given).expect("it is held");
                 self.changed(vec![change], events);
