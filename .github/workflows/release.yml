@@ -26,7 +26,7 @@ jobs:
       - name: Build the files
         run: deploy/release target/release-files
       - name: Test the program, the wheel and the image
-        run: sudo tests/release/run target/release-files packages
+        run: sudo tests/acceptance/release/run target/release-files packages
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}

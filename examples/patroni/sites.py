@@ -4,7 +4,7 @@
     site b:  writer -> PostgreSQL <- Patroni -> agent     Quorate servers 2 and 3
 
 Each agent knows all three servers. Everything runs on 127.0.0.1, and all traffic from one site to
-the other goes through a proxy. tests/programs/test_patroni.py uses this file too.
+the other goes through a proxy. tests/acceptance/integrations/test_patroni.py uses this file too.
 """
 
 import contextlib

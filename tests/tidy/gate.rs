@@ -106,7 +106,7 @@ fn the_tests_cited_on_the_testing_page_exist() {
     let names = named(&page);
     assert!(names.len() > 20, "{names:?}");
     // A macro in this file generates one test for each line of a table.
-    let generated = read("tests/simulation/injected_bugs.rs");
+    let generated = read("tests/system/simulation/injected_bugs.rs");
     for name in names {
         let is_function = code.iter().any(|source| source.text.contains(&format!("fn {name}(")));
         assert!(is_function || generated.contains(&format!(" {name}:")), "there is no {name}");

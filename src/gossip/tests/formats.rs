@@ -1,5 +1,5 @@
 //! The bytes of everything that `ap` sends. Each case is encoded and compared with
-//! `tests/golden/ap/`, and its golden bytes are decoded.
+//! `tests/data/golden/ap/`, and its golden bytes are decoded.
 //!
 //! The fields of a case have different values, so that two fields cannot change places unnoticed.
 

@@ -2,7 +2,7 @@
 //! feature, but affects the verdict only of systems that claim it.
 //!
 //! - `verdict`: what a guarantee finds in a run, and how that becomes a verdict
-//! - `mutations`: tests each guarantee by mutating the real histories in `tests/runs`
+//! - `mutations`: tests each guarantee by mutating the real histories in `tests/data/runs`
 //! - `entry_edits`: helpers that several of these tests share
 //!
 //! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`. Give it an

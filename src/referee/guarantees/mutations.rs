@@ -28,8 +28,8 @@ pub const SECOND: u64 = 1_000 * MS;
 static RUNS: LazyLock<Vec<FinishedRun>> = LazyLock::new(|| {
     let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests");
     let registries =
-        std::env::var_os("QUORATE_RUN").map_or_else(|| tests.join("runs"), PathBuf::from);
-    [registries, tests.join("referee/lin_kv_run")]
+        std::env::var_os("QUORATE_RUN").map_or_else(|| tests.join("data/runs"), PathBuf::from);
+    [registries, tests.join("data/lin_kv_run")]
         .iter()
         .flat_map(|dir| read_runs(dir).unwrap().runs)
         .collect()

@@ -2,8 +2,8 @@
 //! affect the verdict.
 //!
 //! Each figure is worded only here. The test
-//! `tests/referee/figures.rs` recomputes every figure from the history, and fails if it does not
-//! know one.
+//! `tests/system/referee/figures.rs` recomputes every figure from the history, and fails if it does
+//! not know one.
 
 use std::collections::BTreeSet;
 

@@ -18,7 +18,7 @@
 //! failed sync. To the node, a full disk then looks like a hanging disk.
 //!
 //! The linker prefers a definition in the program to the one in the C library, in a dynamic and in
-//! a static build. `tests/server/power/` checks that for both.
+//! a static build. `tests/system/server/power/` checks that for both.
 
 #![cfg(target_os = "linux")]
 

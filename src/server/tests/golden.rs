@@ -29,7 +29,9 @@ fn changed_bytes_and_a_changed_decoding_are_detected() {
 fn the_protocol_has_all_messages_of_its_previous_version_unchanged() {
     for format in ["net", "cp", "ap"] {
         let read = |version| {
-            fs::read_to_string(root().join(format!("tests/golden/{format}/protocol-{version}.txt")))
+            fs::read_to_string(
+                root().join(format!("tests/data/golden/{format}/protocol-{version}.txt")),
+            )
         };
         let previous = read(PROTOCOL_VERSION - 1).unwrap();
         let present = read(PROTOCOL_VERSION).unwrap();

@@ -329,7 +329,7 @@ fn the_guides_status_table_matches_the_code() {
 }
 
 fn same_as_golden(file: &str, printed: &str) {
-    let path = root().join("tests/golden").join(file);
+    let path = root().join("tests/data/golden").join(file);
     if std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|set| set == "1") {
         std::fs::write(&path, printed).unwrap();
     }

@@ -53,7 +53,7 @@ impl Runner for Api {
 fn run(script: &str) {
     let runtime = Runtime::new().unwrap();
     let server = runtime.block_on(Server::start(reference()));
-    let path = root().join("tests/scripts/http").join(script);
+    let path = root().join("tests/data/scripts/http").join(script);
     goldenscript::run(&mut Api { runtime, server }, path).unwrap();
 }
 

@@ -1,4 +1,5 @@
-//! Compares the encoding of the handshake, a seed's responses and a frame with `tests/golden/net/`.
+//! Compares the encoding of the handshake, a seed's responses and a frame with
+//! `tests/data/golden/net/`.
 
 use bytes::BytesMut;
 use test_kit::golden::Golden;

@@ -7,8 +7,8 @@
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
 //! - [`leadership`]: who leads, and whether this node is in contact with a majority
 //! - [`status`]: the same, as watchers see it
-//! - `tests/simulation/openraft_assumptions.rs`, at the root of the repository: the undocumented
-//!   behaviour that the driver relies on
+//! - `tests/system/simulation/openraft_assumptions.rs`, at the root of the repository: the
+//!   undocumented behaviour that the driver relies on
 
 mod disk_lag;
 pub mod driver;

@@ -3,7 +3,7 @@
 //!
 //! The budget is the free space plus sled's two files, so it adapts when other programs use the
 //! disk. sled seldom shrinks a file, but it reuses the space in it. The factors here are upper
-//! bounds that `tests/server/disk_budget.rs` checks against the real sled.
+//! bounds that `tests/system/server/disk_budget.rs` checks against the real sled.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -6,7 +6,7 @@
 //! changes its types.
 //!
 //! postcard writes no field names, so the order of the fields defines the format.
-//! `tests/golden/cp/` has the bytes of every record.
+//! `tests/data/golden/cp/` has the bytes of every record.
 
 use std::collections::{BTreeMap, BTreeSet};
 

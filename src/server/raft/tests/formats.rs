@@ -1,5 +1,5 @@
 //! The bytes of everything that `cp` sends and stores. Each case is encoded and compared with
-//! `tests/golden/cp/`, and its golden bytes are decoded.
+//! `tests/data/golden/cp/`, and its golden bytes are decoded.
 //!
 //! The fields of a case have different values, so that two fields cannot change places unnoticed.
 

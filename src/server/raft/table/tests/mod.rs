@@ -11,7 +11,7 @@ use test_kit::root;
 use crate::raft::table::{Events, Table};
 
 fn run(script: &str) {
-    let path = root().join("tests/scripts/table").join(script);
+    let path = root().join("tests/data/scripts/table").join(script);
     goldenscript::run(&mut Script::default(), path).unwrap();
 }
 

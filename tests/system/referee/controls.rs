@@ -1,0 +1,45 @@
+//! Controls: systems with one injected bug each, which a whole run of the referee has to detect.
+//!
+//! `tests/system/simulation/injected_bugs.rs` does the same for the injected bugs of the server, in
+//! much less time. This file has one control with real processes, and the controls that the
+//! simulation lacks. Run them with `.ci/long controls`.
+
+use quorate_referee::Verdict;
+
+use crate::comparison::{Run, shown};
+
+/// Checks that this guarantee applies and is violated.
+async fn assert_detects(run: Run, id: &str) {
+    let (findings, _) = run.checked().await;
+    let found = &findings[0];
+    let is_violated = found
+        .guarantees
+        .iter()
+        .any(|p| p.id == id.parse().unwrap() && p.guaranteed && p.verdict == Verdict::Violated);
+    assert!(is_violated, "{}", shown(found));
+    assert_eq!(found.verdict, Verdict::Violated);
+}
+
+fn run(system: &'static [&'static str], faults: &'static str, seed: u64) -> Run {
+    Run { systems: system, nodes: 3, seconds: 10, faults, seed }
+}
+
+/// This control always runs, so that CI fails if the referee stops detecting violations.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cp_that_reads_locally_is_detected() {
+    assert_detects(run(&["cp-local-reads"], "halves", 3), "linearizable-names").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a whole comparison"]
+async fn cp_with_broken_fencing_tokens_is_detected() {
+    // The run must be long enough for a former owner to write. Ten seconds is not always enough.
+    let long = Run { seconds: 20, ..run(&["cp-no-fencing"], "none", 11) };
+    assert_detects(long, "stale-owners-fenced").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a whole comparison"]
+async fn caspaxos_whose_acceptors_forget_free_names_is_detected() {
+    assert_detects(run(&["caspaxos-forgets-free"], "halves", 18), "linearizable-names").await;
+}
