@@ -203,6 +203,13 @@ pub fn main() -> ExitCode {
     // By default, anstream strips control characters from piped output, which would alter
     // metadata. clap has printed its help by now, and nothing else uses colours.
     anstream::ColorChoice::AlwaysAnsi.write_global();
+    if let Command::Serve(_) | Command::Agent(_) = cli.command
+        && let Err(reason) = servers::thread_limit::check()
+    {
+        // The queue of the log would need a thread.
+        eprintln!("quorate: {reason}");
+        return Exit::NotDone.into();
+    }
     if let Command::Serve(_) = cli.command {
         quorate_server::purge_in_background();
     }

@@ -133,6 +133,7 @@ pub fn advice(error: &io::Error) -> &'static str {
              its files, for example with `chown -R`"
         }
         io::ErrorKind::ReadOnlyFilesystem => "mount its file system for writing",
+        io::ErrorKind::Unsupported => "use a local file system, such as ext4 or XFS",
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => "check the path in --data",
         _ => "the data may be intact, so fix the cause of that error, and try again",
     }

@@ -13,6 +13,16 @@ use super::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileId};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemDisk;
 
+/// Some network file systems reject this sync, with an error that does not say so.
+fn sync_open_directory(directory: &File) -> io::Result<()> {
+    directory.sync_all().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => {
+            io::Error::new(io::ErrorKind::Unsupported, "its file system cannot sync directories")
+        }
+        _ => error,
+    })
+}
+
 impl Disk for SystemDisk {
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         if path.is_file() {
@@ -29,7 +39,7 @@ impl Disk for SystemDisk {
         // got this far. A mount point, or a directory whose parent we may not read, is not ours.
         match File::open(path.join("..")) {
             Ok(parent) if parent.metadata()?.dev() == fs::metadata(path)?.dev() => {
-                parent.sync_all()
+                sync_open_directory(&parent)
             }
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
             _ => Ok(()),
@@ -41,7 +51,7 @@ impl Disk for SystemDisk {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        File::open(path)?.sync_all()
+        sync_open_directory(&File::open(path)?)
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {

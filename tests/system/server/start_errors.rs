@@ -186,3 +186,33 @@ fn two_nodes_do_not_share_one_directory() {
     assert!(line.contains(&nodes.data(0).display().to_string()), "{line}");
     assert_eq!(http(nodes.http_port(0), "GET", "/livez", "").unwrap().status, 200);
 }
+
+#[test]
+fn a_restriction_of_the_machine_is_reported_with_its_remedy() {
+    if !rustix::process::geteuid().is_root() {
+        return test_support::skipped("needs root");
+    }
+    if crate::doc_examples::lacks("strace") {
+        return;
+    }
+    // The limit on threads applies to the real user, and not to a process with capabilities.
+    let threads =
+        |count| format!("setpriv --ruid 54321 --bounding-set -all prlimit --nproc={count}");
+    let like_smb = "strace -f -qq -o /dev/null -e trace=fsync -e inject=fsync:error=EINVAL";
+    let serve = "serve --http 127.0.0.1:0 --peer 127.0.0.1:0";
+    for (restriction, command, remedy) in [
+        (threads(1), serve, "TasksMax"),
+        (threads(7), serve, "TasksMax"),
+        (threads(12), serve, "TasksMax"),
+        (threads(4), "agent --dns 127.0.0.1:0 --consul 127.0.0.1:0", "TasksMax"),
+        (like_smb.to_owned(), serve, "cannot sync directories; use a local file system"),
+    ] {
+        let dir = temporary();
+        let script = format!("timeout --signal KILL 30 {restriction} \"$0\" {command}");
+        let mut shell = Command::new("sh");
+        let output =
+            shell.args(["-c", &script, quorate_path()]).current_dir(&dir).output().unwrap();
+        assert_eq!(output.status.code(), Some(3), "{script}: {output:?}");
+        assert!(stderr(&output).contains(remedy), "{script}: {output:?}");
+    }
+}
