@@ -14,8 +14,6 @@ use super::error::{Cause, IoError};
 use super::options::CallOptions;
 use super::server_client::ServerClient;
 
-/// The first protocol version whose servers relay requests.
-const SINCE_VERSION: u16 = 3;
 const OLD_RELEASE: &str = "release 0.4.0 and older cannot relay requests between servers";
 
 /// The way to one member.
@@ -40,7 +38,10 @@ impl<'a> MemberRoute<'a> {
     /// that member, because the endpoint may be a load balancer.
     pub fn at_endpoint(server: &'a ServerClient, status: &ClusterStatus) -> Self {
         let version = status.member(status.node).and_then(|member| member.version);
-        Self { server, relayed_to: (version >= Some(SINCE_VERSION)).then_some(status.node) }
+        Self {
+            server,
+            relayed_to: (version >= Some(RelayedBody::SINCE_VERSION)).then_some(status.node),
+        }
     }
 
     /// Returns a member's status, and the route through the server that has relayed it first.
@@ -49,7 +50,7 @@ impl<'a> MemberRoute<'a> {
         member: &NodeStatus,
         options: &CallOptions,
     ) -> Result<(Self, ClusterStatus), Cause> {
-        if member.version.is_some_and(|version| version < SINCE_VERSION) {
+        if member.version.is_some_and(|version| version < RelayedBody::SINCE_VERSION) {
             return Err(unreachable(OLD_RELEASE));
         }
         if relays.is_empty() {

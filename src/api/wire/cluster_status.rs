@@ -257,6 +257,11 @@ pub struct RelayedBody {
     pub body: String,
 }
 
+impl RelayedBody {
+    /// The first protocol version whose servers relay requests.
+    pub const SINCE_VERSION: u16 = 3;
+}
+
 /// Returns the quorum size for the given number of voters.
 pub fn quorum_of(voters: usize) -> usize {
     voters / 2 + 1

@@ -14,7 +14,7 @@ use crate::run::history::FailureCause;
 /// A request that takes longer than this, plus twice the median at its server, has waited for an
 /// outage to end.
 const SLOW_NS: u64 = 500_000_000;
-/// A shorter period is no outage, because any client would retry past it.
+/// A shorter period is not an outage, because any client would retry past it.
 const SHORTEST_NS: u64 = 100_000_000;
 
 /// A period in which a server served no request of some kind.

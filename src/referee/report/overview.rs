@@ -15,7 +15,7 @@ use crate::analysis::words::enumerate;
 /// A period is clearly worse than another if it is this much longer. Smaller differences vary
 /// between runs.
 pub(super) const CLEAR_DIFFERENCE_MS: f64 = 2_000.0;
-/// A join and its event take a few round trips even without a fault, which is no harm.
+/// A join and its event take a few round trips even without a fault, so that time does not count.
 const ORDINARY_JOIN_MS: f64 = 1_000.0;
 
 struct OverviewFigure {

@@ -51,7 +51,8 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
         let endpoint = &admitted.endpoint;
         let mode = endpoint.mode.unwrap_or(endpoint.context.state.default_mode);
         // A probe of the server must not fail because of a body, which cannot mislead it.
-        let is_probe = endpoint.mode.is_none() && head.method.is_safe();
+        let is_for_registry = endpoint.mode.is_some() || head.uri.path().starts_with("/v1/ap/");
+        let is_probe = !is_for_registry && head.method.is_safe();
         let has_stray_body = !endpoint.takes_body && !is_probe && !body.is_end_stream();
 
         let request =

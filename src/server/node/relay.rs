@@ -14,7 +14,6 @@ use crate::net::links::{Links, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClients};
 use crate::service::{Principal, Rights};
 
-const SINCE_VERSION: u16 = 3;
 /// Maximum number of requests that wait for the connection to one member.
 const QUEUE_LEN_MAX: usize = 256;
 
@@ -66,7 +65,7 @@ impl Relay {
 
         members.retain(|member| {
             let is_running_peer = member.state != PeerState::Me && member.responds();
-            is_running_peer && member.version >= Some(SINCE_VERSION)
+            is_running_peer && member.version >= Some(RelayedBody::SINCE_VERSION)
         });
         let index = members.iter().position(|member| member.id == to)?;
         let clients =

@@ -31,7 +31,7 @@ async fn every_route_rejects_a_body_or_a_condition_that_it_has_not_declared() {
         for (method, operation) in item.as_object().unwrap() {
             let uri = path.replace("{mode}", "cp").replace(['{', '}'], "");
             let request = || Request::builder().method(&*method.to_uppercase()).uri(&uri);
-            let is_probe = method == "get" && !path.contains("{mode}");
+            let is_probe = method == "get" && !uri.contains("/cp/") && !uri.contains("/ap/");
             for (body, says_something) in [
                 (Body::from(r#"{"token":"1"}"#), true),
                 (chunked(r#"{"token":"1"}"#), true),
