@@ -136,7 +136,8 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     let time = begin.elapsed();
     let cpu = cluster.cpu()? - cpu;
     let memory = cluster.memory()?;
-    if load.works.contains(&Work::Register) {
+    let adds_names = load.works.contains(&Work::Register);
+    if adds_names {
         // The bytes of a postponed snapshot count for the writes that caused it.
         cluster.wait_for_snapshots().await?;
     }
@@ -151,14 +152,18 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     ensure!(took.len() > errors.len(), "no request succeeded");
     let count = (took.len() - errors.len()) as f64;
     let within = |share: f64| took[(took.len() as f64 * share) as usize].as_secs_f64() * 1e3;
-    Ok(vec![
+    let mut values = vec![
         (Metric::Throughput, count / time.as_secs_f64()),
         (Metric::Median, within(0.5)),
         (Metric::P99, within(0.99)),
         (Metric::P999, within(0.999)),
         (Metric::Cpu, cpu.as_secs_f64() * 1e6 / count),
         (Metric::Disk, written as f64 / 1e3 / count),
-        (Metric::Memory, memory),
         (Metric::Failures, errors.len() as f64),
-    ])
+    ];
+    // Otherwise a faster system would hold more names.
+    if !adds_names || load.works.contains(&Work::Unregister) {
+        values.push((Metric::Memory, memory));
+    }
+    Ok(values)
 }

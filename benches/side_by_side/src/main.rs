@@ -145,7 +145,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     println!("{}\n{}", report.full_table(), report.errors());
 
     if let Some(page) = page {
-        fs::write("benches/summary.svg", page::picture(&report))?;
+        fs::write("benches/summary.svg", page::picture(&report, args))?;
         fs::write("benches/results.tsv", report.data())?;
         fs::write(page::PATH, page.text(&report, args, ticks.percent_of_others_since()?))?;
     }

@@ -13,17 +13,19 @@ use super::workloads::MANY_CLIENTS;
 
 pub const PATH: &str = "benches/README.md";
 
-/// The rows of the picture. Their choice does not depend on which system wins.
-const PICTURE: [Row; 8] = [
-    (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Throughput),
-    (Workload::Lookups { clients: MANY_CLIENTS }, Metric::Throughput),
-    (Workload::Registrations { clients: 1 }, Metric::Median),
-    (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Disk),
-    (Workload::Watchers, Metric::EventDelay),
-    (Workload::JustStarted, Metric::Memory),
-    (Workload::KilledLeader, Metric::Unavailable),
-    (Workload::SilentLeader, Metric::Unavailable),
-];
+/// Returns the rows of the picture. Their choice does not depend on which system wins.
+fn picture_rows(args: &Args) -> [Row; 8] {
+    [
+        (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Throughput),
+        (Workload::Lookups { clients: MANY_CLIENTS }, Metric::Throughput),
+        (Workload::Registrations { clients: 1 }, Metric::Median),
+        (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Disk),
+        (Workload::Watchers, Metric::EventDelay),
+        (Workload::LargeLookups { names: args.names }, Metric::Memory),
+        (Workload::KilledLeader, Metric::Unavailable),
+        (Workload::SilentLeader, Metric::Unavailable),
+    ]
+}
 
 /// The part of the page that is read before the run, so that an error does not waste the run.
 pub struct Page {
@@ -38,8 +40,9 @@ impl Page {
 
     /// Returns the page. `others` is the percentage of the processors that other programs used.
     pub fn text(&self, report: &Report, args: &Args, others: f64) -> String {
+        let pictured = picture_rows(args);
         let mut losses = report.lost_rows();
-        losses.retain(|row| !PICTURE.contains(row));
+        losses.retain(|row| !pictured.contains(row));
         let losses = match losses.as_slice() {
             [] => "Neither etcd nor ZooKeeper had another better figure in this run.\n".to_owned(),
             rows => report.table(rows),
@@ -50,7 +53,7 @@ impl Page {
             others = others,
             LOSS = LOSS,
             errors = report.errors(),
-            summary = report.table(&PICTURE),
+            summary = report.table(&pictured),
             losses = losses,
             seconds = args.time.as_secs_f64(),
             rounds = args.rounds,
@@ -60,8 +63,8 @@ impl Page {
     }
 }
 
-pub fn picture(report: &Report) -> String {
-    plot::draw(&PICTURE.map(|row| bar_group(report, row)))
+pub fn picture(report: &Report, args: &Args) -> String {
+    plot::draw(&picture_rows(args).map(|row| bar_group(report, row)))
 }
 
 fn bar_group(report: &Report, row @ (workload, metric): Row) -> BarGroup {

@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use std::time::Instant;
 
 use super::systems::{Kind, System};
-use super::watchers::WATCHERS;
+use super::watchers::{WATCHERS, WRITES_PER_SECOND};
 use super::workloads::{CLIENTS, IDLE_WATCHERS};
 
 /// The mark of a figure of Quorate that is worse than that of etcd or ZooKeeper.
@@ -36,7 +36,9 @@ impl Display for Workload {
             Self::Registrations { clients: 1 } => write!(f, "Registrations, 1 client"),
             Self::Registrations { clients } => write!(f, "Registrations, {clients} clients"),
             Self::Lookups { clients } => write!(f, "Lookups, {clients} clients"),
-            Self::Watchers => write!(f, "One writer beside {} watchers", grouped(WATCHERS)),
+            Self::Watchers => {
+                write!(f, "{WRITES_PER_SECOND} writes a second, {} watchers", grouped(WATCHERS))
+            }
             Self::JustStarted => write!(f, "Just started"),
             Self::KilledLeader => write!(f, "Writes after the leader is killed"),
             Self::SilentLeader => write!(f, "Writes after the leader goes silent"),

@@ -1,4 +1,4 @@
-//! Measures how much a thousand watchers slow down one writer that runs at full speed.
+//! Measures how late a thousand watchers learn of changes, at the same rate in every system.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::{interval, sleep, timeout};
 
 use super::connection::{Connection, Work};
 use super::events::{DIGITS, EventStream, PREFIX, Update};
@@ -16,6 +16,8 @@ use super::report::{Metric, Value, short};
 use super::systems::{Cluster, Kind};
 
 pub const WATCHERS: u64 = 1_000;
+/// Every system has to sustain this rate. etcd reaches about 30 on two cores.
+pub const WRITES_PER_SECOND: u32 = 20;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// An event that has not arrived this long after the last write counts as lost.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,7 +25,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// The writes of one measurement. A write's number is in its name.
 struct Writes {
-    /// When each write began, by number.
+    /// When each write was due, by number.
     starts: Vec<Instant>,
     /// The number of writes during the warm-up. Their events must arrive, but are not timed.
     warm_up_len: usize,
@@ -75,12 +77,14 @@ async fn write(cluster: &Cluster, time: Duration) -> anyhow::Result<Writes> {
         connections.push(Connection::open(cluster.kind, node.addr).await?);
     }
     let mut starts = Vec::new();
+    let mut ticks = interval(Duration::from_secs(1) / WRITES_PER_SECOND);
     let mut write_for = async |time| {
         let end = Instant::now() + time;
         while Instant::now() < end {
             let number = starts.len();
             let name = format!("{PREFIX}{number:0DIGITS$}");
-            starts.push(Instant::now());
+            // The delay counts from when the write was due, so that a slow writer cannot hide it.
+            starts.push(ticks.tick().await.into_std());
             connections[number % cluster.nodes.len()]
                 .send(cluster.mode, Work::Register, &name)
                 .await?;
@@ -132,11 +136,8 @@ pub async fn measure(cluster: &Cluster, time: Duration) -> anyhow::Result<Vec<Va
     let delay = delays.select_nth_unstable(rank).1.as_secs_f64() * 1e3;
 
     let count = (writes.starts.len() - writes.warm_up_len) as f64;
-    let mut values = vec![
-        (Metric::Throughput, writes.per_second),
-        (Metric::Cpu, writes.cpu.as_secs_f64() * 1e6 / count),
-        (Metric::EventDelay, delay),
-    ];
+    let mut values =
+        vec![(Metric::Cpu, writes.cpu.as_secs_f64() * 1e6 / count), (Metric::EventDelay, delay)];
     if kind == Kind::Quorate {
         values.push((Metric::Resyncs, watchers.iter().map(|watcher| watcher.resyncs as f64).sum()));
     }

@@ -36,10 +36,8 @@ pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
 
     for run in runs.into_iter().filter(|run| run.system.kind != Kind::Floor) {
         let system = run.system;
-        if system.mode == Mode::Cp {
-            let result = run.many_names(report).await;
-            report.check(system, "many names", result);
-        }
+        let result = run.many_names(report).await;
+        report.check(system, "many names", result);
 
         let result = run.empty_cluster(report).await;
         report.check(system, "an empty cluster", result);
@@ -106,6 +104,9 @@ impl SystemRun<'_> {
             Workload::LargeLookups { names },
             load::run(&cluster, lookups).await,
         );
+        if cluster.mode == Mode::Ap {
+            return Ok(());
+        }
         let restart =
             cluster.restart().await.map(|took| vec![(Metric::Unavailable, took.as_secs_f64())]);
         report.add(self.system, Workload::Restart { names }, restart);
