@@ -47,7 +47,7 @@ pub struct MessageRouter {
 
 /// One message, as nodes send it to each other.
 #[derive(Debug, Serialize, Deserialize)]
-struct RoutedMessage {
+pub(crate) struct RoutedMessage {
     mode: Mode,
     to: Recipient,
     text: Arc<str>,

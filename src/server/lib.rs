@@ -84,7 +84,7 @@ pub mod internals {
         CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,
         WatchFailure, WatchStream,
     };
-    pub use crate::tests::clusters;
+    pub use crate::tests::{clusters, fuzzing};
 
     pub mod injected_bugs {
         pub use crate::node::injected_bugs::registry::BuggyRegistry;

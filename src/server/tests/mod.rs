@@ -8,6 +8,7 @@ mod decoders;
 mod delivery;
 #[cfg(test)]
 mod feed;
+pub mod fuzzing;
 #[cfg(test)]
 mod golden;
 #[cfg(test)]
