@@ -5,10 +5,19 @@ on:
     tags: ["v*"]
 
 permissions:
-  contents: write
+  contents: read
 
 jobs:
+  gate:
+    uses: ./.github/workflows/ci.yml
+
+  long:
+    uses: ./.github/workflows/nightly.yml
+
   release:
+    needs: [gate, long]
+    permissions:
+      contents: write
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
