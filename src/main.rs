@@ -17,6 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Restricts host lookups in a static build to `/etc/hosts` and DNS, which are built in. For any
 /// other source, glibc would load the machine's shared libraries, whose version may differ.
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+#[allow(unsafe_code)]
 fn use_built_in_resolver() {
     unsafe extern "C" {
         fn __nss_configure_lookup(

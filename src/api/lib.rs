@@ -32,6 +32,8 @@
 //!
 //! The feature `openapi` adds the schemas of the bodies.
 
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 #![warn(unnameable_types)]
 
 #[doc(hidden)]

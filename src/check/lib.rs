@@ -1,4 +1,6 @@
 #![doc = include_str!("README.md")]
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod call;
 mod formats;

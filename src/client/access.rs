@@ -66,7 +66,9 @@ fn bad_identity(reason: impl Into<BoxedError>) -> AccessError {
 /// A client's certificate chain (leaf first) and private key, both in PEM.
 #[derive(Clone, Copy)]
 pub struct TlsIdentity<'a> {
+    /// The certificate chain in PEM, leaf first.
     pub certificate: &'a [u8],
+    /// The private key of the leaf certificate, in PEM.
     pub key: &'a [u8],
 }
 
@@ -271,9 +273,12 @@ impl fmt::Debug for Access {
 /// Why a string cannot be used as the URL of a server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum UrlError {
+    /// The URL is neither `http://HOST:PORT` nor `https://HOST:PORT`.
     #[error("{url:?} is not http://HOST:PORT or https://HOST:PORT")]
     Malformed { url: String },
+    /// The URL uses `https`, but no CA certificate is configured.
     #[error("{url}: an https server needs a CA certificate to verify it with")]
     NoRoots { url: String },
 }

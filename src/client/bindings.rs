@@ -17,7 +17,9 @@ const FORMER_LEASES_MAX: usize = 64;
 /// Why a name was lost although its owner is alive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum NameLoss {
+    /// The name was taken over or unregistered. In each variant, `was` identifies the lost entry.
     #[error("the name was taken over or unregistered")]
     Ended { was: Holder },
     /// A membership from [`Group::join_once`](crate::Group::join_once) was deleted by another

@@ -31,11 +31,13 @@ const ASK_DIRECTLY: &str = "see its log, and add its URL to --endpoints if it is
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct StopVerdict {
+    /// True if a quorum remains, and no other check objects to the stop.
     pub can_stop: bool,
     /// The node name of the server in question, if one was named.
     pub server: Option<String>,
     /// The number of remaining voters that have passed all checks, and can rely on each other.
     pub remaining: usize,
+    /// The number of voters that must remain: a majority of all voters.
     pub quorum: usize,
     /// One sentence for each voter that does not count, and for any other reason against the stop.
     pub problems: Vec<String>,

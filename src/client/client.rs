@@ -83,10 +83,13 @@ impl fmt::Debug for ClientBuilder {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
+    /// No server URL was given.
     #[error("a client needs at least one endpoint")]
     NoEndpoint,
+    /// The URL of an endpoint cannot be used.
     #[error(transparent)]
     Url(#[from] UrlError),
+    /// The access token, the cluster id or a certificate cannot be used.
     #[error(transparent)]
     Access(#[from] AccessError),
 }
@@ -234,10 +237,12 @@ impl ClientBuilder {
 
 /// The settings of a client. Each of these methods returns a changed copy.
 impl Client {
+    /// Returns a builder with the default settings. It needs at least one endpoint.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
 
+    /// Returns the mode of this client's requests, which is `cp` by default.
     pub fn mode(&self) -> Mode {
         self.mode
     }

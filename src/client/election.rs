@@ -74,6 +74,7 @@ pub struct HeldEntry {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HeldEntryLoss {
+    /// The entry's lease was lost.
     #[error("{0}")]
     Lease(LeaseLoss),
     /// The name was deleted, or has another owner.
@@ -95,6 +96,7 @@ impl Election {
         Ok(Self { client: client.clone(), name, owner, meta, ttl, is_single_grant: false })
     }
 
+    /// Returns the name for which this candidate campaigns.
     pub fn name(&self) -> &Name {
         &self.name
     }
@@ -277,6 +279,7 @@ impl HeldEntry {
         self.bound.state.borrow().token
     }
 
+    /// Returns the original grant, which does not change if the name is registered again.
     pub fn granted(&self) -> &GrantedEntry {
         &self.bound.granted
     }

@@ -26,6 +26,7 @@ pub(super) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GrantedEntry {
+    /// The entry after the request, including its fencing token.
     pub entry: Entry,
     /// True if this request created the grant, and false if the caller already held it.
     pub new: bool,
@@ -34,6 +35,7 @@ pub struct GrantedEntry {
     pub hides: Option<HiddenOwner>,
     /// The revision that the responding server had applied.
     pub revision: Revision,
+    /// How current the responding server was, and how far the write was replicated.
     pub provenance: Provenance,
 }
 
@@ -41,6 +43,7 @@ pub struct GrantedEntry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ListPage<T> {
+    /// The items of this page. A page before the last one may be short or empty.
     pub items: Vec<T>,
     /// The `after` of the next page, or `None` at the end.
     pub next: Option<String>,
@@ -65,6 +68,7 @@ impl<T> ListPage<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Listing<T> {
+    /// The items of all pages, in order.
     pub items: Vec<T>,
     /// False if the list comes from an `ap` server that has just started or is partitioned. You can
     /// use the items, but do not conclude that other entries are gone.
@@ -289,6 +293,7 @@ impl RegisterRequest<'_> {
         self
     }
 
+    /// Registers the name. Fails with [`Error::Rejected`] if, for example, the name is taken.
     pub async fn send(self) -> Result<GrantedEntry, Error> {
         let client = self.client;
         granted(client.execute(&self.action()?).await?)
@@ -324,6 +329,7 @@ impl JoinRequest<'_> {
         self
     }
 
+    /// Joins the group. Fails with [`Error::Rejected`] if, for example, the lease has expired.
     pub async fn send(self) -> Result<GrantedEntry, Error> {
         let client = self.client;
         granted(client.execute(&self.action()?).await?)

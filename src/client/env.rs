@@ -21,7 +21,9 @@ impl<T: AsyncRead + AsyncWrite + Debug + Send + Sync> ByteStream for T {}
 
 /// The network, clock and randomness of a client.
 pub trait ClientEnv: Debug + Send + Sync + 'static {
+    /// Opens a TCP connection. The client adds TLS itself.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>>;
+    /// Reads the monotonic clock by which the validity of leases is measured.
     fn now(&self) -> BootInstant;
     /// Returns 64 random bits.
     fn random(&self) -> u64;

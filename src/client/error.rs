@@ -59,15 +59,21 @@ impl From<IdentError> for Error {
 /// Why a credential, cluster id or certificate cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum AccessError {
+    /// The access token is empty, or has characters other than visible ASCII.
     #[error("an access token may contain only visible ASCII characters, and must not be empty")]
     Token,
+    /// The cluster id has characters other than visible ASCII.
     #[error("a cluster id may contain only visible ASCII characters")]
     ClusterId,
+    /// The CA certificate cannot be used.
     #[error("cannot use the CA certificate: {0}")]
     Roots(#[source] IoError),
+    /// The client certificate or its private key cannot be used.
     #[error("cannot use the client certificate: {0}")]
     Identity(#[source] IoError),
+    /// The file at `path` cannot be read.
     #[error("cannot read {}: {error}", path.display())]
     File {
         path: PathBuf,
@@ -202,8 +208,10 @@ impl From<std::convert::Infallible> for Error {
 /// Why a command has no outcome, and whether it may have been applied (protocol C3).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
+    /// The command was not applied, and never will be.
     #[error("not applied: {0}")]
     NotApplied(Cause),
+    /// The command may have been applied, or may still be applied.
     #[error("unknown, perhaps applied: {0}")]
     Unknown(Cause),
 }
@@ -211,6 +219,7 @@ pub enum CommandError {
 /// Why a request to one server has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Cause {
     /// The server reported a failure.
     #[error("{}", describe(.0))]
@@ -224,6 +233,7 @@ pub enum Cause {
     /// The connection broke after something was sent.
     #[error("connection lost: {0}")]
     Lost(#[source] IoError),
+    /// The server did not respond within the client's timeout.
     #[error("timed out")]
     TimedOut,
     /// The response does not conform to the API. It may come from another program.

@@ -12,8 +12,9 @@ use super::validity::LeaseLoss;
 /// to act. See [`ClientBuilder::on_event`](crate::ClientBuilder::on_event).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum ClientEvent {
-    /// Requests go to another server from now on.
+    /// Requests go to the server `to` instead of `from`, from now on.
     Moved { from: String, to: String, reason: MoveReason },
     /// `ap`: the server of a lease or stream cannot reach a majority, and the client has found no
     /// better server. The client stays, and reports this once per occurrence.

@@ -69,6 +69,7 @@ struct MemberPublisher {
 }
 
 impl Group {
+    /// Refers to a group without sending a request. Fails if the group's name is invalid.
     pub fn new(client: &Client, group: impl IntoIdent<GroupName>) -> Result<Self, Error> {
         Ok(Self { client: client.clone(), group: ident(group)? })
     }

@@ -121,6 +121,7 @@ impl Lease {
         self.renewer.id()
     }
 
+    /// Returns the time after which the lease expires without a keep-alive.
     pub fn ttl(&self) -> Duration {
         self.renewer.ttl
     }

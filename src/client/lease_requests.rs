@@ -17,7 +17,9 @@ use super::failover::Position;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CreatedLease {
+    /// The id with which to bind entries to the lease and keep it alive.
     pub lease: LeaseId,
+    /// The time after which the lease expires without a keep-alive.
     pub ttl: Duration,
     /// True if this request created the lease, and false if it renewed an existing lease.
     pub new: bool,

@@ -32,6 +32,8 @@
 //! Every request finishes by its deadline. An [`Error`] says whether the request was rejected, was
 //! certainly not applied, or may have been applied. The client needs a tokio runtime.
 
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 #![warn(missing_debug_implementations, unnameable_types, clippy::return_self_not_must_use)]
 
 // The public interface.

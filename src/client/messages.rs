@@ -91,13 +91,13 @@ fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentEr
 /// An update from an [`Inbox`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum InboxUpdate {
+    /// A message to one of the owner's names or groups.
     Message(InboxMessage),
     /// Messages may be missing here. `lost` is their number if this reader was too slow, and `None`
     /// if the stream broke and was reopened.
-    Gap {
-        lost: Option<u64>,
-    },
+    Gap { lost: Option<u64> },
     /// The stream broke, and no server has opened it again yet.
     Interrupted(Cause),
 }

@@ -25,6 +25,7 @@ pub struct ServerReport {
     pub server: String,
     /// The id of the server's cluster. A server reports it even if it rejects the request.
     pub cluster_id: Option<String>,
+    /// The cluster as this server sees it, or the reason why the request failed.
     pub status: Result<ClusterStatus, Cause>,
 }
 

@@ -30,6 +30,7 @@ const CLOCK: ClockId = ClockId::Monotonic;
 pub struct BootInstant(Duration);
 
 impl BootInstant {
+    /// Reads the machine's clock, which is `CLOCK_BOOTTIME` on Linux.
     pub fn now() -> Self {
         let now = clock_gettime(CLOCK);
         Self(Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32))
@@ -50,6 +51,7 @@ impl BootInstant {
         self.0
     }
 
+    /// Returns the instant that is `time` later, saturating on overflow.
     #[must_use]
     pub fn plus(self, time: Duration) -> Self {
         Self(self.0.saturating_add(time))

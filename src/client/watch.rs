@@ -22,18 +22,18 @@ use super::view::WatchView;
 /// An update from a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum WatchUpdate {
     /// A page of the initial state, if it was asked for.
     State(Vec<Entry>),
     /// The initial state is complete. Any later `Synced` means that the state was read again, and
     /// its differences have been returned as a change.
     Synced,
+    /// The matching changes of one revision, or the differences after the state was read again.
     Change(ChangeSet),
     /// Everything up to the [position](Watch::position) was returned. `cp`: `quorum` says whether
     /// the server reaches a majority.
-    Progress {
-        quorum: Option<bool>,
-    },
+    Progress { quorum: Option<bool> },
     /// `cp`: the server has no leader, and another server is tried. Changes may be late.
     Stalled,
     /// `ap`: the server may lack entries, because it has just started or is or was partitioned. The
@@ -57,6 +57,7 @@ pub enum WatchUpdate {
 /// Why a watch has failed permanently.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum WatchError {
     /// The requested position has been compacted, or belongs to another cluster.
     #[error("the history no longer reaches back to {after}")]

@@ -53,8 +53,7 @@ pub struct Core {
     startup: Startup,
     is_open_to_clients: bool,
     last_tick_ms: u64,
-    /// The number of the event since which this node has been continuously sure, or `None` if it
-    /// was unsure after the last step.
+    /// The event number since which this node has stayed sure. `None` if it is unsure.
     first_sure_event: Option<u64>,
     /// True if work is left over. Steps are kept short so that other tasks can get the lock.
     is_unfinished: bool,
@@ -144,8 +143,7 @@ impl Core {
     /// Runs the periodic tasks. Call it about every 50 ms.
     pub fn tick(&mut self, now: Now, effects: &mut Effects) {
         self.last_tick_ms = now.ms;
-        // This comes first, so that records added in this step still exist when its events are
-        // produced.
+        // This comes first, so that records added in this step still exist for its events.
         self.is_unfinished |= self.retention.forget_some(&mut self.replica.map.records, now);
         self.contacts.ping_all(now, effects);
         self.update_liveness(now, effects);
@@ -275,8 +273,7 @@ impl Core {
         }
     }
 
-    /// Evaluates a query against the local state. With `include_hidden`, the result includes
-    /// entries whose lease is hidden.
+    /// Evaluates a query locally. `include_hidden` adds the entries whose lease is hidden.
     pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> QueryResult {
         match query {
             Query::Lease { lease, page } => self.leases().status(lease, page, now),
@@ -337,18 +334,22 @@ impl Core {
         self.startup.is_over()
     }
 
+    /// Returns the id of this process, which changes with each restart.
     pub fn incarnation(&self) -> Incarnation {
         self.replica.incarnation
     }
 
+    /// Returns this node's replica of the registry.
     pub fn map(&self) -> &ReplicatedMap {
         &self.replica.map
     }
 
+    /// Returns the version vector of the operations that this node has applied.
     pub fn version(&self) -> &VersionVector {
         &self.replica.map.version
     }
 
+    /// Returns this node's knowledge of which peers are alive, and what they have applied.
     pub fn contacts(&self) -> &PeerContacts {
         &self.contacts
     }
@@ -384,6 +385,7 @@ impl Core {
         self.replica.map.grants.change_log.watch();
     }
 
+    /// Returns whether the core produces events. See [`Core::start_events`].
     pub fn makes_events(&self) -> bool {
         self.replica.map.grants.change_log.is_watched()
     }
@@ -601,8 +603,7 @@ impl Core {
         self.is_unfinished |= self.lease_handler(now).follow_heartbeats(is_serving);
     }
 
-    /// Handles a new connection to a peer by immediately resending what was lost while there was
-    /// none.
+    /// Handles a new connection to a peer by immediately resending what was lost without one.
     pub fn connected(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
         effects.push(self.contacts.ping(node, now));
         self.sync(now).resume_pushes(node, effects);
@@ -654,8 +655,7 @@ impl Core {
         }
     }
 
-    /// Makes a new process wait for a peer that has accepted a connection, although the handshakes
-    /// have not finished.
+    /// Makes a new process wait for a peer that has accepted a connection but is still handshaking.
     pub fn start_waiting_for(&mut self, node: NodeId) {
         self.startup.note_process(node);
     }

@@ -8,7 +8,9 @@ use crate::message::{Message, Relay};
 /// The outcome of a command, and the operation that another node must apply to reflect it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Executed {
+    /// The outcome to report to the client.
     pub outcome: Outcome,
+    /// `None` if the command was rejected, or its target had already been deleted.
     pub operation: Option<OpId>,
 }
 
@@ -20,11 +22,11 @@ impl From<Rejection> for Executed {
 
 /// An arbiter's response to one claim.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum ArbiterResponse {
     /// The name is reserved, and may be granted once these operations have been applied.
-    Yes {
-        after: VersionVector,
-    },
+    Yes { after: VersionVector },
+    /// The arbiter has deferred the claim, so the name is not reserved yet.
     Wait,
 }
 
@@ -33,6 +35,7 @@ pub type Effects = Vec<Effect>;
 
 /// Something that the core asks its runtime to do.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Effect {
     /// Send a message to the node at the other end of a connection, which may have to relay it.
     Send { to: NodeId, relay: Option<Relay>, message: Message },

@@ -1,4 +1,6 @@
 #![doc = include_str!("README.md")]
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 // Unit tests read files. `clippy.toml` is for the protocol.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]

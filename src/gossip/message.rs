@@ -18,6 +18,7 @@ pub const CLAIMS_MAX: usize = 256;
 pub struct Envelope {
     /// `None` if the message is sent directly.
     pub relay: Option<Relay>,
+    /// The message for the final recipient.
     pub message: Message,
 }
 
@@ -25,12 +26,15 @@ pub struct Envelope {
 /// reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relay {
+    /// The node that created the message.
     pub from: NodeId,
+    /// The node that is to handle the message.
     pub to: NodeId,
 }
 
 /// A message between two nodes. A transport only has to carry it in an [`Envelope`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Message {
     /// Asks whether the receiver is alive, and whom it hears.
     Ping(Ping),
@@ -43,51 +47,32 @@ pub enum Message {
         heartbeats: Vec<Heartbeat>,
     },
     /// New operations of the sender's own incarnation.
-    Push {
-        operations: Vec<Operation>,
-    },
+    Push { operations: Vec<Operation> },
     /// The response to a push: the last operation of that incarnation that has been applied.
-    Confirmed {
-        last: OpId,
-    },
+    Confirmed { last: OpId },
     /// Asks what the receiver has applied. `read` is the id of the quorum read that waits for it.
-    AskApplied {
-        read: Option<u64>,
-    },
-    Applied {
-        read: Option<u64>,
-        version: VersionVector,
-        side: SideId,
-    },
+    AskApplied { read: Option<u64> },
+    /// The sender's version vector and side of a partition. `read` is copied from `AskApplied`.
+    Applied { read: Option<u64>, version: VersionVector, side: SideId },
     /// Anti-entropy: the hash of the sender's version vector. The receiver responds with `Vector`
     /// only if its own hash differs.
-    Compare {
-        hash: u64,
-    },
+    Compare { hash: u64 },
     /// The sender's version vector. If `wants_reply` is set and the receiver has operations that
     /// the sender lacks, the receiver responds with its own vector.
-    Vector {
-        version: VersionVector,
-        wants_reply: bool,
-    },
+    Vector { version: VersionVector, wants_reply: bool },
     /// Requests everything that this version vector does not cover. `id` matches the response to
     /// the request.
-    Pull {
-        id: u64,
-        version: VersionVector,
-        part: PullPart,
-    },
+    Pull { id: u64, version: VersionVector, part: PullPart },
+    /// The response to a pull of operations that the sender still has.
     Operations(OperationsPage),
+    /// The response to a pull that needs a state transfer.
     State(StatePage),
     /// Begins each connection of the next version, which only test builds have.
     #[serde(deserialize_with = "only_in_test_builds")]
     GreetingOfNextVersion,
     /// Asks an arbiter to reserve some names, and returns reservations that are no longer needed
     /// (protocol A16). It needs version 3.
-    Reserve {
-        wanted: Vec<Claim>,
-        withdrawn: Vec<Claim>,
-    },
+    Reserve { wanted: Vec<Claim>, withdrawn: Vec<Claim> },
     /// The arbiter's response: the inquiries whose names are now reserved, and those that have to
     /// wait.
     Reserved {
@@ -127,6 +112,7 @@ pub struct SideId {
 pub struct Ping {
     /// The random bits that identify the incarnation.
     pub incarnation: u64,
+    /// The send time by the sender's clock, which the pong echoes.
     pub sent_ms: u64,
 }
 
@@ -183,7 +169,9 @@ pub enum PullPart {
 /// One of the two connections to a peer. Pushes never wait behind a state transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Channel {
+    /// Carries pushes, pings, quorum reads and reservations, with their responses.
     Operations,
+    /// Carries anti-entropy, pulls and state transfers.
     Sync,
 }
 

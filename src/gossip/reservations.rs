@@ -133,6 +133,7 @@ pub struct Inquiry {
 
 /// The result of one attempt to execute a registration.
 #[derive(Debug)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Attempt {
     /// The command was executed. `is_reserved` is true if it granted a name that the arbiter had
     /// confirmed to be free.

@@ -20,7 +20,9 @@ const TEXT_LEN_USUAL: usize = 128;
 /// The position just before one event of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventPosition {
+    /// The process that produces the events. The position is valid only there.
     pub incarnation: Incarnation,
+    /// The number of the first event after this position.
     pub next: u64,
 }
 
@@ -39,11 +41,14 @@ impl EventPosition {
 /// The parts of a revision that a client has sent. Both are `None` for an invalid revision.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RevisionParts {
+    /// The operations that the revision reflects, or `None` if it is only a position.
     pub applied: Option<VersionVector>,
+    /// The position from which a watch can resume, if the revision has one.
     pub position: Option<EventPosition>,
 }
 
 impl RevisionParts {
+    /// Parses a revision. A `cp` revision has neither part.
     pub fn of(revision: &Revision) -> Self {
         let Revision::Ap(text) = revision else { return Self::default() };
         let (applied, position) = text.split_once('~').unwrap_or((text, text));

@@ -3,6 +3,8 @@
 //! The command line needs both for the commands of `lock` and `run`, and the referee for the
 //! servers under test. This is a crate because the program can be built without the referee.
 
+#![allow(unsafe_code)]
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::os::unix::process::CommandExt;

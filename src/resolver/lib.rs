@@ -1,6 +1,8 @@
 //! Resolves host names, and remembers their addresses, so that reconnecting does not depend on a
 //! name server.
 
+#![forbid(unsafe_code)]
+
 use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;

@@ -1,5 +1,7 @@
 //! The scripts and styles that the server's live page shares with the referee's page.
 
+#![forbid(unsafe_code)]
+
 /// Colours, text, controls and the timeline's styles.
 pub const STYLE: &str = include_str!("style.css");
 /// The module that creates and finds elements.

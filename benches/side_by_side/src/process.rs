@@ -1,5 +1,7 @@
 //! Server processes, their ports, and the resources that Linux has counted for them.
 
+#![allow(unsafe_code)]
+
 use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -3,6 +3,8 @@
 //! For a socket at `0.0.0.0` or `[::]`, the kernel would choose the source address by the route to
 //! the client. Resolvers drop a response from any address but the one that they have asked.
 
+#![allow(unsafe_code)]
+
 pub(super) use self::platform::{ReturnPath, receive, report_destinations, send};
 
 #[cfg(target_os = "linux")]

@@ -3,6 +3,8 @@
 //! The machine's resolver usually forwards the agent's domain to the agent. If the agent cached its
 //! own response as the address of a host, every refresh would confirm that address forever.
 
+#![allow(unsafe_code)]
+
 use std::ffi::{CStr, CString};
 use std::net::IpAddr;
 use std::{fs, mem, ptr};

@@ -40,9 +40,11 @@ impl Consistency {
 /// A result, with information about the state that produced it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply<T> {
+    /// The result of the command or query.
     pub value: T,
     /// The revision of that state.
     pub revision: Revision,
+    /// How current and complete that state was.
     pub provenance: Provenance,
 }
 
@@ -74,6 +76,7 @@ impl Provenance {
 
 /// The reason why a request produced no result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum FailureReason {
     /// No leader is known, or the leader cannot be reached.
     NoLeader,
@@ -105,7 +108,9 @@ impl FailureReason {
 /// A request to begin a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRequest {
+    /// The keys whose changes are sent.
     pub filter: Filter,
+    /// The position after which changes are sent.
     pub from: WatchFrom,
     /// Sends the current state before the changes. Requires [`WatchFrom::Now`].
     pub initial: bool,
@@ -114,6 +119,7 @@ pub struct WatchRequest {
 /// The position at which a watch begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFrom {
+    /// At the server's current revision.
     Now,
     /// After this position. If the history no longer has it, the watch fails with
     /// `revision_compacted`.

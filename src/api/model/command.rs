@@ -14,7 +14,9 @@ pub const BATCH_LEN_MAX: usize = 1_000;
 /// command because replicas must not read their own clocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
+    /// The change to apply.
     pub action: Action,
+    /// The node that received the request from the client.
     pub node: NodeId,
     /// The wall-clock time at the receiving node.
     pub at: UnixMillis,
@@ -22,31 +24,16 @@ pub struct Command {
 
 /// The change that a command asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Action {
-    Register {
-        name: Name,
-        owner: Owner,
-        meta: Meta,
-        lease: Option<LeaseId>,
-        condition: Condition,
-    },
+    /// Grants a name to an owner if the condition holds. Without a lease, the entry never expires.
+    Register { name: Name, owner: Owner, meta: Meta, lease: Option<LeaseId>, condition: Condition },
     /// Deletes the grant with this fencing token, or the current grant if no token is given.
-    Unregister {
-        name: Name,
-        token: Option<Token>,
-    },
-    Join {
-        group: Group,
-        member: Member,
-        meta: Meta,
-        lease: Option<LeaseId>,
-    },
+    Unregister { name: Name, token: Option<Token> },
+    /// Adds a member to a group, or updates it. Without a lease, the entry never expires.
+    Join { group: Group, member: Member, meta: Meta, lease: Option<LeaseId> },
     /// Deletes the membership with this fencing token, or the current one if no token is given.
-    Leave {
-        group: Group,
-        member: Member,
-        token: Option<Token>,
-    },
+    Leave { group: Group, member: Member, token: Option<Token> },
     /// Creates a lease. Does nothing if the lease exists with the same TTL and credential, which
     /// makes the command idempotent.
     CreateLease {

@@ -7,14 +7,18 @@ use super::ident::{Group, LeaseId, Member, Meta, Name, NodeId, Owner, RecordId, 
 /// The key of an entry and who holds it. A name has one owner, a group has many members.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Holder {
+    /// A name and its owner.
     Owner(Name, Owner),
+    /// A group and one of its members.
     Member(Group, Member),
 }
 
 /// One current registration or membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
+    /// The name and its owner, or the group and the member.
     pub holder: Holder,
+    /// The JSON object that the client stored with the entry.
     pub meta: Meta,
     /// The lease that the entry is bound to, if any. The entry is deleted along with the lease.
     pub lease: Option<LeaseId>,
@@ -47,8 +51,11 @@ impl Entry {
 pub struct ConflictRecord {
     /// The record's id, which is the same on all nodes.
     pub id: RecordId,
+    /// The name that was granted twice.
     pub name: Name,
+    /// The grant that was removed.
     pub loser: Contender,
+    /// The grant that kept the name.
     pub winner: Contender,
     /// The time at which the losing grant was removed, by the clock of the node that removed it.
     pub at: UnixMillis,
@@ -59,8 +66,11 @@ pub struct ConflictRecord {
 /// One of the two grants of a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Contender {
+    /// The owner to which the name was granted.
     pub owner: Owner,
+    /// The fencing token of the grant.
     pub token: Token,
+    /// The node that made the grant.
     pub node: NodeId,
 }
 

@@ -15,6 +15,7 @@ pub struct ChangeSet {
     /// operation of one incarnation. For changes caused by a state transfer or by this node's own
     /// view, it identifies everything that the node had applied at the time.
     pub revision: Revision,
+    /// The changes, in the order in which to apply them.
     pub changes: Vec<Change>,
 }
 
@@ -45,42 +46,27 @@ impl ChangeSet {
 /// and `Joined` set a key to their entry, and `Ended` and `Left` delete it. `previous` is the entry
 /// before the change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Change {
     /// A new grant of a name. It has a `previous` entry after a takeover or handover.
-    Registered {
-        entry: Entry,
-        previous: Option<Box<Entry>>,
-    },
+    Registered { entry: Entry, previous: Option<Box<Entry>> },
     /// An existing grant or member has new metadata or a new lease.
-    Updated {
-        entry: Entry,
-        previous: Option<Box<Entry>>,
-    },
+    Updated { entry: Entry, previous: Option<Box<Entry>> },
     /// A name's grant was deleted.
-    Ended {
-        entry: Entry,
-        reason: EndReason,
-    },
-    Joined {
-        entry: Entry,
-    },
+    Ended { entry: Entry, reason: EndReason },
+    /// A member joined a group.
+    Joined { entry: Entry },
     /// A membership was deleted.
-    Left {
-        entry: Entry,
-        reason: EndReason,
-    },
+    Left { entry: Entry, reason: EndReason },
     /// A lease expired. Its entries are deleted in the same change set.
-    LeaseExpired {
-        lease: LeaseId,
-    },
+    LeaseExpired { lease: LeaseId },
     /// A grant lost its name in a conflict.
-    Conflict {
-        record: ConflictRecord,
-    },
+    Conflict { record: ConflictRecord },
 }
 
 /// The reason why a grant was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum EndReason {
     /// A client unregistered the name or left the group.
     Given,
@@ -127,6 +113,7 @@ impl Change {
 /// One message to a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchMessage {
+    /// A change, a page of the initial state, or a notice about the stream.
     pub event: WatchEvent,
     /// The position to resume from after this message, or `None` if it is unchanged. A position is
     /// valid at any server in `cp`, and only at the same process in `ap`.
@@ -135,6 +122,7 @@ pub struct WatchMessage {
 
 /// An event of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum WatchEvent {
     /// A page of the entries that exist when the watch begins.
     State(Vec<Entry>),
@@ -162,11 +150,14 @@ pub enum WatchEvent {
 /// The key of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Subject<'a> {
+    /// The key of a registration.
     Name(&'a Name),
+    /// The key that all members of a group share.
     Group(&'a Group),
 }
 
 impl<'a> Subject<'a> {
+    /// Returns the holder's name or group.
     pub fn of(holder: &'a Holder) -> Self {
         match holder {
             Holder::Owner(name, _) => Subject::Name(name),
@@ -182,13 +173,18 @@ pub const FILTER_LEN_MAX: usize = 256;
 /// The keys that a watch selects. An empty filter matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
+    /// Names that must match exactly.
     pub names: Vec<Name>,
+    /// Prefixes of names. The empty prefix matches all names.
     pub name_prefixes: Vec<String>,
+    /// Groups that must match exactly.
     pub groups: Vec<Group>,
+    /// Prefixes of groups. The empty prefix matches all groups.
     pub group_prefixes: Vec<String>,
 }
 
 impl Filter {
+    /// Returns whether the filter is empty, and so matches every key.
     pub fn is_everything(&self) -> bool {
         self.names.is_empty()
             && self.name_prefixes.is_empty()
@@ -196,6 +192,7 @@ impl Filter {
             && self.group_prefixes.is_empty()
     }
 
+    /// Returns whether the filter matches this name or group.
     pub fn wants(&self, subject: Subject) -> bool {
         if self.is_everything() {
             return true;

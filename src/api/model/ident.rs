@@ -25,15 +25,21 @@ pub const ID_LEN_MAX: usize = 128;
 /// The reason why a string is not valid as a name, id, metadata, fencing token or revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum IdentError {
+    /// The string is empty. In every variant, `what` is the kind of value, such as "a name".
     #[error("{what} is empty")]
     Empty { what: &'static str },
+    /// The string has `len` bytes, which is more than `max`.
     #[error("{what} is {len} bytes long; at most {max} are allowed")]
     TooLong { what: &'static str, len: usize, max: usize },
+    /// The string has a control character at the byte offset `at`.
     #[error("{what} contains a control character at byte {at}")]
     Control { what: &'static str, at: usize },
+    /// The string is `.` or `..`, which clients and proxies remove from paths.
     #[error("{what} may not be \".\" or \"..\"")]
     Dots { what: &'static str },
+    /// The string has the wrong syntax. `reason` completes a sentence that begins with `what`.
     #[error("{what} {reason}")]
     Malformed { what: &'static str, reason: &'static str },
 }
@@ -144,6 +150,7 @@ macro_rules! ident {
                 Self(text.into())
             }
 
+            /// Returns the string as it was given, without percent-encoding.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -226,6 +233,7 @@ text_conversions!(Meta);
 impl Meta {
     const EMPTY: &str = "{}";
 
+    /// Returns the empty object, `{}`, without allocating.
     pub fn empty() -> Self {
         Self(None)
     }
@@ -251,6 +259,7 @@ impl Meta {
         Self((text != Self::EMPTY).then(|| text.into()))
     }
 
+    /// Returns the object as compact JSON.
     pub fn as_str(&self) -> &str {
         self.0.as_deref().unwrap_or(Self::EMPTY)
     }
@@ -381,8 +390,10 @@ pub enum Mode {
 }
 
 impl Mode {
+    /// Both modes, with `cp` first.
     pub const ALL: [Mode; 2] = [Mode::Cp, Mode::Ap];
 
+    /// Returns `ap` or `cp`.
     pub fn as_str(self) -> &'static str {
         match self {
             Mode::Ap => "ap",
@@ -415,7 +426,9 @@ impl FromStr for Mode {
 ///   side of a partition can grant the name, so two tokens can be current at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Token {
+    /// The revision at which the grant was made.
     Cp(u64),
+    /// The timestamp and id of the operation that made the grant.
     Ap(ApToken),
 }
 
@@ -423,9 +436,13 @@ pub enum Token {
 /// operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ApToken {
+    /// The timestamp of the grant, by the hybrid logical clock.
     pub hlc: u64,
+    /// The node that made the grant.
     pub node: NodeId,
+    /// The random id of that node's incarnation.
     pub run: u64,
+    /// The number of the operation within that incarnation, counted from 1.
     pub number: u64,
 }
 
@@ -506,11 +523,14 @@ impl fmt::Display for Token {
 /// `cp`: a decimal counter of changes. `ap`: opaque.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Revision {
+    /// A counter that increases with each change set.
     Cp(u64),
+    /// An opaque string that only servers interpret.
     Ap(Arc<str>),
 }
 
 impl Revision {
+    /// Returns the mode of the registry that issued the revision.
     pub fn mode(&self) -> Mode {
         match self {
             Revision::Cp(_) => Mode::Cp,
@@ -553,6 +573,7 @@ impl fmt::Display for Revision {
 /// does not need this, because its revisions contain random incarnation ids.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
+    /// The revision after which the watch resumes.
     pub revision: Revision,
     /// A hash of the cluster id. If `None`, any cluster accepts the revision.
     pub cluster: Option<u32>,

@@ -19,7 +19,9 @@ pub const KEEP_ALIVE_LEN_MAX: usize = 1_000;
 /// A summary of a live lease, as used in lists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseInfo {
+    /// The id that the client or the registry chose.
     pub lease: LeaseId,
+    /// The time after which the lease expires without a keep-alive.
     pub ttl_ms: u64,
     /// The creator of the lease, if credentials were required.
     pub credential: Option<CredentialName>,
@@ -28,6 +30,7 @@ pub struct LeaseInfo {
 /// A live lease with its entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseStatus {
+    /// The lease's id, TTL and creator.
     pub info: LeaseInfo,
     /// The time until the lease expires unless it is kept alive, as far as the responding server
     /// knows.
@@ -41,6 +44,7 @@ pub struct LeaseStatus {
 /// Leases to keep alive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepAlive {
+    /// The leases to renew. Each succeeds or fails separately.
     pub leases: Vec<LeaseId>,
     /// The fencing tokens that the client believes the first lease holds.
     pub tokens: Vec<Token>,

@@ -32,6 +32,7 @@ impl Recipient {
 /// A message in an inbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InboxMessage {
+    /// The name or group that the sender addressed.
     pub to: Recipient,
     /// The fencing token of the grant that the message was sent to.
     pub token: Token,

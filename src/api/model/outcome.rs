@@ -7,28 +7,19 @@ use super::ident::{LeaseId, Owner, Token};
 
 /// The outcome of a command that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Outcome {
-    /// A new grant.
-    Granted {
-        entry: Entry,
-        hides: Option<HiddenOwner>,
-    },
+    /// A new grant. In `ap`, `hides` is a grant from the other side of a partition, if any.
+    Granted { entry: Entry, hides: Option<HiddenOwner> },
     /// The same owner or member already held the key, with the same lease.
-    Held {
-        entry: Entry,
-    },
+    Held { entry: Entry },
     /// A grant was deleted or a lease was revoked.
     Ended(DeleteOutcome),
     /// A new lease.
-    LeaseCreated {
-        lease: LeaseId,
-        ttl_ms: u64,
-    },
+    LeaseCreated { lease: LeaseId, ttl_ms: u64 },
     /// The lease already existed, with the same TTL and credential.
-    LeaseHeld {
-        lease: LeaseId,
-        ttl_ms: u64,
-    },
+    LeaseHeld { lease: LeaseId, ttl_ms: u64 },
+    /// The registry rejected the command, and nothing changed.
     Rejected(Rejection),
 }
 
@@ -36,7 +27,9 @@ pub enum Outcome {
 /// loses the name when the partition heals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HiddenOwner {
+    /// The owner on the other side of the partition.
     pub owner: Owner,
+    /// The fencing token of the hidden grant.
     pub token: Token,
 }
 
@@ -52,6 +45,7 @@ pub enum DeleteOutcome {
 
 /// The reason why the registry rejected a command. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Rejection {
     /// The name is held by another owner, or by the same owner with another lease.
     NameTaken { current: Entry },

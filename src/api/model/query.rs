@@ -20,42 +20,26 @@ pub const PAGE_KEYS_MAX: usize = 10_000;
 /// A page ends when the metadata of its entries reaches this many bytes.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
 
+/// A read-only request to a registry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Query {
     /// The owner of a name. If a fencing token is given, it must match the current grant.
-    Whereis {
-        name: Name,
-        token: Option<Token>,
-    },
-    Names {
-        page: Page,
-    },
-    Membership {
-        group: Group,
-        member: Member,
-        token: Option<Token>,
-    },
+    Whereis { name: Name, token: Option<Token> },
+    /// The registered names with their owners, in byte order.
+    Names { page: Page },
+    /// One member of a group. If a fencing token is given, it must match the current membership.
+    Membership { group: Group, member: Member, token: Option<Token> },
     /// The members of a group, or only those that joined at one node. The list of an unknown group
     /// is empty.
-    Members {
-        group: Group,
-        page: Page,
-        node: Option<NodeId>,
-    },
-    Groups {
-        page: Page,
-    },
+    Members { group: Group, page: Page, node: Option<NodeId> },
+    /// The non-empty groups with their numbers of members, in byte order.
+    Groups { page: Page },
     /// A live lease with a page of its entries, in the order of [`Holder`](super::entry::Holder).
     /// The `after` is a [`cursor`](super::lease::cursor).
-    Lease {
-        lease: LeaseId,
-        page: Page,
-    },
+    Lease { lease: LeaseId, page: Page },
     /// The live leases in byte order of their ids, or only those of one credential.
-    Leases {
-        page: Page,
-        of: Option<CredentialName>,
-    },
+    Leases { page: Page, of: Option<CredentialName> },
 }
 
 impl Query {
@@ -75,6 +59,7 @@ impl Query {
 /// A part of a list, in byte order of the keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
+    /// Only keys that begin with this prefix, which may be empty.
     pub prefix: String,
     /// Only keys greater than this one.
     pub after: Option<String>,
@@ -129,23 +114,19 @@ pub fn truncate_page<K: ToString, T>(
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum QueryResult {
+    /// The registration or membership that a lookup found.
     Entry(Entry),
     /// One page of entries, and the `after` of the next page. A page before the last one may be
     /// short or empty.
-    Entries {
-        entries: Vec<Entry>,
-        next: Option<String>,
-    },
-    Groups {
-        groups: Vec<GroupCount>,
-        next: Option<String>,
-    },
+    Entries { entries: Vec<Entry>, next: Option<String> },
+    /// One page of groups, and the `after` of the next page.
+    Groups { groups: Vec<GroupCount>, next: Option<String> },
+    /// A live lease with one page of its entries.
     Lease(LeaseStatus),
-    Leases {
-        leases: Vec<LeaseInfo>,
-        next: Option<String>,
-    },
+    /// One page of live leases, and the `after` of the next page.
+    Leases { leases: Vec<LeaseInfo>, next: Option<String> },
     /// There is no such entry, or the fencing token is not current.
     Rejected(Rejection),
 }
@@ -198,6 +179,8 @@ impl QueryResult {
 /// A group and the number of its members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCount {
+    /// The name of the group.
     pub group: Group,
+    /// The number of members, at least 1.
     pub count: u64,
 }

@@ -38,6 +38,7 @@ pub struct BatchResultsBody<'a> {
     /// reaches 1 MiB, further metadata is replaced by `{}`.
     #[serde(borrow)]
     pub results: Vec<BatchResultBody<'a>>,
+    /// The revision of the registry after the batch.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
 }
@@ -48,8 +49,11 @@ pub struct BatchResultsBody<'a> {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
 pub enum BatchResultBody<'a> {
+    /// A registration or join succeeded.
     Granted(GrantedBody<'a>),
+    /// The entry was deleted, by this command or earlier.
     Ended(EndedResultBody),
+    /// The command was rejected.
     Rejected(ProblemBody<'a>),
 }
 
@@ -77,6 +81,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for BatchResultBody<'a> {
 pub struct GrantedBody<'a> {
     /// 201 for a new grant, or 200 if the same owner and lease already held the entry.
     pub status: u16,
+    /// The registration or membership after the command.
     #[serde(borrow)]
     pub entry: EntryBody<'a>,
 }
@@ -85,6 +90,7 @@ pub struct GrantedBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EndedResultBody {
+    /// The HTTP status that a single request would return: 200.
     pub status: u16,
     /// `now` if this command deleted the entry, or `before` if it had already been deleted.
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("now", "before")))]

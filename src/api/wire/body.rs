@@ -21,18 +21,23 @@ use crate::model::outcome::{DeleteOutcome, HiddenOwner};
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EntryBody<'a> {
+    /// The registered name. Absent for a membership.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub name: Option<Cow<'a, str>>,
+    /// The owner of the name. Absent for a membership.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub owner: Option<Cow<'a, str>>,
+    /// The group that the member joined. Absent for a name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub group: Option<Cow<'a, str>>,
+    /// The member of the group. Absent for a name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub member: Option<Cow<'a, str>>,
+    /// The metadata: a JSON object of at most 16 KiB, or `{}` if none was given.
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub meta: &'a RawValue,
@@ -69,8 +74,10 @@ pub struct EntryBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HiddenBody<'a> {
+    /// The owner on the other side of the partition.
     #[serde(borrow)]
     pub owner: Cow<'a, str>,
+    /// The fencing token of the hidden grant.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub token: NumberText<'a>,
 }
@@ -156,10 +163,12 @@ pub struct EndedBody {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NamesBody<'a> {
+    /// The entries of this page. A page before the last one may be short or empty.
     #[serde(borrow)]
     pub names: Vec<EntryBody<'a>>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<Cow<'a, str>>,
+    /// The revision of the state that this page reflects.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
 }
@@ -168,12 +177,15 @@ pub struct NamesBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MembersBody<'a> {
+    /// The group that was requested.
     #[serde(borrow)]
     pub group: Cow<'a, str>,
+    /// The entries of this page. A page before the last one may be short or empty.
     #[serde(borrow)]
     pub members: Vec<EntryBody<'a>>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<Cow<'a, str>>,
+    /// The revision of the state that this page reflects.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
 }
@@ -182,10 +194,12 @@ pub struct MembersBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupsBody<'a> {
+    /// The groups of this page. Groups without members are not listed.
     #[serde(borrow)]
     pub groups: Vec<GroupBody<'a>>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<Cow<'a, str>>,
+    /// The revision of the state that this page reflects.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
 }
@@ -194,8 +208,10 @@ pub struct GroupsBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupBody<'a> {
+    /// The name of the group.
     #[serde(borrow)]
     pub group: Cow<'a, str>,
+    /// The number of members, at least 1.
     pub count: u64,
 }
 
@@ -206,6 +222,7 @@ pub struct ProblemBody<'a> {
     /// A human-readable summary of the error code.
     #[serde(borrow)]
     pub title: Cow<'a, str>,
+    /// The HTTP status code.
     pub status: u16,
     /// The machine-readable error code.
     #[serde(borrow)]

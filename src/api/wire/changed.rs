@@ -7,11 +7,14 @@ use crate::model::ident::{Name, Position, Revision};
 /// The names that a change check is about.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NameSelection {
+    /// Exactly this name.
     One(Name),
+    /// All names that begin with this prefix.
     Prefix(String),
 }
 
 impl NameSelection {
+    /// Returns whether the selection matches this name.
     pub fn contains(&self, name: &Name) -> bool {
         match self {
             Self::One(own) => own == name,

@@ -11,6 +11,7 @@ use crate::model::ident::{Mode, Token};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradeBody {
+    /// The protocol version whose formats the servers may now write.
     pub cluster_version: u16,
     /// False if the cluster already had this version.
     pub raised: bool,
@@ -20,7 +21,9 @@ pub struct UpgradeBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberBody {
+    /// The node id of the server.
     pub id: u64,
+    /// The address at which other servers reach the server.
     pub peer: String,
     /// `leader`, `voter` or `learner`.
     pub role: String,
@@ -30,6 +33,7 @@ pub struct MemberBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemovedBody {
+    /// The node id of the server, which cannot be used again.
     pub id: u64,
     /// `now`, or `before` if the server had already been removed.
     pub removed: String,
@@ -49,6 +53,7 @@ pub struct TransferBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaderBody {
+    /// The node id of the leader.
     pub leader: u64,
 }
 
@@ -56,6 +61,7 @@ pub struct LeaderBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SnapshotBody {
+    /// The node id of the server that wrote the snapshot.
     pub node: u64,
     /// The last log entry in the snapshot.
     pub index: u64,
@@ -111,6 +117,7 @@ impl CredentialBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ConflictsBody {
+    /// The records of this page.
     pub conflicts: Vec<ConflictBody>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<String>,
@@ -122,13 +129,16 @@ pub struct ConflictsBody {
 pub struct ConflictBody {
     /// The record's id, which is the same on all servers.
     pub id: String,
+    /// The name that was granted twice.
     pub name: String,
+    /// The grant that was removed.
     pub loser: ContenderBody,
     /// The grant that won.
     pub winner: ContenderBody,
     /// The time at which the losing grant was removed, by the clock of the server that removed it.
     #[cfg_attr(feature = "openapi", schema(format = "date-time"))]
     pub at: String,
+    /// True if a client has acknowledged the record.
     pub acknowledged: bool,
 }
 
@@ -171,8 +181,11 @@ impl ConflictBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ContenderBody {
+    /// The owner to which the name was granted.
     pub owner: String,
+    /// The fencing token of the grant.
     pub token: String,
+    /// The node id of the server that made the grant.
     pub node: u64,
 }
 
@@ -180,6 +193,7 @@ pub struct ContenderBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AcknowledgedBody {
+    /// True if the record is now acknowledged.
     pub acknowledged: bool,
 }
 
@@ -187,6 +201,8 @@ pub struct AcknowledgedBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReadyBody {
+    /// The node id of the responding server, or 0 if it has not joined a cluster yet.
     pub node: u64,
+    /// True if the server is ready to serve requests.
     pub ready: bool,
 }

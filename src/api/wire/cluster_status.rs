@@ -34,15 +34,23 @@ pub struct ClusterStatus {
     /// one, or may have been removed from its cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended: Option<String>,
+    /// This server's current Raft term.
     pub term: u64,
     /// Index of the last log entry applied here.
     pub applied: u64,
+    /// Index of the last log entry that this server knows to be committed.
     pub committed: u64,
+    /// The contents of this server's `cp` registry.
     pub cp: CpStatus,
+    /// The contents of this server's `ap` registry.
     pub ap: ApStatus,
+    /// The latency and free space of the disk that holds this server's Raft log.
     pub disk: DiskStatus,
+    /// This server's memory budget and its use.
     pub memory: MemoryStatus,
+    /// All servers of the cluster, including learners.
     pub nodes: Vec<NodeStatus>,
+    /// The peer connections that this server has rejected since it started.
     pub rejected: RejectedStatus,
     /// The settings that should be the same on all servers. Release 0.3.0 does not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -156,10 +164,13 @@ pub fn fully_connected(mut nodes: BTreeSet<NodeId>, broken: &[[NodeId; 2]]) -> B
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BrokenLink {
+    /// The node id of the sending server.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub from: NodeId,
+    /// The node id of the receiving server.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub to: NodeId,
+    /// The kind of traffic that does not arrive.
     pub lost: LostTraffic,
 }
 
@@ -168,8 +179,11 @@ pub struct BrokenLink {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum LostTraffic {
+    /// No traffic arrives.
     Everything,
+    /// Established connections work, but new ones fail.
     NewConnections,
+    /// Only small packets arrive, for example because of a wrong MTU.
     LargePackets,
 }
 
@@ -210,9 +224,11 @@ pub struct TableLimit {
     /// `cp` or `ap`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub mode: Mode,
+    /// The maximum size of the entries and leases, including the reserve.
     pub bytes: u64,
     /// The node name of the server that causes the limit.
     pub server: String,
+    /// The resource of that server from which the limit is derived.
     pub resource: LimitedResource,
 }
 
@@ -221,11 +237,14 @@ pub struct TableLimit {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum LimitedResource {
+    /// The server's `--memory` budget.
     Memory,
+    /// The server's free disk space.
     Disk,
 }
 
 impl LimitedResource {
+    /// Returns the name that is used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             LimitedResource::Memory => "memory",
@@ -238,6 +257,7 @@ impl LimitedResource {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SelfCheckBody {
+    /// The node id of the server that checked itself.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub node: NodeId,
     /// The peers with which the server could not exchange a large message over a new connection.
@@ -254,6 +274,7 @@ pub struct RelayedBody {
     pub status: u16,
     /// The header `Quorate-Revision`, if the response has one.
     pub revision: Option<String>,
+    /// The response body, as text.
     pub body: String,
 }
 
@@ -271,13 +292,17 @@ pub fn quorum_of(voters: usize) -> usize {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CpStatus {
+    /// The number of registered names.
     pub names: u64,
+    /// The number of memberships in all groups.
     pub members: u64,
+    /// The number of live leases.
     pub leases: u64,
     /// Size of the Raft log on disk.
     pub log_bytes: u64,
     /// The last log entry in the latest snapshot; null if there is no snapshot.
     pub snapshot: Option<u64>,
+    /// Size of the latest snapshot on disk.
     pub snapshot_bytes: u64,
 }
 
@@ -285,7 +310,9 @@ pub struct CpStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApStatus {
+    /// The number of registered names.
     pub names: u64,
+    /// The number of memberships in all groups.
     pub members: u64,
     /// The number of live leases. Hidden ones do not count.
     pub leases: u64,
@@ -310,7 +337,9 @@ pub struct DiskStatus {
     pub sync_ms: Option<f64>,
     /// The longest time to sync a log write in the same period.
     pub sync_ms_max: Option<f64>,
+    /// The available space on the file system.
     pub free_bytes: u64,
+    /// The capacity of the file system.
     pub total_bytes: u64,
     /// The largest `cp` table that fits on this disk, measured as in `memory.cp_table`. Writes that
     /// add data are rejected with `registry_full` unless a majority of the voters are below their
@@ -331,12 +360,15 @@ pub struct MemoryStatus {
     /// Entries and leases. Once 80 % of the limit is used, writes that add data may be rejected
     /// with `registry_full`. The limit is derived from the smallest budget of any server.
     pub cp_table: MemoryShare,
+    /// The entries and leases of `ap`. See `cp_table`.
     pub ap_table: MemoryShare,
     /// The events from which a watch can resume. At the limit, the oldest are dropped.
     pub cp_events: MemoryShare,
+    /// The events from which an `ap` watch can resume. At the limit, the oldest are dropped.
     pub ap_events: MemoryShare,
     /// The latest changes, for peers that lag. At the limit, the oldest are dropped.
     pub cp_log: MemoryShare,
+    /// The latest `ap` operations, for peers that lag. At the limit, the oldest are dropped.
     pub ap_log: MemoryShare,
     /// The conflict records. At the limit, the oldest are dropped.
     #[serde(default)]
@@ -349,6 +381,7 @@ pub struct MemoryStatus {
 pub struct MemoryShare {
     /// An estimate from the number and the lengths of the items.
     pub used_bytes: u64,
+    /// The size at which the share is used up.
     pub limit_bytes: u64,
 }
 
@@ -374,6 +407,7 @@ pub fn without_reserve(limit_bytes: u64) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeStatus {
+    /// The node id, which is never reused within the cluster.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub id: NodeId,
     /// The node name, which is unique in the cluster. A replacement server keeps the name but gets
@@ -388,6 +422,7 @@ pub struct NodeStatus {
     pub peer: String,
     /// The address for clients, if known.
     pub http: Option<String>,
+    /// The server's Raft role, as far as the responding server knows.
     pub role: Role,
     /// The server's state, according to the responding server's gossip heartbeats.
     pub state: PeerState,
@@ -413,25 +448,32 @@ pub struct NodeStatus {
     pub rejected: Option<String>,
 }
 
+/// The role of a server in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
+    /// The voter that orders all `cp` writes.
     Leader,
+    /// A server that votes and counts towards the quorum, but is not the leader.
     Voter,
+    /// A server that replicates the log, but does not vote.
     Learner,
 }
 
+/// The state of a server, according to the responding server's gossip heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum PeerState {
     /// The responding server itself.
     Me,
+    /// The peer responds to heartbeats, directly or through another server.
     Alive,
     /// The peer has reconnected or restarted, and the responding server is fetching the changes
     /// that it missed.
     CatchingUp,
+    /// The peer has stopped responding to heartbeats.
     Down,
     /// Not seen since the responding server started.
     Unknown,
@@ -452,6 +494,7 @@ impl NodeStatus {
 }
 
 impl Role {
+    /// Returns the name that is used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Leader => "leader",
@@ -462,6 +505,7 @@ impl Role {
 }
 
 impl PeerState {
+    /// Returns the name that is used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             PeerState::Me => "me",

@@ -17,14 +17,19 @@ use crate::model::ident::{Group, IdentError, LeaseId, Member, Meta, Mode, Name, 
 /// The reason why a request is not a valid command.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCommand {
+    /// The command is not JSON of the expected shape.
     #[error("{0}")]
     Json(#[from] serde_json::Error),
+    /// A name, group, owner, member, lease id or fencing token is invalid.
     #[error("{0}")]
     Ident(#[from] IdentError),
+    /// The metadata is too large, or is not a portable JSON object.
     #[error("{0}")]
     Meta(IdentError),
+    /// The condition of a registration is invalid.
     #[error("{0}")]
     Condition(#[from] InvalidCondition),
+    /// A command in a batch has `ttl_ms`, which only single requests accept.
     #[error(
         "a batch cannot create a lease: create the lease first, and pass `lease` instead of \
          `ttl_ms`"
@@ -35,12 +40,16 @@ pub enum InvalidCommand {
 /// The reason why the condition of a registration is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCondition {
+    /// `token` is not a fencing token of this mode.
     #[error("{0}")]
     Token(IdentError),
+    /// `if_match` is neither `*` nor a revision of this mode.
     #[error("{0}")]
     IfMatch(IdentError),
+    /// `if_none_match` is not `*`.
     #[error("if_none_match accepts only *")]
     IfNoneMatch,
+    /// More than one condition was given.
     #[error("takeover, token, if_match and if_none_match are mutually exclusive")]
     Several,
 }
@@ -49,8 +58,11 @@ pub enum InvalidCondition {
 /// flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConditionFields<'a> {
+    /// True to register the name even if another owner holds it.
     pub takeover: bool,
+    /// The fencing token that the current grant must have.
     pub token: Option<&'a str>,
+    /// The entry that must exist.
     pub if_match: Option<IfMatch<'a>>,
     /// Only `*` is valid.
     pub if_none_match: Option<&'a str>,
@@ -61,6 +73,7 @@ pub struct ConditionFields<'a> {
 pub enum IfMatch<'a> {
     /// `*`.
     Any,
+    /// An entry that is unchanged since this revision.
     Revision(&'a str),
 }
 

@@ -18,6 +18,7 @@ pub enum PrefixTarget {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DeletePrefixBody {
+    /// The kind of entries to delete.
     pub target: PrefixTarget,
     /// A prefix of 1 to 512 bytes.
     #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 512))]

@@ -32,6 +32,7 @@ pub struct PrometheusTargets {
 }
 
 impl PrometheusTargets {
+    /// Creates an empty list of targets, which will be labelled with this group.
     pub fn new(group: Group) -> Self {
         Self { group, by_meta: BTreeMap::new() }
     }

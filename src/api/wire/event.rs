@@ -23,6 +23,7 @@ pub struct ChangesBody<'a> {
     /// The revision of the changes. In `ap` it is opaque, and several events may share it.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
+    /// The changes that match the watch, in the order in which to apply them.
     #[serde(borrow)]
     pub changes: Vec<ChangeBody<'a>>,
 }
@@ -62,6 +63,7 @@ pub struct ChangeBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StateBody<'a> {
+    /// Registrations and memberships that match the watch.
     #[serde(borrow)]
     pub entries: Vec<EntryBody<'a>>,
 }
@@ -97,6 +99,7 @@ pub struct HeartbeatBody {
 }
 
 impl HeartbeatBody {
+    /// The `event:` field of a heartbeat.
     pub const EVENT: &str = "heartbeat";
     /// The longest time between two heartbeats, unless the connection is congested.
     pub const PERIOD: Duration = Duration::from_secs(2);

@@ -11,8 +11,10 @@ use crate::model::ident::NodeId;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Faults {
+    /// The faults by the peer's node id. Links to other peers have none.
     #[serde(default)]
     pub peers: BTreeMap<NodeId, PeerFaults>,
+    /// The fault on the server's disk. Absent if there is none.
     #[serde(default, skip_serializing_if = "DiskFault::is_none")]
     pub disk: DiskFault,
 }
@@ -42,8 +44,10 @@ impl DiskFault {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PeerFaults {
+    /// The fault on traffic from this server to the peer.
     #[serde(default)]
     pub outgoing: LinkFault,
+    /// The fault on traffic from the peer to this server.
     #[serde(default)]
     pub incoming: LinkFault,
 }

@@ -2,7 +2,9 @@
 
 /// The id of the server's cluster. In a request, the id of the cluster that the client expects.
 pub const CLUSTER_ID: &str = "quorate-cluster-id";
+/// The registry that handled the request: `cp` or `ap`.
 pub const MODE: &str = "quorate-mode";
+/// The node id of the responding server.
 pub const NODE: &str = "quorate-node";
 /// The revision of the state that the response reflects.
 pub const REVISION: &str = "quorate-revision";

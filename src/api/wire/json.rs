@@ -14,7 +14,9 @@ use crate::model::ident::{IdentError, Meta, Mode, Revision, Token};
 /// allocate.
 #[derive(Debug)]
 pub enum NumberText<'a> {
+    /// A `cp` value, which is written in decimal.
     Number(u64),
+    /// A value that is already a string.
     Text(Cow<'a, str>),
 }
 

@@ -32,7 +32,9 @@ pub struct CreateLeaseBody {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaseBody {
+    /// The lease id, chosen by the client or by the registry.
     pub lease: String,
+    /// The TTL: the lease expires after this time without a keep-alive.
     pub ttl_ms: u64,
     /// The time until the lease expires unless it is kept alive, measured from when the request was
     /// sent.
@@ -43,10 +45,12 @@ pub struct LeaseBody {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeasesBody<'a> {
+    /// The leases of this page, without their entries.
     #[serde(borrow)]
     pub leases: Vec<LeaseInfoBody<'a>>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<Cow<'a, str>>,
+    /// The revision of the state that this page reflects.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
 }
@@ -55,8 +59,10 @@ pub struct LeasesBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaseInfoBody<'a> {
+    /// The lease id, chosen by the client or by the registry.
     #[serde(borrow)]
     pub lease: Cow<'a, str>,
+    /// The TTL: the lease expires after this time without a keep-alive.
     pub ttl_ms: u64,
     /// The credential that created the lease, if the server requires one.
     pub credential: Option<Cow<'a, str>>,
@@ -66,8 +72,10 @@ pub struct LeaseInfoBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaseStatusBody<'a> {
+    /// The lease id, chosen by the client or by the registry.
     #[serde(borrow)]
     pub lease: Cow<'a, str>,
+    /// The TTL: the lease expires after this time without a keep-alive.
     pub ttl_ms: u64,
     /// The credential that created the lease, if the server requires one.
     pub credential: Option<Cow<'a, str>>,
@@ -80,6 +88,7 @@ pub struct LeaseStatusBody<'a> {
     pub entries: Vec<EntryBody<'a>>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<Cow<'a, str>>,
+    /// The revision of the state that this page reflects.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
 }
@@ -147,6 +156,7 @@ pub struct KeptAliveBody {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeptAliveEachBody {
+    /// One result for each lease. Each lease succeeds or fails separately.
     pub results: Vec<KeepAliveResultBody>,
 }
 
@@ -154,6 +164,7 @@ pub struct KeptAliveEachBody {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeepAliveResultBody {
+    /// The lease id from the request.
     pub lease: String,
     /// The status that an individual keep-alive for this lease would return: 200, 403, 404 or 410.
     pub status: u16,

@@ -31,12 +31,15 @@ pub struct SentBody {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InboxMessageBody<'a> {
+    /// The name that the message was sent to. Absent if it was sent to a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Cow<'a, str>>,
+    /// The group that the message was sent to. Absent if it was sent to a name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<Cow<'a, str>>,
     /// The fencing token of the grant that the message was sent to.
     pub token: String,
+    /// The sender's message, which may be any JSON value.
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
     pub message: &'a RawValue,

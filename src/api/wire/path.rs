@@ -10,8 +10,10 @@ const QUOTED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_')
 /// Why a part of a URL cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnquoteError {
+    /// A percent sign is not followed by two hexadecimal digits.
     #[error("a percent sign has to be followed by two hexadecimal digits")]
     Escape,
+    /// The decoded bytes are not valid UTF-8.
     #[error("it is not UTF-8")]
     Utf8,
 }

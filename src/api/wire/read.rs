@@ -14,10 +14,15 @@ use crate::model::query::{GroupCount, Query, QueryResult};
 /// A problem body as a client has parsed it.
 #[derive(Debug)]
 pub struct ReceivedProblem<'a> {
+    /// The machine-readable error code.
     pub code: Code,
+    /// The reason why this request failed, if the server gave one.
     pub detail: Option<String>,
+    /// The outcome that the server claims for a command. `None` for queries.
     pub outcome: Option<FailureOutcome>,
+    /// The leader, if the server named one.
     pub leader: Option<NodeId>,
+    /// The revision that the server has applied, if it is behind the requested revision.
     pub applied: Option<Revision>,
     current: Option<EntryBody<'a>>,
 }

@@ -37,6 +37,7 @@ pub struct SentEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an event is longer than {max} bytes")]
 pub struct EventTooLong {
+    /// The decoder's limit, in bytes.
     pub max: usize,
 }
 

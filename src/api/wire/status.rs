@@ -12,46 +12,85 @@ use crate::model::outcome::{Outcome, Rejection};
 #[non_exhaustive]
 pub enum Code {
     // The registry rejected the request.
+    /// The name is held by another owner, or by the same owner with another lease.
     NameTaken,
+    /// The requested entry or record does not exist.
     NotFound,
+    /// The fencing token does not match the current grant.
     TokenStale,
+    /// The entry has been changed or deleted since the revision in `If-Match`.
     RevisionStale,
+    /// The name is registered, and the request had `If-None-Match: *`.
     NameExists,
+    /// The member has a live lease, and the join has none.
     MemberLeased,
+    /// No lease with that id is known. In `ap`, it may not have been replicated yet.
     LeaseUnknown,
+    /// The lease has expired or was revoked.
     LeaseExpired,
+    /// The lease id is in use with another TTL or credential, or across a partition.
     LeaseTaken,
+    /// The lease belongs to another credential.
     LeaseForeign,
+    /// The cluster has no server with that id.
     NodeUnknown,
+    /// The server was removed, and its id cannot be used again.
     NodeRemoved,
+    /// A server does not meet the requirements for this change to the cluster.
     NodeUnfit,
+    /// The learner has not caught up with the log yet.
     NodeBehind,
+    /// The change would leave too few reachable voters for a quorum.
     QuorumAtRisk,
+    /// No reachable, up-to-date voter can take over as leader.
     CannotLead,
+    /// Another change to the cluster is in progress.
     ChangeUnderWay,
+    /// The history no longer goes back to the requested revision.
     RevisionCompacted,
+    /// `ap`: the server is not sure that it knows all live entries.
     Unsure,
+    /// The registry has used its share of memory or disk.
     Full,
     // The request was rejected before it reached the registry.
+    /// The request cannot be parsed, or has an invalid value.
     Malformed,
+    /// The access token is missing or invalid.
     Unauthorized,
+    /// The client's credential does not allow the request.
     Forbidden,
+    /// The request comes from a web page whose origin is not allowed.
     ForeignOrigin,
+    /// The server does not accept requests for that host name.
     UnknownHost,
+    /// The server belongs to a different cluster than the client expects.
     WrongCluster,
+    /// The API has no such path.
     NoSuchRoute,
+    /// The path does not support the HTTP method.
     MethodNotAllowed,
+    /// The request body did not arrive in time.
     BodyLate,
+    /// The request body exceeds the size limit.
     TooLarge,
+    /// The body is JSON, but not of the shape that the path expects.
     WrongShape,
     // Failures: the outcome is not known.
+    /// The server has too many requests in progress.
     Overloaded,
+    /// No leader is known, or the leader cannot be reached.
     NoLeader,
+    /// The server cannot reach a majority of the cluster.
     NoQuorum,
+    /// The server is starting and does not serve requests yet.
     Starting,
+    /// The server has not applied the requested revision yet.
     Behind,
+    /// Another server is the leader, and the request was not forwarded.
     NotLeader,
+    /// The deadline passed before the result was known.
     Timeout,
+    /// A bug, or a failing server.
     Internal,
 }
 
@@ -73,6 +112,7 @@ impl FailureOutcome {
         }
     }
 
+    /// Parses the `outcome` of a problem body. Returns `None` for any other string.
     pub fn parse(text: &str) -> Option<Self> {
         [FailureOutcome::NotApplied, FailureOutcome::Unknown]
             .into_iter()
@@ -97,9 +137,11 @@ pub enum CodeKind {
 /// One row of [`CODE_TABLE`]: what an error code means.
 #[derive(Debug)]
 pub struct CodeRow {
+    /// The code that this row describes.
     pub code: Code,
     /// `code` in a problem body.
     pub text: &'static str,
+    /// The class that determines whether the request can be retried.
     pub kind: CodeKind,
     /// The HTTP status of queries, and of commands that were not applied.
     pub status: u16,
@@ -385,6 +427,7 @@ impl Code {
         matches!(self.row().kind, CodeKind::Deferral | CodeKind::Failure)
     }
 
+    /// Parses the `code` of a problem body. Returns `None` if this release does not know it.
     pub fn parse(text: &str) -> Option<Self> {
         CODE_TABLE.iter().find(|row| row.text == text).map(|row| row.code)
     }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct UsageBody {
     /// Null while `cp` has not started on the server, for example on a full disk.
     pub cp: Option<RegistryUsage>,
+    /// The usage of this server's replica of `ap`.
     pub ap: RegistryUsage,
     /// The clients of this server alone, ordered by credential.
     pub connections: Vec<ConnectionUsage>,
@@ -21,7 +22,9 @@ pub struct ConnectionUsage {
     pub credential: Option<String>,
     /// The number of connections, including those that carry a stream.
     pub connections: u64,
+    /// The number of open streams, such as watches.
     pub streams: u64,
+    /// The memory that these connections and streams use.
     pub bytes: u64,
 }
 
@@ -49,6 +52,7 @@ pub struct RegistryUsage {
 pub struct CredentialUsage {
     /// Null for leases that were created while the servers had no credentials.
     pub credential: Option<String>,
+    /// The number of live leases.
     pub leases: u64,
     /// The size of the leases together with their entries.
     pub bytes: u64,
@@ -60,8 +64,11 @@ pub struct CredentialUsage {
 pub struct PrefixUsage {
     /// The text up to and including the first `/`. Empty for all names and groups without one.
     pub prefix: String,
+    /// The number of registered names with this prefix.
     pub names: u64,
+    /// The number of memberships in groups with this prefix.
     pub members: u64,
+    /// The size of those names, groups and memberships.
     pub bytes: u64,
 }
 

@@ -70,17 +70,25 @@ pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
 /// A server's description of a rejected or failed request.
 #[derive(Clone, Debug)]
 pub struct Problem<'a> {
+    /// The error code, which also determines the title.
     pub code: Code,
+    /// The HTTP status of the response.
     pub status: u16,
     /// The reason why this request failed.
     pub detail: Option<&'a str>,
     /// None for queries: they have no outcome.
     pub outcome: Option<FailureOutcome>,
+    /// True if the same request is safe to retry and may succeed.
     pub retryable: bool,
+    /// The entry that caused the rejection, if any.
     pub current: Option<&'a Entry>,
+    /// The leader, if the client should ask it instead.
     pub leader: Option<NodeId>,
+    /// That leader's client address, if known.
     pub leader_http: Option<&'a str>,
+    /// The revision that this server has applied, if it is behind the requested revision.
     pub applied: Option<&'a Revision>,
+    /// The oldest position in the history, if the requested position has been compacted.
     pub oldest: Option<&'a Revision>,
 }
 

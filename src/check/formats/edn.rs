@@ -7,27 +7,38 @@ use std::fmt;
 /// A value in EDN, the notation of Clojure.
 #[derive(Clone, PartialEq)]
 pub enum Edn<'a> {
+    /// `nil`, the absence of a value.
     Nil,
+    /// `true` or `false`.
     Bool(bool),
+    /// An integer, written with or without the suffix `N`.
     Int(i64),
     /// Number that does not fit an `i64`, as it was written.
     Number(&'a str),
+    /// A string, unescaped and without its quotes.
     Text(Cow<'a, str>),
+    /// A character as it was written, without its backslash.
     Char(&'a str),
     /// A keyword, without its colon.
     Keyword(&'a str),
+    /// A symbol, or a form such as `##Inf` or `#'a/var`.
     Symbol(&'a str),
     /// List or vector.
     Sequence(Vec<Edn<'a>>),
+    /// The elements of a set, in input order. Duplicates are kept.
     Set(Vec<Edn<'a>>),
+    /// The keys and values of a map, in input order.
     Map(Vec<(Edn<'a>, Edn<'a>)>),
+    /// A tag without its `#`, and its element. A regular expression has the empty tag.
     Tagged(&'a str, Box<Edn<'a>>),
 }
 
 /// A syntax error, with its offset in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdnError {
+    /// The byte offset from the beginning of the text.
     pub at: usize,
+    /// A description of the error, without its position.
     pub message: String,
 }
 
@@ -45,6 +56,7 @@ pub struct EdnReader<'a> {
 }
 
 impl<'a> EdnReader<'a> {
+    /// Creates a parser at the beginning of the text.
     pub fn new(text: &'a str) -> Self {
         Self { text, at: 0, parts: 0 }
     }

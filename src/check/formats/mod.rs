@@ -18,16 +18,24 @@ use crate::search::CheckResult;
 /// Kind of object that a history is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HistoryModel {
+    /// Names, each with at most one owner.
     Names,
+    /// Groups, each with a set of members.
     Groups,
+    /// A register with reads and writes.
     Register,
+    /// A register with reads, writes and compare-and-set.
     CasRegister,
+    /// Several registers with atomic transactions.
     MultiRegister,
+    /// A key-value store of strings with get, put and append.
     Kv,
+    /// A lock without an owner.
     Mutex,
 }
 
 impl HistoryModel {
+    /// All models, in declaration order.
     pub const ALL: [HistoryModel; 7] = [
         HistoryModel::Names,
         HistoryModel::Groups,
@@ -38,6 +46,7 @@ impl HistoryModel {
         HistoryModel::Mutex,
     ];
 
+    /// Returns the name from which the model is parsed, such as `cas-register`.
     pub fn as_str(self) -> &'static str {
         match self {
             HistoryModel::Names => "names",
@@ -71,11 +80,14 @@ impl FromStr for HistoryModel {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
 pub struct FormatError {
+    /// The line number, counted from 1.
     pub line: usize,
+    /// A description of the error, without its position.
     pub message: String,
 }
 
 impl FormatError {
+    /// Creates an error at a line, counted from 1.
     pub fn new(line: usize, message: impl Into<String>) -> Self {
         Self { line, message: message.into() }
     }
@@ -94,7 +106,9 @@ fn line_of(text: &str, byte: usize) -> usize {
 /// The result for a history, with a caveat if it depends on an assumption.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedHistory {
+    /// The result of the linearizability check.
     pub result: CheckResult,
+    /// The caveat to show with the result, if any.
     pub note: Option<String>,
 }
 

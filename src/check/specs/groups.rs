@@ -18,49 +18,46 @@ use crate::spec::Spec;
 /// A call on one of several groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCall {
+    /// The name of the group. Each group is checked separately.
     pub group: String,
+    /// The operation, with its timing and result.
     pub call: Call<GroupOp, GroupRet>,
 }
 
 /// An operation on a group.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum GroupOp {
-    Join {
-        member: Arc<str>,
-    },
+    /// Adds the member unless it is in the group already.
+    Join { member: Arc<str> },
     /// Deletes the membership with this fencing token, or any membership if there is no token.
-    Leave {
-        member: Arc<str>,
-        token: Option<TokenValue>,
-    },
+    Leave { member: Arc<str>, token: Option<TokenValue> },
+    /// Lists all members.
     Members,
     /// The expiry or revocation of the lease that holds all memberships of this member, as for
     /// names.
-    LeaseEnds {
-        member: Arc<str>,
-    },
+    LeaseEnds { member: Arc<str> },
 }
 
 /// Result of a call. `token` is `None` if the result did not show it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum GroupRet {
-    Joined {
-        token: Option<TokenValue>,
-    },
+    /// The join created a new membership.
+    Joined { token: Option<TokenValue> },
     /// The client was a member already.
-    Held {
-        token: Option<TokenValue>,
-    },
+    Held { token: Option<TokenValue> },
+    /// This call deleted the membership.
     EndedNow,
+    /// The membership had already been deleted.
     EndedBefore,
+    /// The registry reported that it never issued the fencing token.
     NeverIssued,
     /// There was no such member.
     Absent,
     /// All members, and the registry's revision if the result showed it.
-    Members {
-        members: BTreeSet<Arc<str>>,
-        revision: Option<u64>,
-    },
+    Members { members: BTreeSet<Arc<str>>, revision: Option<u64> },
+    /// The lease is known to have expired or been revoked.
     LeaseOver,
 }
 
@@ -80,6 +77,7 @@ pub struct GroupSpec {
 }
 
 impl GroupSpec {
+    /// Creates the specification from the fencing tokens and revisions in one group's calls.
     pub fn of(calls: &[&Call<GroupOp, GroupRet>]) -> Self {
         let mut tokens = KnownTokens::default();
         let mut lists = BTreeSet::new();

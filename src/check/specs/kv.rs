@@ -48,10 +48,12 @@ fn continue_fingerprint(a: u128, byte: u8) -> u128 {
 }
 
 impl Text {
+    /// Copies a string and computes its fingerprint.
     pub fn new(text: &str) -> Self {
         Self { fingerprint: 0, len: 0, last: None }.append(&Arc::from(text))
     }
 
+    /// Returns this string followed by `more`, without copying either.
     pub fn append(&self, more: &Arc<str>) -> Self {
         if more.is_empty() {
             return self.clone();
@@ -109,15 +111,20 @@ impl Drop for AppendedText {
 /// An operation on one key of a key-value store.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum KvOp {
+    /// Reads the whole string.
     Get,
+    /// Replaces the string.
     Put(Arc<str>),
+    /// Adds a suffix to the string.
     Append(Arc<str>),
 }
 
 /// Result of an operation. Puts and appends return nothing.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum KvRet {
+    /// The string that a get returned.
     Got(Text),
+    /// A put or append was acknowledged.
     Done,
 }
 
@@ -145,6 +152,7 @@ pub struct KvSpec {
 }
 
 impl KvSpec {
+    /// Creates the specification from the strings that the gets of one key returned.
     pub fn of(calls: &[&Call<KvOp, KvRet>]) -> Self {
         let mut seen = HashSet::default();
         let got: HashSet<&KvRet> = calls.iter().filter_map(|call| call.result.as_ref()).collect();

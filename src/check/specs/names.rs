@@ -17,54 +17,49 @@ use crate::spec::Spec;
 /// A call on one of several names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameCall {
+    /// The name that the call is about. Each name is checked separately.
     pub name: String,
+    /// The operation, with its timing and result.
     pub call: Call<NameOp, NameRet>,
 }
 
 /// An operation on a name.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum NameOp {
     /// Registers the name if nobody holds it.
-    Register {
-        owner: Arc<str>,
-    },
+    Register { owner: Arc<str> },
     /// Deletes the grant with this fencing token, or any grant if there is no token.
-    Unregister {
-        token: Option<TokenValue>,
-    },
+    Unregister { token: Option<TokenValue> },
+    /// Looks up the current owner.
     Whereis,
     /// The expiry or revocation of the lease that holds all grants of this owner. Without a result,
     /// it can only take effect while the owner holds the name. With [`NameRet::LeaseOver`], it has
     /// definitely happened, and the owner holds nothing afterwards.
-    LeaseEnds {
-        owner: Arc<str>,
-    },
+    LeaseEnds { owner: Arc<str> },
 }
 
 /// Result of a call. `token` is `None` if the result did not show it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum NameRet {
-    Granted {
-        token: Option<TokenValue>,
-    },
+    /// The name was free, and the client now holds it.
+    Granted { token: Option<TokenValue> },
     /// The client held the name already.
-    Held {
-        token: Option<TokenValue>,
-    },
+    Held { token: Option<TokenValue> },
     /// Another owner holds the name, and nothing changed.
-    Taken {
-        owner: Arc<str>,
-        token: Option<TokenValue>,
-    },
+    Taken { owner: Arc<str>, token: Option<TokenValue> },
+    /// This call deleted the grant.
     EndedNow,
     /// The grant had ended before.
     EndedBefore,
+    /// The registry reported that it never issued the fencing token.
     NeverIssued,
+    /// The name had no owner.
     Nobody,
-    Found {
-        owner: Arc<str>,
-        token: Option<TokenValue>,
-    },
+    /// A lookup returned this owner.
+    Found { owner: Arc<str>, token: Option<TokenValue> },
+    /// The lease is known to have expired or been revoked.
     LeaseOver,
 }
 
@@ -82,6 +77,7 @@ pub struct NameSpec {
 }
 
 impl NameSpec {
+    /// Creates the specification from the fencing tokens and owners in one name's calls.
     pub fn of(calls: &[&Call<NameOp, NameRet>]) -> Self {
         let mut tokens = KnownTokens::default();
         let mut seen = HashSet::default();

@@ -12,7 +12,9 @@ use crate::spec::Spec;
 /// An operation on one of several registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyedRegisterCall {
+    /// The key of the register. Each register is checked separately.
     pub key: String,
+    /// The operation, with its timing and result.
     pub call: Call<RegisterOp, RegisterRet>,
 }
 
@@ -29,7 +31,9 @@ pub fn check_registers(history: &[KeyedRegisterCall], budget: &Budget) -> CheckR
 /// Value of a register, as histories write it.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Value {
+    /// No value. A register begins as nil by default.
     Nil,
+    /// An integer that fits in 64 bits.
     Int(i64),
     /// Any other value, as canonical EDN. A string includes its quotes.
     Text(Arc<str>),
@@ -48,7 +52,9 @@ impl fmt::Debug for Value {
 /// An operation on a register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum RegisterOp {
+    /// Returns the current value.
     Read,
+    /// Sets the value unconditionally.
     Write(Value),
     /// Sets the second value if the register holds the first.
     Cas(Value, Value),
@@ -57,7 +63,9 @@ pub enum RegisterOp {
 /// The result of an operation on a register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum RegisterRet {
+    /// The value that a read returned.
     Read(Value),
+    /// A write or compare-and-set took effect.
     Done,
     /// Compare-and-set that found another value.
     Mismatch,
@@ -204,6 +212,7 @@ impl Spec for RegisterSpec {
 pub enum TxnPart {
     /// `None` if the value that was read is unknown.
     Read(Value, Option<Value>),
+    /// The key of a register, and its new value.
     Write(Value, Value),
 }
 
@@ -236,6 +245,7 @@ pub struct MultiRegisterSpec {
 }
 
 impl MultiRegisterSpec {
+    /// Creates a specification in which every register begins with this value.
     pub fn beginning_with(value: Value) -> Self {
         Self { initial: Registers { beginning: Some(value), written: Arc::default() } }
     }
@@ -293,7 +303,9 @@ impl Spec for MultiRegisterSpec {
 /// An operation on a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MutexOp {
+    /// Takes the lock, which must be free.
     Acquire,
+    /// Frees the lock, which must be held.
     Release,
 }
 

@@ -17,7 +17,9 @@ use crate::hash::FastHash;
 /// total order issue opaque words, which can only be compared for equality.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum TokenValue {
+    /// A fencing token that increases with each grant of a key.
     Number(u64),
+    /// An opaque fencing token, which has no order.
     Word(Arc<str>),
 }
 

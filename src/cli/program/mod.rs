@@ -16,6 +16,7 @@
 //! - [`terminal`]: hands the terminal to a command that creates its own process group
 //! - [`signals`], [`descriptors`]: system calls, and what the command inherits
 
+#![allow(unsafe_code)]
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 mod descendants;

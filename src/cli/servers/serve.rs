@@ -1,5 +1,6 @@
 //! `quorate serve`: runs one node.
 
+#![allow(unsafe_code)]
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 use anyhow::bail;

@@ -5,12 +5,15 @@ use crate::{Client, Error, IdentError, Mode, Name, Rejection};
 /// Why a semaphore, a pool of shards or a shared configuration has failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum RecipeError {
     /// A request has failed.
     #[error(transparent)]
     Client(#[from] Error),
+    /// The client's mode is `ap`, in which the feature named by `what` is unsafe.
     #[error("{what} is unsafe in ap, where two clients can both succeed; use the mode cp")]
     NeedsCp { what: &'static str },
+    /// The argument named by `what` is 0, but must be at least 1.
     #[error("{what} must be at least 1")]
     Zero { what: &'static str },
     /// A handler blocks its thread, so it cannot be cancelled. Its shard stays held until the

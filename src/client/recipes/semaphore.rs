@@ -53,6 +53,7 @@ struct WaiterMeta {
 /// Why a waiter does not have its permit yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum WaitReason {
     /// This many holders and waiters are ahead in the queue.
     Queued { ahead: usize },
@@ -82,9 +83,12 @@ pub struct Permit {
 /// Why a permit can no longer be relied on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum PermitLoss {
+    /// One of the permit's entries, or its lease, was lost.
     #[error(transparent)]
     Entry(HeldEntryLoss),
+    /// `owner` has taken the semaphore's name as a plain lock.
     #[error(
         "{owner} has taken the semaphore's name as a plain lock; give one of the two another name"
     )]

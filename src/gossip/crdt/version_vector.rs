@@ -27,6 +27,7 @@ const UNREACHABLE_REVISION: &str = "0.0.0";
 /// chronological.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation {
+    /// The node id, which stays the same across restarts.
     pub node: NodeId,
     /// 64 random bits, drawn when the process began.
     pub bits: u64,
@@ -42,7 +43,9 @@ impl fmt::Display for Incarnation {
 /// operation that added it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
+    /// The process that created the operation.
     pub incarnation: Incarnation,
+    /// The sequence number within that incarnation, counted from 1.
     pub number: u64,
 }
 
@@ -113,6 +116,7 @@ impl VersionVector {
         self.incarnations.get(&incarnation).copied().unwrap_or(0)
     }
 
+    /// Returns whether the vector lists no incarnation.
     pub fn is_empty(&self) -> bool {
         self.incarnations.is_empty()
     }
@@ -122,10 +126,12 @@ impl VersionVector {
         self.incarnations.len()
     }
 
+    /// Returns whether the set contains this operation.
     pub fn covers(&self, id: OpId) -> bool {
         id.number <= self.get(id.incarnation)
     }
 
+    /// Returns whether the set contains every operation of `other`.
     pub fn covers_all(&self, other: &VersionVector) -> bool {
         other.incarnations.iter().all(|(incarnation, number)| *number <= self.get(*incarnation))
     }
@@ -154,6 +160,7 @@ impl VersionVector {
         *mine = (*mine).max(number);
     }
 
+    /// Returns each incarnation with its highest operation number, ordered by incarnation.
     pub fn iter(&self) -> impl Iterator<Item = (Incarnation, u64)> + '_ {
         self.incarnations.iter().map(|(incarnation, number)| (*incarnation, *number))
     }

@@ -4,6 +4,8 @@
 //!
 //! The threads end with the process, like the namespaces.
 
+#![allow(unsafe_code)]
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};

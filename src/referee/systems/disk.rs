@@ -3,6 +3,8 @@
 //!
 //! Only this process and its children see the mount; the kernel removes it with the last of them.
 
+#![allow(unsafe_code)]
+
 use std::fs::{self, File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher};
 use std::io::{self, Read, Write};

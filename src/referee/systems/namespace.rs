@@ -1,5 +1,7 @@
 //! Network and mount namespaces. They exist only on Linux, so these functions fail elsewhere.
 
+#![allow(unsafe_code)]
+
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::Command;

@@ -4,6 +4,8 @@
 //! Unlike a preloaded library, this works for any program, including a static one. Unlike `ptrace`,
 //! it does not slow down the calls that are not intercepted.
 
+#![allow(unsafe_code)]
+
 use std::path::PathBuf;
 
 /// A system call that a thread is about to make. The thread waits until the call is decided.

@@ -18,6 +18,7 @@
 
 pub mod clock;
 pub mod disk;
+#[allow(unsafe_code)]
 mod libc_overrides;
 pub mod network;
 pub mod sled;

@@ -1,5 +1,6 @@
 //! The memory of the process: its limit, and giving freed memory back to the system.
 
+#![allow(unsafe_code)]
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -1,5 +1,7 @@
 //! Measures allocations, in a test program whose global allocator is [`Recording`].
 
+#![allow(unsafe_code)]
+
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 

@@ -1,5 +1,7 @@
 //! A server never misjudges the state of its data directory (protocol S6).
 
+#![allow(unsafe_code)]
+
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -1,5 +1,7 @@
 //! File systems that a test mounts for itself.
 
+#![allow(unsafe_code)]
+
 use std::process::Command;
 
 use quorate_referee::internals::systems::disk;

@@ -3,6 +3,8 @@
 //! Each call is recorded just before the kernel executes it. `sync_file_range` is not recorded,
 //! because it makes nothing durable.
 
+#![allow(unsafe_code)]
+
 use std::collections::BTreeMap;
 use std::ffi::{CStr, OsStr};
 use std::fmt;

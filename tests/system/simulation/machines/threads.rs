@@ -2,6 +2,8 @@
 //! yields wherever a real thread would block. The node's disk code therefore runs unchanged, and
 //! can be killed between any two syncs.
 
+#![allow(unsafe_code)]
+
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
