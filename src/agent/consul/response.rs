@@ -41,7 +41,10 @@ impl ApiError {
     pub fn forbidden(reason: &impl Display) -> Self {
         Self::new(
             403,
-            format!("Permission denied: {reason}. Pass a Quorate access token as the Consul token"),
+            format!(
+                "Permission denied: {reason}. The Consul token has to be a Quorate access token \
+                 that allows this request"
+            ),
         )
     }
 

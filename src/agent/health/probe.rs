@@ -139,12 +139,17 @@ impl HealthProbe {
         ProbeResult { status, output: format!("{} {outcome}", self.target()) }
     }
 
-    /// Returns the target as a URL without a password.
+    /// Returns the target as a URL without a password, or a query that may contain one.
     fn target(&self) -> String {
         match self {
             Self::Http(probe) => {
-                let shown =
-                    |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..]);
+                let shown = |url: Url| {
+                    format!(
+                        "{}://{}",
+                        url.scheme(),
+                        &url[Position::BeforeHost..Position::AfterPath]
+                    )
+                };
                 probe.parse_url().map(shown).unwrap_or_default()
             }
             Self::Tcp(address) => format!("tcp://{address}"),

@@ -161,7 +161,7 @@ impl Requester {
             // The client may not be allowed to know the name of that service.
             Err(RegistrationError::Forbidden(_)) if registration.service.is_some() => {
                 let reason = "this service id or check id belongs to a registration that this \
-                              credential may not write";
+                              credential may not write, so a new one needs another id";
                 Err(RegistrationError::Forbidden(reason.to_owned()))
             }
             result => result,

@@ -190,13 +190,14 @@ impl Service {
     }
 
     /// Acknowledges a conflict record, for a client that may write its name. Returns false if there
-    /// is no such record.
+    /// is no such record that the client may read.
     pub fn acknowledge_conflict(
         &self,
         caller: &Principal,
         id: &RecordId,
     ) -> Result<Result<bool, FailureReason>, Forbidden> {
         caller.check_known()?;
+        caller.check_writer("acknowledge a conflict")?;
         if !caller.is_admin() {
             let records = match self.backends.cluster.conflicts(None, RECORDS_MAX) {
                 Ok(records) => records,
@@ -204,7 +205,8 @@ impl Service {
             };
             // Return early, because a record that arrived after this lookup would bypass the
             // permission check.
-            let Some(record) = records.iter().find(|record| record.id == *id) else {
+            let mut readable = records.iter().filter(|it| caller.may_read(it.name.as_str()));
+            let Some(record) = readable.find(|record| record.id == *id) else {
                 return Ok(Ok(false));
             };
             caller.check_write(record.name.as_str())?;

@@ -71,8 +71,8 @@ fn a_program_is_in_its_group_while_its_check_succeeds_consistently() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let health = HealthEndpoint::start(503);
-    let url = health.url("/health?deep=1");
-    let with_password = url.replace("//", "//me:p%40ss@");
+    let url = health.url("/health");
+    let with_password = url.replace("//", "//me:p%40ss@") + "?deep=1";
     let flags = [
         "--check",
         &with_password,

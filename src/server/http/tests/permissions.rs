@@ -69,7 +69,6 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
         (Method::POST, "/v1/cp/batch", batch("shared/x").as_str()),
         (Method::PUT, "/v1/faults", "{}"),
         (Method::DELETE, "/v1/faults", ""),
-        (Method::POST, "/v1/ap/conflicts/c1/ack", ""),
     ] {
         let response = send(&api, &team, method.clone(), path, body).await;
         assert_eq!(code(&response), (403, "forbidden"), "{method} {path}");
@@ -83,7 +82,12 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     );
     let admin = caller("root", &[], &[], true);
     assert_eq!(send(&api, &admin, Method::PUT, "/v1/faults", "{}").await.0, 200);
-    assert_eq!(send(&api, &admin, Method::POST, "/v1/ap/conflicts/c1/ack", "").await.0, 200);
+    // A 403 quotes the name of the record.
+    let reader = caller("reader", &[""], &["team/"], false);
+    for (caller, status) in [(team, 404), (reader, 403), (admin, 200)] {
+        let response = send(&api, &caller, Method::POST, "/v1/ap/conflicts/c1/ack", "").await;
+        assert_eq!(response.0, status);
+    }
 }
 
 #[tokio::test]

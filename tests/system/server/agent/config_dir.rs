@@ -203,14 +203,15 @@ fn a_machine_needs_no_access_token_that_reaches_another_teams_names() {
     for token in ["", &team.token, &neighbour.token] {
         for path in ["agent/checks", "health/node/m1"] {
             let checks = as_client(token, &format!("GET /v1/{path}?")).body;
-            assert!(checks.contains("disk") && !checks.contains("secret"), "{checks}");
+            assert!(checks.contains("disk") && !checks.contains("livez"), "{checks}");
         }
         for call in ["PUT /v1/agent/check/deregister/disk?", "PUT /v1/agent/maintenance?enable&"] {
             let advice = if token.is_empty() { "" } else { "--write-exact _node/m1" };
             assert_error(&as_client(token, call), 403, advice);
         }
     }
-    assert!(as_client(&machine.token, "GET /v1/agent/checks?").body.contains("secret"));
+    let checks = as_client(&machine.token, "GET /v1/agent/checks?").body;
+    assert!(checks.contains("livez") && !checks.contains("secret"), "{checks}");
     assert_eq!(as_client(&machine.token, "PUT /v1/agent/maintenance?enable&").status, 200);
     agent.wait_members("web", &[]);
 }
