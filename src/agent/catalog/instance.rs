@@ -131,3 +131,34 @@ impl Instance {
         wanted.iter().all(|wanted| self.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn any_metadata_gives_only_the_instances_that_it_fully_describes() {
+        let registered = |id| {
+            json!({ InstanceDetails::KEY: {
+                "id": id, "node": "n", "has_address": true, "checks": [],
+                "weights": Weights::default(), "of_a_later_release": 1,
+            }})
+        };
+        let mut shared = registered("b");
+        shared[SharedMember::KEY] = json!({"own_tags": 7, "others": [registered("a"), {}, 7]});
+        for (member, meta, expected) in [
+            ("alice", registered("a"), &[][..]),
+            ("[::1]:80", json!({"tags": [1, {}]}), &["[::1]:80"]),
+            ("host:80", json!({InstanceDetails::KEY: 7, SharedMember::KEY: []}), &["host:80"]),
+            ("host:0", json!({}), &[]),
+            ("host:0", registered("a"), &["a"]),
+            ("host:80", shared, &["a", "b"]),
+        ] {
+            let meta = meta.to_string().parse().unwrap();
+            let found = Instance::expand(&"web".parse().unwrap(), &member.parse().unwrap(), &meta);
+            assert_eq!(Vec::from_iter(found.iter().map(Instance::id)), expected, "{member}");
+        }
+    }
+}

@@ -357,3 +357,38 @@ fn setting_advice(key: &str) -> &'static str {
         _ => "",
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_service_is_kept_only_with_all_its_checks() {
+        let check = |ttl| json!({"id": "c", "service_id": "web", "ttl": ttl});
+        for (key, value, expected_checks, expected_reports) in [
+            ("check", check("1s"), &[1][..], 0),
+            ("check", check("soon"), &[], 2),
+            ("checks", json!([check("1s"), check("2s")]), &[], 2),
+            ("chek", check("1s"), &[], 2),
+            ("service", json!({"name": "web"}), &[0], 1),
+            ("services", json!([7]), &[0], 1),
+            ("node_meta", json!({"name": "web"}), &[0], 1),
+        ] {
+            let config = Config::default();
+            let mut files = DefinitionFiles::default();
+            files.read_setting("a.json", "service", json!([{"name": "web"}]), &config);
+            files.read_setting("b.json", key, value, &config);
+            files.reject_duplicates();
+            files.attach_checks();
+
+            let checks = files.definitions.iter().map(|definition| match &definition.body {
+                DefinitionBody::Service(_, checks) => checks.len(),
+                DefinitionBody::Check(..) => panic!("a check has lost its service: {files:?}"),
+            });
+            assert_eq!(Vec::from_iter(checks), expected_checks, "{files:?}");
+            assert_eq!(files.reports.len(), expected_reports, "{files:?}");
+        }
+    }
+}

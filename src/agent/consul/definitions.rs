@@ -284,3 +284,59 @@ fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
 fn invalid_check(reason: String) -> ApiError {
     ApiError::bad(format!("Invalid check: {reason}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Reads the service `web` with these further fields.
+    fn read(mut body: Value) -> Result<(ServiceDefinition, Vec<LocalCheck>), String> {
+        body["Name"] = "web".into();
+        let fields = BodyFields::parse(body.to_string().as_bytes()).unwrap();
+        read_service(fields, DefinitionSource::Request, &Config::default())
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn checks_are_numbered_as_in_consul_and_empty_fields_are_ignored() {
+        let ttl = json!({"t_t_l": 5_000_000_000_u64, "Args": [], "Interval": "0s"});
+        for (body, expected) in [
+            (json!({"Check": {"TTL": ""}, "Connect": {"Native": false}}), &[][..]),
+            (json!({"check": ttl}), &["service:web"]),
+            (json!({"ID": "a", "Check": ttl, "Checks": [ttl]}), &["service:a:1", "service:a:2"]),
+        ] {
+            let (_, checks) = read(body).unwrap();
+            assert_eq!(Vec::from_iter(checks.iter().map(LocalCheck::id)), expected);
+        }
+    }
+
+    #[test]
+    fn an_invalid_definition_is_rejected_with_its_reason() {
+        let pairs = BTreeMap::from_iter((0..=META_PAIRS_MAX).map(|key| (key, "")));
+        for (body, reason) in [
+            (json!({"ID": "i".repeat(ID_LEN_MAX + 1)}), "at most 1024 bytes"),
+            (json!({"Address": "0.0.0.0"}), "other machines can connect to"),
+            (json!({"Address": "host:80"}), "without a scheme or a port"),
+            (json!({"Port": 65_536}), "Invalid Port"),
+            (json!({"Meta": pairs}), "at most 64 pairs"),
+            (json!({"Meta": {"a b": ""}}), "letters, digits"),
+            (json!({"Meta": {"consul-registration": ""}}), "is reserved"),
+            (json!({"Meta": {"a": "v".repeat(META_VALUE_LEN_MAX + 1)}}), "at most 512 bytes"),
+            (json!({"Weights": {"Warning": 1}}), "at least 1"),
+            (json!({"TaggedAddresses": {"lan": {"Host": "h"}}}), "check its spelling"),
+            (json!({"Connect": {"SidecarService": {}}}), "no service mesh"),
+            (json!({"Check": {"Args": ["true"]}}), "never runs a command"),
+            (json!({"Check": {"CheckID": "serfHealth"}}), "is reserved"),
+            (json!({"Check": {"Status": "fine"}}), "Invalid check status"),
+            (json!({"Check": {"TTL": -1}}), "invalid duration"),
+            (json!({"Check": {"TTL": "1s", "TCP": ":80"}}), "either a TTL"),
+            (json!({"Check": {"HTTP": "ftp://host", "Interval": "1s"}}), "Invalid check"),
+            (json!({"Check": {"FailuresBeforeWarning": 1}}), "must not exceed"),
+        ] {
+            let error = read(body).unwrap_err();
+            assert!(error.contains(reason), "{error} lacks {reason:?}");
+        }
+    }
+}

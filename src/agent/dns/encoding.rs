@@ -56,3 +56,42 @@ fn encode(response: &Message, limit: u16) -> Option<(Vec<u8>, bool)> {
     let is_whole = !Header::read(&mut BinDecoder::new(&bytes)).ok()?.metadata.truncation;
     Some((bytes, is_whole))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use hickory_proto::op::OpCode;
+    use hickory_proto::rr::{Name, Record};
+
+    use super::*;
+
+    fn fitted(answers: u8, additionals: u8, limit: u16) -> Message {
+        let record =
+            |last| Record::from_rdata(Name::root(), 1, IpAddr::from([10, 0, 0, last]).into());
+        let mut response = Message::response(1, OpCode::Query);
+        response.answers.extend((0..answers).map(record));
+        response.additionals.extend((0..additionals).map(record));
+        let bytes = fit(response, limit).unwrap();
+        assert!(bytes.len() <= limit.into());
+        Message::from_vec(&bytes).unwrap()
+    }
+
+    #[test]
+    fn additional_records_are_dropped_without_truncation() {
+        let response = fitted(3, 200, PLAIN_LEN_MAX);
+        assert_eq!((response.answers.len(), response.additionals.len()), (3, 0));
+        assert!(!response.metadata.truncation);
+    }
+
+    #[test]
+    fn a_subset_of_addresses_is_either_stable_and_marked_or_never_cached() {
+        let large = fitted(200, 0, 1_232);
+        assert!(large.metadata.truncation);
+        assert_eq!(large.answers, fitted(200, 0, 1_232).answers);
+
+        let plain = fitted(200, 0, PLAIN_LEN_MAX);
+        assert!(!plain.metadata.truncation);
+        assert_eq!(plain.answers.iter().map(|record| record.ttl).max(), Some(0));
+    }
+}
