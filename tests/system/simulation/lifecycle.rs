@@ -451,7 +451,9 @@ impl Operator {
                 if !self.removes_dead_voters
                     && let Some(dead) = dead.filter(is_gone)
                 {
-                    let client = self.nodes.client_of(&[self.nodes.url(*id)], Mode::Cp);
+                    // A learner cannot take over, so the leader has to be among the endpoints.
+                    let urls = Vec::from_iter(self.servers.iter().map(|id| self.nodes.url(*id)));
+                    let client = self.nodes.client_of(&urls, Mode::Cp);
                     let _ = client.call(Call::remove_node(dead)).await;
                 }
                 response.status == 200

@@ -1,13 +1,12 @@
 //! Leadership transfers and membership changes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use quorate_api::{Code, NodeId, Role};
-use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
+use quorate_client::{Call, CallOptions, Cause, CommandError};
 use tokio::time::sleep;
 
 use super::Cluster;
@@ -76,14 +75,15 @@ impl Cluster {
     /// Removes the member at a node from the cluster.
     pub(super) async fn remove_member(&self, node: NodeId) -> anyhow::Result<()> {
         let member = self.node(node)?.member_id();
-        let others = self
-            .running_except(node)
-            .map(|other| other.caller.clone())
-            .collect::<Vec<Arc<ServerClient>>>();
+        // The leader comes first, because a removal at another server would move the leadership.
+        let leader = self.cp_leader().await;
+        let mut others = Vec::from_iter(self.running_except(node));
+        others.sort_by_key(|other| Some(other.number) != leader);
         ensure!(!others.is_empty(), "no other server is running");
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
             match other
+                .caller
                 .call(Call::remove_node(member), &CallOptions::with_timeout(REQUEST_TIMEOUT))
                 .await
             {

@@ -18,7 +18,7 @@ use crate::systems::{TestEnvironment, lock};
 /// A node. It keeps its addresses, disk and clock when its cluster member is replaced.
 pub(super) struct Node {
     /// The referee's number of the node: 1, 2, …
-    number: NodeId,
+    pub number: NodeId,
     pub http: SocketAddr,
     peer: SocketAddr,
     /// The id of the current member. The first members are numbered in the order of the seeds.
