@@ -1,6 +1,6 @@
 //! Checks the limit on threads before a server or an agent starts.
 //!
-//! Without this check, the effect of a low limit depends on which thread is refused: tokio waits
+//! Without this check, the effect of a low limit depends on which thread hits it: tokio waits
 //! for it in silence, sled reports an unusable directory, and the log cannot report anything.
 
 use std::sync::RwLock;
