@@ -1,4 +1,4 @@
-"""The helpers that the benchmarks in Python share. They need tests/acceptance/integrations in `sys.path`."""
+"""The helpers that the benchmarks in Python share. They need tests/helpers/python in `sys.path`."""
 
 import resource
 import sys
