@@ -10,6 +10,8 @@ import subprocess
 import time
 from dataclasses import dataclass
 
+from harness import Process
+
 # The functions of mimalloc that Rust calls. Growing a block counts as an allocation.
 ALLOCATOR = re.compile(r"mi_(malloc|zalloc|realloc)(_aligned)?")
 DUMP_SECONDS_MAX = 60
@@ -96,13 +98,13 @@ def copy_profile(profile, destination):
     destination.write_text(profile.read_text().replace("\ncalls=0 ", "\ncalls=1 "))
 
 
-class Process:
-    """A process under callgrind, with a directory for its data, its log and its profiles."""
+class ProfiledProcess(Process):
+    """A process under callgrind, with a directory for its log and its profiles."""
 
-    def __init__(self, command, directory):
+    def __init__(self, box, name, command):
+        directory = box.dir / name
         directory.mkdir()
         self.directory = directory
-        self.log = directory / "log"
         self.vgdb_prefix = f"--vgdb-prefix={directory}/vgdb"
         self.dumps = 0
         self.dumped_at = time.monotonic()
@@ -110,26 +112,16 @@ class Process:
         valgrind = ["valgrind", "--tool=callgrind", "--callgrind-out-file=profile", "--compress-strings=no"]
         # With several workers, the cost of stealing tasks would depend on the machine and its load.
         environment = {"PATH": os.environ["PATH"], "TOKIO_WORKER_THREADS": "1", "GLIBC_TUNABLES": GLIBC_TUNABLES}
-        with self.log.open("w") as log:
-            self.child = subprocess.Popen(
-                [*valgrind, "--fair-sched=yes", self.vgdb_prefix, *command],
-                cwd=directory,
-                env=environment,
-                stdout=log,
-                stderr=log,
-                preexec_fn=prepare_child,
-            )
+        command = [*valgrind, "--fair-sched=yes", self.vgdb_prefix, *command]
+        super().__init__(command, directory / "log", cwd=directory, env=environment, preexec_fn=prepare_child)
+        box.callback(self.kill)
 
     def dump(self):
         """Writes a profile of the work since the last dump. Returns its path and its duration."""
-        command = ["vgdb", self.vgdb_prefix, "--max-invoke-ms=10", f"--pid={self.child.pid}", "dump"]
+        command = ["vgdb", self.vgdb_prefix, "--max-invoke-ms=10", f"--pid={self.pid}", "dump"]
         subprocess.run(command, check=True, capture_output=True, timeout=DUMP_SECONDS_MAX)
         self.dumps += 1
 
         began = self.dumped_at
         self.dumped_at = time.monotonic()
         return self.directory / f"profile.{self.dumps}", self.dumped_at - began
-
-    def close(self):
-        self.child.kill()
-        self.child.wait()

@@ -1,6 +1,10 @@
 """Tests of the client. Most need a cluster: the endpoints of `quorate dev` in QUORATE_ENDPOINTS."""
 
 import faulthandler
+import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/helpers/python"))
 
 
 def restart_watchdog():

@@ -6,16 +6,15 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 import unittest
 import urllib.request
 import uuid
 from concurrent.futures import Future
-from pathlib import Path
 
 import quorate
+from harness import Cluster, Sandbox
 
 from . import restart_watchdog
 
@@ -105,66 +104,13 @@ class ClusterTest(WaitingTest):
             )
 
 
-def reserve_port():
-    """Returns a socket that keeps other programs from being assigned its port.
-
-    A server can still listen on that port, because this socket does not listen, and both set
-    SO_REUSEADDR. Without a reservation, the port could be taken while its server is not running.
-    """
-    reserved = socket.socket()
-    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reserved.bind(("127.0.0.1", 0))
-    return reserved
-
-
-class Nodes:
-    """Servers that a test may kill, pause and restart. They exit with this process."""
-
-    def __init__(self, count):
-        if "QUORATE_PROGRAM" not in os.environ:
-            raise unittest.SkipTest("QUORATE_PROGRAM is not set")
-        self._reservations = [reserve_port() for _ in range(2 * count)]
-        places = [f"127.0.0.1:{reserved.getsockname()[1]}" for reserved in self._reservations]
-        self._http, self._peers = places[:count], places[count:]
-        self._data = tempfile.TemporaryDirectory()
-        self.urls = [f"http://{place}" for place in self._http]
-        self.processes = {}
-
-    def start(self):
-        """Starts the stopped servers, and waits until all servers are ready."""
-        for at in set(range(len(self.urls))) - set(self.processes):
-            command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
-            command += ["--http", self._http[at], "--peer", self._peers[at]]
-            command += ["--seeds", ",".join(self._peers), "--data", f"{self._data.name}/{at}"]
-            command += ["--bootstrap-expect", str(len(self._peers))]
-            command += ["--enable-faults", "--found-after-ms", "0"]
-            with self._log(at).open("a") as log:
-                self.processes[at] = subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=log, stderr=log
-                )
-        try:
-            for url in self.urls:
-                quorate.Client(url, mode="ap", timeout=SOON).whereis("any")
-        except quorate.Error as error:
-            logs = "\n".join(self._log(at).read_text() for at in self.processes)
-            raise AssertionError(f"the servers did not start. Their logs:\n{logs}") from error
-
-    def _log(self, at):
-        return Path(self._data.name) / f"{at}.log"
-
-    def kill(self, *which):
-        """Kills these servers, or all."""
-        processes = [self.processes.pop(at) for at in which or [*self.processes]]
-        for process in processes:
-            process.kill()
-        for process in processes:
-            process.communicate()
-
-    def close(self):
-        self.kill()
-        self._data.cleanup()
-        for reserved in self._reservations:
-            reserved.close()
+def start_cluster(add_cleanup, count):
+    """Returns servers that a test may kill, pause and restart."""
+    if "QUORATE_PROGRAM" not in os.environ:
+        raise unittest.SkipTest("QUORATE_PROGRAM is not set")
+    box = Sandbox()
+    add_cleanup(box.close)
+    return Cluster(box, count)
 
 
 class Server:

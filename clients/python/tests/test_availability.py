@@ -9,7 +9,7 @@ import quorate
 from quorate.connection import Request
 from quorate.entry import member_path
 
-from .servers import SOON, ClusterTest, Nodes, Server
+from .servers import SOON, ClusterTest, Server, start_cluster
 from .test_failover import is_silent
 
 TTL = 4
@@ -24,8 +24,7 @@ class AvailabilityTest(ClusterTest):
 
     @classmethod
     def setUpClass(cls):
-        cls.nodes = Nodes(3)
-        cls.addClassCleanup(cls.nodes.close)
+        cls.nodes = start_cluster(cls.addClassCleanup, 3)
 
     def endpoints(self):
         self.nodes.start()
@@ -139,12 +138,12 @@ class AvailabilityTest(ClusterTest):
             self.client("ap", urls).election(self.name, "contender").try_now()
 
     def test_clients_leave_a_server_that_dies(self):
-        self.leave_first_server(lambda: self.nodes.kill(0))
+        self.leave_first_server(lambda: self.nodes.kill(1))
 
     def test_clients_leave_a_server_that_hangs(self):
-        process = self.nodes.processes[0]
-        self.addCleanup(process.send_signal, signal.SIGCONT)
-        self.leave_first_server(lambda: process.send_signal(signal.SIGSTOP))
+        process = self.nodes.processes[1]
+        self.addCleanup(process.signal, signal.SIGCONT)
+        self.leave_first_server(lambda: process.signal(signal.SIGSTOP))
 
     def leave_first_server(self, harm):
         self.wait_until_sure(0, 1, 2)

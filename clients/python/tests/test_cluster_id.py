@@ -4,14 +4,12 @@ import urllib.request
 
 import quorate
 
-from .servers import SOON, ClusterTest, Nodes
+from .servers import SOON, ClusterTest, start_cluster
 
 
 class ClusterIdTest(ClusterTest):
     def test_a_client_fails_over_from_a_server_of_another_cluster(self):
-        other = Nodes(1)
-        self.addCleanup(other.close)
-        other.start()
+        other = start_cluster(self.addCleanup, 1)
         with urllib.request.urlopen(f"{self.urls[0]}/livez") as response:
             cluster_id = response.headers["Quorate-Cluster-Id"]
 

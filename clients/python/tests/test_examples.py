@@ -3,16 +3,14 @@
 import re
 from pathlib import Path
 
-from .servers import SOON, ClusterTest, Nodes
+from .servers import SOON, ClusterTest, start_cluster
 
 DOCS = Path(__file__).parents[3] / "docs"
 
 
 class ExamplesTest(ClusterTest):
     def endpoints(self):
-        nodes = self.closing(Nodes(1))
-        nodes.start()
-        return nodes.urls
+        return start_cluster(self.addCleanup, 1).urls
 
     def test_each_example_hands_over_on_sigterm(self):
         for page in ["clients/python.md", "guides/recipes.md"]:

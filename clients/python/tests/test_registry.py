@@ -1,10 +1,7 @@
 """Names, groups and watches on a real cluster."""
 
 import json
-import os
-import socket
-import subprocess
-import tempfile
+import shutil
 import threading
 import time
 import urllib.request
@@ -12,7 +9,7 @@ import urllib.request
 import quorate
 from quorate.connection import Request
 
-from .servers import SOON, ClusterTest, Proxy
+from .servers import SOON, ClusterTest, Proxy, start_cluster
 
 
 class RegistryTest(ClusterTest):
@@ -142,12 +139,9 @@ class RegistryTest(ClusterTest):
             client.register(self.name, "a", meta=entry.meta)
 
     def test_a_group_view_is_correct_after_its_cluster_is_recreated(self):
-        if "QUORATE_PROGRAM" not in os.environ:
-            self.skipTest("QUORATE_PROGRAM is not set")
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            http = f"127.0.0.1:{listener.getsockname()[1]}"
-        client = quorate.Client(http, timeout=SOON)
-        proxy = Proxy(http)
+        cluster = start_cluster(self.addCleanup, 1)
+        client = quorate.Client(cluster.urls, timeout=SOON)
+        proxy = Proxy(cluster.url(1))
         self.addCleanup(proxy.cut)
         seen = quorate.Client(proxy.url, timeout=SOON).group("web").watch()
         timer = threading.Timer(2 * SOON, seen.close)
@@ -156,15 +150,13 @@ class RegistryTest(ClusterTest):
         # The second cluster is ahead of the watch, and the third one is behind.
         for members in [["a", "b"], ["c", "d", "e", "f"], ["g"]]:
             proxy.accepts = False
-            with tempfile.TemporaryDirectory() as data:
-                command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
-                command += ["--http", http, "--peer", "127.0.0.1:0", "--data", data]
-                quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-                with subprocess.Popen(command, stdin=subprocess.PIPE, **quiet):
-                    for member in members:
-                        client.call(Request("PUT", f"groups/web/members/{member}"), bool)
-                    proxy.accepts = True
-                    self.assertEqual([entry.member for entry in next(seen)], members)
+            cluster.kill()
+            shutil.rmtree(cluster.data_dir(1))
+            cluster.start()
+            for member in members:
+                client.call(Request("PUT", f"groups/web/members/{member}"), bool)
+            proxy.accepts = True
+            self.assertEqual([entry.member for entry in next(seen)], members)
 
     def test_a_candidate_can_stop_waiting(self):
         election = self.client().election(self.name, owner="a")

@@ -10,7 +10,7 @@ from quorate.connection import Request
 from quorate.election import RETURN_MAX
 from quorate.entry import member_path, name_path
 
-from .servers import SOON, ClusterTest, Nodes, Server
+from .servers import SOON, ClusterTest, Server, start_cluster
 from .test_failover import is_silent
 
 #: Longer than any test waits, so that lease expiry cannot make a test pass.
@@ -20,8 +20,7 @@ LONG = 120
 class StoppingTest(ClusterTest):
     @classmethod
     def setUpClass(cls):
-        cls.nodes = Nodes(3)
-        cls.addClassCleanup(cls.nodes.close)
+        cls.nodes = start_cluster(cls.addClassCleanup, 3)
 
     def endpoints(self):
         self.nodes.start()
@@ -183,9 +182,7 @@ class StoppingTest(ClusterTest):
 
 class CandidateTest(ClusterTest):
     def endpoints(self):
-        self.nodes = Nodes(1)
-        self.addCleanup(self.nodes.close)
-        self.nodes.start()
+        self.nodes = start_cluster(self.addCleanup, 1)
         return self.nodes.urls
 
     def test_the_holder_gets_a_new_grace_period_after_each_restart_of_all_servers(self):

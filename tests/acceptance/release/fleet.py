@@ -23,7 +23,7 @@ class Agent:
 
     def __init__(self, test, program, name, mode, urls):
         flags = ["--endpoints", urls, "--mode", mode, "--node-name", name, "--dns", "off", "--consul", "127.0.0.1:0"]
-        environment = {"XDG_STATE_HOME": test.dir / name, "RUST_LOG": "error"}
+        environment = {"XDG_STATE_HOME": test.box.dir / name, "RUST_LOG": "error"}
         process = test.enterContext(running(program, "agent", *flags, stdout=subprocess.PIPE, env=environment))
         self.name = name
         self.url = "http://" + json.loads(process.stdout.readline())["consul"]

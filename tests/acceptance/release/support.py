@@ -9,8 +9,7 @@ import time
 from pathlib import Path
 
 import quorate
-
-ROOT = Path(__file__).resolve().parents[3]
+from harness import ROOT
 
 
 def release_file(pattern):

@@ -11,7 +11,8 @@ import unittest
 from pathlib import Path
 
 from kubernetes import Kubernetes, kubectl
-from support import PROGRAM, ROOT, Load, documented_commands, release_file, run, until
+from harness import ROOT
+from support import PROGRAM, Load, documented_commands, release_file, run, until
 
 PODS = ("--selector", "app.kubernetes.io/name=quorate")
 IN_POD = ("exec", "--stdin", "statefulset/quorate", "--", "/quorate")

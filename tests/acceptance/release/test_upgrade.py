@@ -5,86 +5,75 @@ The nodes are in different regions. All clients and agents are those of the prev
 
 import json
 import os
-import subprocess
 import sys
-import tempfile
-import unittest
 import urllib.request
 from pathlib import Path
 
-from fleet import Agent, Fleet, running
+from fleet import Agent, Fleet
+from harness import Cluster, ProgramTest
 from support import PROGRAM, Load, run, until
 
 PREVIOUS = [os.environ["QUORATE_PREVIOUS"], "serve"]
 CURRENT = [PROGRAM, "serve"]
 NEXT = [os.environ["QUORATE_NEXT"], "serve", "--next-version"]
-NODES = (1, 2, 3)
-URLS = {node: f"http://127.0.0.1:740{node}" for node in NODES}
-ALL_URLS = ",".join(URLS.values())
 ROUND_TRIP = 0.150
 
 
-class Upgrade(unittest.TestCase):
-    def setUp(self):
-        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        routes = [f"760{node}:750{node}" for node in NODES]
-        self.enterContext(running(sys.executable, "latency.py", str(ROUND_TRIP / 2), *routes))
-        self.processes = {}
-        self.addCleanup(lambda: [self.stop(node) for node in list(self.processes)])
+class Regions(Cluster):
+    """Three nodes with a delay between them. A node runs the `program` that is set when it starts."""
 
-    def flags(self, node):
-        flags = ["--name", f"node-{node}", "--data", self.dir / str(node), "--memory", "256MiB"]
-        flags += ["--http", f"127.0.0.1:740{node}", "--peer", f"127.0.0.1:750{node}"]
-        flags += ["--advertise-peer", f"127.0.0.1:760{node}"]
-        return flags + ["--seeds", ",".join(f"127.0.0.1:760{seed}" for seed in NODES)]
+    def __init__(self, box, program):
+        self.program = program
+        super().__init__(box, flags=["--memory", "256MiB"])
 
-    def start(self, node, program):
+    def advertise(self, peers):
+        ports = [self._box.port() for _ in peers]
+        routes = [f"{port}:{peer.split(':')[1]}" for port, peer in zip(ports, peers)]
+        self._box.start(sys.executable, Path(__file__).with_name("latency.py"), ROUND_TRIP / 2, *routes)
+        return [f"127.0.0.1:{port}" for port in ports]
+
+    def spawn(self, node):
         detail = "info,openraft=off,quorate_server::raft::table=debug,quorate_gossip::core=debug"
-        with open(self.dir / f"{node}.log", "a") as log:
-            self.processes[node] = subprocess.Popen(
-                program + self.flags(node), stdout=log, stderr=log, env={"RUST_LOG": detail}
-            )
+        return self._box.start(*self.program, *self.flags(node), env={"RUST_LOG": detail})
 
-    def stop(self, node):
-        process = self.processes.pop(node)
-        process.terminate()
-        self.assertEqual(process.wait(), 0, self.logs())
+
+class Upgrade(ProgramTest):
+    def start(self, node, program):
+        self.nodes.program = program
+        self.nodes.launch(node)
+        address = self.nodes.url(node).removeprefix("http://")
+        run(PROGRAM, "health", "--http", address, "--ready", "--wait", 60)
 
     def logs(self):
-        return "".join(log.read_text() for log in sorted(self.dir.glob("*.log")))
+        return "".join(process.output() for process in self.box.processes)
 
-    def wait_ready(self, node):
-        run(PROGRAM, "health", "--http", f"127.0.0.1:740{node}", "--ready", "--wait", 60)
+    def cluster(self, *command, check=True):
+        return run(PROGRAM, "cluster", *command, "--endpoints", self.nodes.url(1), check=check)
 
-    def cluster(self, *command, node=1, check=True):
-        return run(PROGRAM, "cluster", *command, "--endpoints", URLS[node], check=check)
-
-    def status(self, node=1):
+    def status(self, node):
         # Standard error names the servers of the previous release that are not among the endpoints.
-        command = [PROGRAM, "cluster", "--json", "--endpoints", URLS[node]]
-        return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+        return json.loads(self.box.run(PROGRAM, "cluster", "--json", "--endpoints", self.nodes.url(node)).stdout)
 
     def check(self):
         self.load.check()
         self.fleet.check()
 
     def stop_when_safe(self, node):
-        question = [PROGRAM, "cluster", "can-stop", f"node-{node}", "--endpoints", ALL_URLS]
+        question = [PROGRAM, "cluster", "can-stop", f"node-{node}", "--endpoints", self.endpoints]
         until(f"node {node} can stop", lambda: run(*question))
-        self.stop(node)
+        self.assertEqual(self.nodes.processes.pop(node).stop(), 0)
 
     def restart(self, nodes, program):
         """Follows docs/operations/upgrades.md, without any pause in which the nodes could catch up."""
         for node in nodes:
             self.stop_when_safe(node)
             self.start(node, program)
-            self.wait_ready(node)
         self.check()
 
     def restart_far_behind(self, node, program):
         """Restarts a node that then needs a snapshot, and the state of `ap`, from the other release."""
         self.stop_when_safe(node)
-        other = URLS[node % 3 + 1]
+        other = self.nodes.url(node % 3 + 1)
         # Write more than the `cp` log and the `ap` history retain.
         for mode, batches in (("cp", 130), ("ap", 15)):
             for batch in range(batches):
@@ -92,22 +81,18 @@ class Upgrade(unittest.TestCase):
                 commands = [{"register": {"name": f"long/{at}", "owner": "o", "meta": meta}} for at in range(50)]
                 body = json.dumps({"commands": commands}).encode()
                 until("a batch is accepted", lambda: urllib.request.urlopen(f"{other}/v1/{mode}/batch", body).read())
-        covered = min(self.status(peer)["cp"]["snapshot"] for peer in self.processes)
+        covered = min(self.status(peer)["cp"]["snapshot"] for peer in self.nodes.processes)
         self.start(node, program)
-        self.wait_ready(node)
         self.assertGreaterEqual(self.status(node)["cp"]["snapshot"] or 0, covered)
         wanted = 50 + len(self.load.acknowledged["ap"])
         until("ap agrees", lambda: self.status(node)["ap"]["names"] >= wanted)
         self.check()
 
     def start_under_load(self, program):
-        for node in NODES:
-            self.start(node, program)
-        for node in NODES:
-            self.wait_ready(node)
-        self.fleet = Fleet(self, PREVIOUS[0], list(URLS.values()))
-        self.load = Load({"cp": ALL_URLS, "ap": ALL_URLS}, ttl=10, writers=4)
-        # The next test uses the same ports, so no lease of this one may survive.
+        self.nodes = Regions(self.box, program)
+        self.endpoints = ",".join(self.nodes.urls)
+        self.fleet = Fleet(self, PREVIOUS[0], self.nodes.urls)
+        self.load = Load({"cp": self.endpoints, "ap": self.endpoints}, ttl=10, writers=4)
         for lease in self.load.leases.values():
             self.addCleanup(lease.close)
         self.addCleanup(self.load.stop)
@@ -118,7 +103,7 @@ class Upgrade(unittest.TestCase):
             self.restart_far_behind(1, program)
             self.assertRegex(self.cluster("upgrade", check=False), upgrade_response)
             self.restart([2, 3], program)
-        self.restart(NODES, new)
+        self.restart(self.nodes.ids, new)
 
     def raise_version(self, old, new, version):
         """Raises the cluster version, after which the old program must not start."""
@@ -126,10 +111,10 @@ class Upgrade(unittest.TestCase):
         self.assertRegex(self.cluster("upgrade"), rf"\Athe cluster .*version {version}")
         self.check()
         self.stop_when_safe(3)
-        error = run(*old, *self.flags(3), check=False, timeout=10)
-        self.assertRegex(error, rf"\Aquorate: .* version {version}, .* start a newer release\n\Z")
+        rejected = self.box.start(*old, *self.nodes.flags(3))
+        self.assertNotEqual(rejected.popen.wait(10), 0)
+        self.assertRegex(rejected.output(), rf"\Aquorate: .* version {version}, .* start a newer release\n\Z")
         self.start(3, new)
-        self.wait_ready(3)
         self.check()
 
     def tearDown(self):
@@ -137,11 +122,11 @@ class Upgrade(unittest.TestCase):
 
     def test_from_the_previous_release(self):
         self.start_under_load(PREVIOUS)
-        self.assertIn("mode: cp", run(PROGRAM, "whereis", "held", "--endpoints", ALL_URLS))
+        self.assertIn("mode: cp", run(PROGRAM, "whereis", "held", "--endpoints", self.endpoints))
         self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "node_unfit.* version above 2")
         self.raise_version(PREVIOUS, CURRENT, 3)
 
-        agent = Agent(self, PROGRAM, "upgraded", "cp", ALL_URLS)
+        agent = Agent(self, PROGRAM, "upgraded", "cp", self.endpoints)
         agent.register(Name="api", ID="new", Address="10.0.0.9", Port=80)
         until("an old agent lists a new agent's service", lambda: self.fleet.agents[0].instances("api") == {"new"})
         self.check()

@@ -263,9 +263,18 @@ class Cluster:
         self.ids = list(range(1, count + 1))
         self.urls = [f"http://127.0.0.1:{box.port()}" for _ in self.ids]
         self._peers = [f"127.0.0.1:{box.port()}" for _ in self.ids]
+        self._seeds = self.advertise(self._peers)
         self._data = tempfile.mkdtemp(dir=box.dir)
         self.processes = {}
         self.start()
+
+    def advertise(self, peers):
+        """Returns the addresses at which the nodes reach each other. A subclass can add proxies."""
+        return peers
+
+    def spawn(self, node):
+        """Returns a new process of a node. A subclass can run another program."""
+        return self._box.start("quorate", "serve", *self.flags(node))
 
     def url(self, node):
         return self.urls[node - 1]
@@ -278,18 +287,23 @@ class Cluster:
         nodes = nodes or [node for node in self.ids if node not in self.processes]
         for node in nodes:
             self.launch(node)
-        for node in nodes:
-            until(f"node {node} serves", lambda: http(f"{self.url(node)}/readyz").status == 200)
+        try:
+            for node in nodes:
+                until(f"node {node} serves", lambda: http(f"{self.url(node)}/readyz").status == 200)
+        except AssertionError as error:
+            logs = "\n".join(process.output()[-5000:] for process in self.processes.values())
+            raise AssertionError(f"{error}. The logs end with:\n{logs}") from None
 
     def launch(self, node):
         """Starts a node without waiting for it."""
-        seeds = ",".join(self._peers)
-        flags = ["--name", f"node-{node}", "--seeds", seeds, "--data", self.data_dir(node)]
+        self.processes[node] = self.spawn(node)
+
+    def flags(self, node):
+        flags = ["--name", f"node-{node}", "--data", self.data_dir(node)]
         flags += ["--http", self.url(node).removeprefix("http://")]
-        flags += ["--peer", self._peers[node - 1], "--found-after-ms", 0]
-        flags += ["--bootstrap-expect", len(self._peers)]
-        flags += ["--enable-faults", "--exit-with-stdin", *self._flags]
-        self.processes[node] = self._box.start("quorate", "serve", *flags)
+        flags += ["--peer", self._peers[node - 1], "--advertise-peer", self._seeds[node - 1]]
+        flags += ["--seeds", ",".join(self._seeds), "--bootstrap-expect", len(self._seeds)]
+        return flags + ["--found-after-ms", 0, "--enable-faults", "--exit-with-stdin", *self._flags]
 
     def kill(self, *nodes):
         """Kills the given nodes, or all nodes by default."""
