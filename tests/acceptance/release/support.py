@@ -1,5 +1,6 @@
 """Helpers for the release tests: artifacts, commands, and a workload with leases in both modes."""
 
+import contextlib
 import itertools
 import os
 import re
@@ -82,6 +83,21 @@ class Load:
         for mode, names in self.acknowledged.items():
             wanted = len(names) + 10
             until(f"{mode} accepts writes", lambda: len(names) >= wanted)
+
+    @contextlib.contextmanager
+    def excusing_latest_ap_writes(self):
+        """Wraps a crash, which may lose the `ap` writes that no peer has received yet (protocol A8).
+
+        A write that is a second older than the crash must survive it.
+        """
+        names = self.acknowledged["ap"]
+        replicated = set(names)
+        time.sleep(1)
+        yield
+        # The writers may not have read the dead server's last responses yet.
+        wanted = len(names) + 10
+        until("ap accepts writes", lambda: len(names) >= wanted)
+        names.intersection_update(replicated)
 
     def check_written(self, mode):
         """Fails unless the registry has every name that it has acknowledged so far."""

@@ -58,9 +58,12 @@ class Upgrade(ProgramTest):
         self.load.check()
         self.fleet.check()
 
-    def stop_when_safe(self, node):
+    def wait_until_spare(self, node):
         question = [PROGRAM, "cluster", "can-stop", f"node-{node}", "--endpoints", self.endpoints]
         until(f"node {node} can stop", lambda: run(*question))
+
+    def stop_when_safe(self, node):
+        self.wait_until_spare(node)
         self.assertEqual(self.nodes.processes.pop(node).stop(), 0)
 
     def restart(self, nodes, program):
@@ -68,6 +71,15 @@ class Upgrade(ProgramTest):
         for node in nodes:
             self.stop_when_safe(node)
             self.start(node, program)
+        self.check()
+
+    def restart_after_crash(self, node, program):
+        """Kills a node while it leads. The other release then has to recover from its files."""
+        self.wait_until_spare(node)
+        self.cluster("transfer", f"node-{node}")
+        with self.load.excusing_latest_ap_writes():
+            self.nodes.kill(node)
+        self.start(node, program)
         self.check()
 
     def restart_far_behind(self, node, program):
@@ -102,7 +114,8 @@ class Upgrade(ProgramTest):
         for program in (new, old):
             self.restart_far_behind(1, program)
             self.assertRegex(self.cluster("upgrade", check=False), upgrade_response)
-            self.restart([2, 3], program)
+            self.restart_after_crash(2, program)
+            self.restart([3], program)
         self.restart(self.nodes.ids, new)
 
     def raise_version(self, old, new, version):
