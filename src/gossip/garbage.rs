@@ -26,10 +26,8 @@ const LEASES_MAX: usize = 10_000;
 const SCAN_LEN_MAX: usize = 20_000;
 /// The time allowed for the last messages of a stopped incarnation to arrive.
 const CLOSE_AFTER_MS: u64 = 10_000;
-/// The list of closed incarnations is republished when it has grown by at least this many.
-const CLOSE_LEN_MIN: usize = 8;
 /// A revision is shortened when it has this many more incarnations than the cluster has members.
-const REVISION_EXCESS_MAX: usize = 24;
+const REVISION_EXCESS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub struct GarbageCollector {
@@ -162,9 +160,6 @@ impl GarbageCollector {
             .iter()
             .filter(|(incarnation, _)| contacts.has_ended(*incarnation))
             .collect::<VersionVector>();
-        let listed = replica.map.closed.last_in(&replica.map.version).map_or(0, VersionVector::len);
-        let needs_list = contacts.is_lowest_in_reach()
-            && (listed + CLOSE_LEN_MIN..=CLOSED_INCARNATIONS_MAX).contains(&ended.len());
         if let Some(ClosingIncarnations { awaited, .. }) =
             self.incarnations.take_if(|incarnations| {
                 incarnations.ended == ended
@@ -175,17 +170,13 @@ impl GarbageCollector {
                 .into_iter()
                 .filter(|id| contacts.has_ended(id.incarnation))
                 .for_each(|id| replica.stop_waiting(id));
-            if needs_list {
-                let stamp = replica.next_stamp(now);
-                replica.commit(Operation::CloseRuns { stamp, incarnations: ended.into() });
-            }
         } else if self.incarnations.as_ref().is_none_or(|incarnations| incarnations.ended != ended)
         {
             let awaited = replica
                 .awaited()
                 .filter(|id| contacts.has_ended(id.incarnation))
                 .collect::<BTreeSet<_>>();
-            let has_work = needs_list || !awaited.is_empty();
+            let has_work = !awaited.is_empty();
             let round = Round::new(&replica.map.version, now.ms + CLOSE_AFTER_MS);
             self.incarnations = has_work.then_some(ClosingIncarnations { round, ended, awaited });
         }
@@ -201,8 +192,8 @@ fn remove_disowned(replica: &mut Replica, now: Now) {
     replica.remove_all(&batch, &RemoveReason::LeaseEnded, now);
 }
 
-/// Publishes the whole version vector as a list if revisions have become long. No incarnation can
-/// be closed while a member is down, for example in a crash loop.
+/// Publishes the whole version vector as a list if revisions have become long. This must not wait
+/// until incarnations are closed, which never happens while a member is in a crash loop.
 fn shorten_revision(replica: &mut Replica, contacts: &PeerContacts, now: Now) {
     // One list is enough, so the other nodes act only if the lowest one has not.
     let excess_max = REVISION_EXCESS_MAX * if contacts.is_lowest_in_reach() { 1 } else { 2 };

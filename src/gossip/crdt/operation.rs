@@ -45,8 +45,7 @@ pub enum Operation {
         stamp: Stamp,
         grant: UnseenGrant,
     },
-    /// Lists operation numbers, usually the final ones of closed incarnations, so that revisions
-    /// can omit them (protocol A14).
+    /// Publishes a version vector, so that revisions can omit what it has (protocol A14).
     CloseRuns {
         stamp: Stamp,
         incarnations: Arc<VersionVector>,
