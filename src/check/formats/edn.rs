@@ -404,3 +404,40 @@ impl fmt::Debug for Edn<'_> {
         write!(f, "{self}")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<String, EdnError> {
+        EdnReader::new(text).next_element().map(|element| element.unwrap().1.to_string())
+    }
+
+    #[test]
+    fn the_forms_that_clojure_prints_have_one_canonical_text() {
+        for (text, canonical) in [
+            ("(1N, +2 #_ #_ 3 [4] true) ; rest", "[1 2 true]"),
+            ("{:b #{2 1} :a nil}", "{:a nil, :b #{1 2}}"),
+            (r"[\] \newline ##Inf #'a/var]", r"[\] \newline ##Inf #'a/var]"),
+            (r#""\u00e9\t\"\\\é""#, r#""é\t\"\\\\é""#),
+            ("[#<A <b>> #inst \"1\"]", "[#object #<A <b>> #inst \"1\"]"),
+        ] {
+            assert_eq!(read(text).as_deref(), Ok(canonical));
+        }
+    }
+
+    #[test]
+    fn a_syntax_error_has_its_position() {
+        for (text, at, message) in [
+            ("[1 }", 3, "was not opened"),
+            ("[{:a 1 :b}]", 1, "key without a value"),
+            ("[# a]", 2, "nothing follows a #"),
+            ("[1 \"a\\", 3, "never closed"),
+            ("[\u{a0}]", 1, "unexpected character"),
+            ("#_", 2, "ends in the middle"),
+        ] {
+            let error = read(text).unwrap_err();
+            assert!(error.at == at && error.message.contains(message), "{text}: {error:?}");
+        }
+    }
+}

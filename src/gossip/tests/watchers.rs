@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
-use quorate_api::{Action, Change, Condition, Filter, LeaseId, NodeId, Outcome, Token};
+use quorate_api::{Action, Change, ChangeSet, Condition, Filter, LeaseId, NodeId, Outcome, Token};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_kit::text;
@@ -13,6 +13,7 @@ use test_kit::view::kind;
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use super::simulation::{lossy_config, seeds};
 use super::views::{Watchers, listed};
+use crate::EntryScan;
 use crate::crdt::operation::Operation;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::OpId;
@@ -299,4 +300,38 @@ fn a10_a_filtered_watch_gets_the_expiry_of_a_lease_only_with_an_entry_of_that_le
     ));
     assert!(Arc::ptr_eq(&part(&["mine", "other"]).unwrap(), &both));
     assert_eq!(part(&["neither"]), None);
+}
+
+#[test]
+fn a10_a_scan_pages_through_groups_and_omits_the_changes_that_its_pages_reflect() {
+    let mut cluster = TestCluster::new(1, 1, SimConfig::default());
+    cluster.run(2_000);
+    let mut members = Vec::new();
+    for group in ["a", "b"] {
+        for member in 100..700 {
+            let join = Action::Join {
+                group: text(group),
+                member: text(&member.to_string()),
+                meta: text("{}"),
+                lease: None,
+            };
+            members.push(granted(cluster.execute(1, join)));
+        }
+    }
+
+    // One event happens after each page.
+    let map = cluster.nodes[&1].map();
+    let mut scan =
+        EntryScan::new(&Filter { group_prefixes: vec![String::new()], ..Filter::default() });
+    let pages = Vec::from_iter((0..).map_while(|next| scan.page(map, next)));
+    assert_eq!(pages.len(), 3);
+    assert!(
+        pages.iter().flatten().map(|entry| entry.token).eq(members.iter().map(|entry| entry.token))
+    );
+
+    let changes = members.into_iter().map(|entry| Change::Joined { entry }).collect();
+    let event = ChangeSet { revision: map.revision(), changes };
+    assert_eq!(scan.rest(0, &event).unwrap().changes[..], event.changes[..500]);
+    assert_eq!(scan.rest(1, &event).unwrap().changes[..], event.changes[..1_000]);
+    assert!(scan.rest(2, &event).is_none());
 }

@@ -348,3 +348,22 @@ async fn wait_until_dropped(held: &Arc<Mutex<HeldFrames>>) {
         sleep(Duration::from_millis(100)).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_frame_with_any_flipped_bit_is_rejected() {
+        let mut frame = BytesMut::new();
+        encode_frame(b"payload", &mut frame).unwrap();
+        let read = async |mut bytes: &[u8]| read_frame(&mut bytes, &mut BytesMut::new(), 100).await;
+        assert_eq!(read(&frame).await.unwrap(), "payload");
+
+        for bit in 0..8 * frame.len() {
+            let mut damaged = frame.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&damaged).await.is_err(), "bit {bit}");
+        }
+    }
+}

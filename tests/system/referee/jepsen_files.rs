@@ -153,6 +153,19 @@ fn an_incomplete_history_of_either_format_is_unknown_and_names_the_line() {
         "{result:?}"
     );
 
+    let invocation = own.lines().nth(1).unwrap();
+    let completion = invocation.replace("invoke", "ok");
+    for (event, error) in [
+        (invocation.to_owned(), "is still pending"),
+        (completion.replace("\"process\":0", "\"process\":9"), "had invoked nothing"),
+        (completion.replace("o2", "\u{fffd}"), "not UTF-8"),
+        (completion, "does not belong to the request"),
+    ] {
+        let (code, printed) = command(format!("{invocation}\n{event}\n"), &[]);
+        assert_eq!(code, Some(2), "{printed}");
+        assert!(printed.starts_with("file: line 2: ") && printed.contains(error), "{printed}");
+    }
+
     let (code, printed) = command(calls("write 1; add 1"), &[]);
     assert!(code == Some(2) && printed.starts_with("file: line 3: "), "{printed}");
 }

@@ -194,6 +194,25 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
 }
 
 #[test]
+fn a_restore_from_a_directory_without_a_cluster_says_so() {
+    let mut nodes = Nodes::start(1, &[]);
+    let outsider = nodes.join(0, &["--cluster-id", "blue"]);
+    waits(&nodes, outsider, "--cluster-id is blue, but the seed node-1 is in another cluster");
+    nodes.kill(outsider);
+
+    let target = nodes.dir.path().join("restored");
+    for (from, reason) in [
+        (nodes.data(outsider), "has never been in a cluster"),
+        (nodes.data(0).join("raft"), "has no identity.json"),
+        (nodes.data(0).join("identity.json"), "Not a directory"),
+    ] {
+        let [from, data] = [&from, &target].map(|path| path.to_str().unwrap());
+        let error = stderr(&quorate(&["restore", "--from", from, "--data", data]));
+        assert!(error.contains(from) && error.contains(reason), "{error}");
+    }
+}
+
+#[test]
 fn can_stop_says_no_as_soon_as_a_voter_has_died_and_until_it_is_replaced() {
     let mut nodes = Nodes::start(3, &[]);
     let endpoint = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(0));

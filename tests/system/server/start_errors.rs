@@ -30,20 +30,23 @@ fn rejected(args: &[&str]) -> (i32, String) {
     child.stderr.take().unwrap().read_to_string(&mut printed).unwrap();
     drop(stdin);
     let line = printed.lines().last().unwrap_or_default().to_owned();
-    assert_eq!(printed.lines().count(), 1, "{printed}");
+    let is_about_security = |line: &&str| line.contains("can be reached from other machines");
+    assert_eq!(printed.lines().filter(|line| !is_about_security(line)).count(), 1, "{printed}");
     (child.wait().unwrap().code().unwrap(), line)
 }
 
 #[test]
-fn a_port_in_use_is_reported_with_the_flag_that_changes_it() {
+fn an_unusable_address_is_reported_with_the_flag_that_changes_it() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let at = taken.local_addr().unwrap().to_string();
+    let in_use = taken.local_addr().unwrap().to_string();
     let dir = temporary();
     let data = dir.path().join("data").display().to_string();
     for flag in ["--http", "--peer"] {
-        let (code, line) = rejected(&[flag, &at, "--data", &data]);
-        assert_eq!(code, 3);
-        assert!(line.contains(&at) && line.contains(flag), "{line}");
+        for at in [in_use.as_str(), "203.0.113.77:7401"] {
+            let (code, line) = rejected(&[flag, at, "--data", &data]);
+            assert_eq!(code, 3);
+            assert!(line.contains(at) && line.contains(flag), "{line}");
+        }
     }
 }
 
@@ -167,6 +170,8 @@ fn bad_flags_are_usage_errors() {
         &["serve", "--name", "7"],
         &["serve", "--name", "a.b"],
         &["serve", "--learner"],
+        &["serve", "--bootstrap-expect", "3"],
+        &["serve", "--bootstrap-expect", "1", "--seeds", "a:1,b:1"],
         &["serve", "--mode", "sometimes"],
         &["serve", "--http", "here"],
         &["nonsense"],

@@ -350,4 +350,22 @@ mod tests {
         assert!(timers.queue.len() <= 2);
         assert_eq!(timers.due(now + Duration::from_secs(1), |_| 0), [0]);
     }
+
+    #[test]
+    fn an_expiry_that_was_not_proposed_is_retried_unless_the_lease_is_renewed() {
+        let ttl = Duration::from_secs(10);
+        let began = Instant::now();
+        let mut timers = LeaseTimers::begin(1, [].into_iter(), began);
+        for number in [1, 2] {
+            timers.apply(&LeaseEvent::Began { number, ttl_ms: ttl.as_millis() as u64 }, began);
+        }
+        let now = began + ttl;
+        assert_eq!(timers.due(now, |_| 0), [1, 2]);
+        assert!(matches!(timers.renew(2, now), TimerState::Expiring));
+
+        timers.postpone(&[1, 2], now);
+        assert!(matches!(timers.renew(2, now), TimerState::Running));
+        assert_eq!(timers.due(now + RETRY, |_| 0), [1]);
+        assert_eq!(timers.due(now + ttl, |_| 0), [2]);
+    }
 }

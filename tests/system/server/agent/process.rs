@@ -19,6 +19,8 @@ fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {
     let (_nodes, agent) = node_and_agent(&["--allow-host", "agent.example.com"]);
     let large = "x".repeat(17_000);
     let binary = "\0".repeat(13_000);
+    let long_url = format!("GET /v1/kv/{}", "a".repeat(5_000));
+    let long_token = format!("GET /v1/kv/a?token={}", "a".repeat(2_000));
     for (call, body, status, text) in [
         ("PUT /v1/agent/service/register", "{}", 400, "Missing service name"),
         ("PUT /v1/catalog/register", "{}", 501, "quorate run --check"),
@@ -47,6 +49,10 @@ fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {
         ("PUT /v1/session/create", r#"{"TTL":"10s","Checks":["service:web"]}"#, 400, "service:web"),
         ("PUT /v1/session/create", r#"{"TTL":"10s","Behavior":"keep"}"#, 400, "release or delete"),
         ("PUT /v1/session/renew/a%0Ab", "", 404, "not found"),
+        (long_url.as_str(), "", 400, "URL is too long"),
+        (long_token.as_str(), "", 403, "token is too long"),
+        ("PUT /v1/agent/service/deregister/", "", 400, "Missing ID"),
+        ("PUT /v1/agent/service/register", r#"{"Name":".."}"#, 400, "a service is a group"),
     ] {
         assert_error(&agent.call(call, body), status, text);
     }
