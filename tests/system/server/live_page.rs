@@ -482,12 +482,16 @@ async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_names_a_broken_link() {
+async fn the_page_names_and_draws_a_broken_link() {
     let _turn = BROWSERS.read().await;
-    let nodes = Nodes::start(3, &["--enable-faults"]);
+    // The page cannot reach server 3, so it does not know that the fault is an injected one.
+    let nodes = Nodes::start(3, &["--enable-faults", "--advertise-http", "http://127.0.0.{id}:1"]);
     nodes.partition_from(2, 1..2);
     let url = format!("http://127.0.0.1:{}/", nodes.http_port(0));
     let Some(browser) = Browser::visit(&url, &[]).await else { return };
     wait_for_text(&browser, "warnings", "Link 2 ↔ 3 loses everything").await;
+    browser
+        .wait_until("document.querySelector('[data-state=broken]')?.dataset.link === '2-3'")
+        .await;
     browser.close().await;
 }
