@@ -3,7 +3,8 @@
 1. A valid request can ask for the impossible: a response within a millisecond, acknowledgements from
    five nodes in a cluster of one, or a future revision. The server correctly responds with 503 or
    504. Such values are replaced, so that every remaining 5xx indicates a bug. For the same reason,
-   an explicit timeout is replaced with a generous one, because the disk may be busy.
+   an explicit timeout is replaced with a generous one, because the disk may be busy, and a valid
+   fault of the disk is omitted, because later requests would time out.
 2. A stream with a random filter or owner would never receive an event. Watches are therefore widened
    to all names, and most inboxes use the owner that writer.py sends messages to. This produces events
    that can be validated against the schema.
@@ -37,6 +38,8 @@ def before_call(context, case, kwargs):
         case.query = {**query, "name_prefix": [*(prefixes if isinstance(prefixes, list) else [prefixes]), ""]}
     if _is_valid(case) and case.operation.path.endswith("/inbox/{owner}") and next(_inboxes) % 8 != 0:
         case.path_parameters["owner"] = "reader"
+    if _is_valid(case) and case.operation.path == "/v1/faults" and isinstance(case.body, dict):
+        case.body.pop("disk", None)
     query = case.query
     if not query:
         return
