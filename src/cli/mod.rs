@@ -188,7 +188,7 @@ pub fn main() -> ExitCode {
     }
     // Do this before parsing, which takes long enough for a SIGHUP to arrive.
     if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
-        serve::ignore_sighup();
+        serve::ignore_signals();
     }
     let parsed =
         command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
@@ -204,7 +204,7 @@ pub fn main() -> ExitCode {
     // metadata. clap has printed its help by now, and nothing else uses colours.
     anstream::ColorChoice::AlwaysAnsi.write_global();
     if let Command::Serve(_) | Command::Agent(_) = cli.command
-        && let Err(reason) = servers::thread_limit::check()
+        && let Err(reason) = servers::process_limits::check()
     {
         // The queue of the log would need a thread.
         eprintln!("quorate: {reason}");

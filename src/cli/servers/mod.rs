@@ -3,7 +3,7 @@
 //! - [`serve`]: one server
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
 //! - [`systemd`]: what a server or an agent reports to its service manager
-//! - [`thread_limit`]: the check that they can start their threads
+//! - [`process_limits`]: the check that they can start their threads and open their files
 //! - [`health`]: whether a server is alive, or ready
 //! - [`cluster`]: the cluster's status and members
 //! - [`survey`]: the check that all endpoints belong to one cluster
@@ -22,8 +22,8 @@ pub mod completions;
 pub mod credential;
 mod differences;
 pub mod health;
+pub mod process_limits;
 pub mod serve;
 pub mod survey;
 pub mod systemd;
 pub mod tenants;
-pub mod thread_limit;

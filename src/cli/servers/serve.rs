@@ -27,11 +27,13 @@ pub(crate) struct ServeCommand {
 #[error("{0}")]
 struct RemovedError(String);
 
-/// Prevents SIGHUP from killing this process. A node that has files to reload installs a handler
-/// later.
-pub(crate) fn ignore_sighup() {
-    // SAFETY: no handler is installed.
-    unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
+/// Ignores two signals that would kill this process in silence. A node that has files to reload
+/// handles SIGHUP later, and without SIGXFSZ, a write beyond `ulimit -f` returns an error.
+pub(crate) fn ignore_signals() {
+    for signal in [libc::SIGHUP, libc::SIGXFSZ] {
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
 }
 
 /// Runs a node until SIGINT or SIGTERM, or until it is removed from its cluster.

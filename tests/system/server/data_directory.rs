@@ -203,7 +203,6 @@ fn s6_a_follower_that_cannot_store_a_snapshot_stops() {
         // SAFETY: the closure makes only system calls. Writes beyond the limit then fail.
         unsafe {
             command.pre_exec(move || {
-                libc::signal(libc::SIGXFSZ, libc::SIG_IGN);
                 libc::setrlimit(libc::RLIMIT_FSIZE, &limit);
                 Ok(())
             })

@@ -210,6 +210,10 @@ fn a_restriction_of_the_machine_is_reported_with_its_remedy() {
         (threads(7), serve, "TasksMax"),
         (threads(12), serve, "TasksMax"),
         (threads(4), "agent --dns 127.0.0.1:0 --consul 127.0.0.1:0", "TasksMax"),
+        ("prlimit --nofile=6".to_owned(), serve, "ulimit -n"),
+        ("prlimit --fsize=0".to_owned(), serve, "File too large"),
+        ("prlimit --fsize=65536".to_owned(), serve, "File too large"),
+        ("env TOKIO_WORKER_THREADS=0".to_owned(), serve, "unset it"),
         (like_smb.to_owned(), serve, "cannot sync directories; use a local file system"),
     ] {
         let dir = temporary();
