@@ -34,6 +34,13 @@ need() {
     return "$status"
 }
 
+# Installs what any test may rely on: a browser for the pages, Elixir for its client, Prometheus, a
+# proxy, and tools for disks, namespaces and system calls.
+need_common() {
+    need gcc libc6-dev curl jq openssl python3 chromium chromium-driver elixir erlang-jiffy prometheus nginx-light \
+        e2fsprogs iproute2 nftables strace
+}
+
 # Runs a test command, and saves its output for `summary`.
 tests() {
     echo "\$ $*"

@@ -31,10 +31,11 @@ jobs:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 150
-    # This is the container of ci.yml, with a volume on which Docker can stack its layers.
+    # This is the container of ci.yml, with a volume on which Docker can stack its layers. Tests
+    # of memory limits need the host's cgroups, because the container's own has no controllers to delegate.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init --volume /dev:/dev --volume /var/lib/docker
+      options: --privileged --init --cgroupns host --volume /dev:/dev --volume /var/lib/docker
     env:
       DOCKER_HOST: unix:///run/nested-docker.sock
       QUORATE_FUZZ_SECONDS: 600
