@@ -220,7 +220,7 @@ impl Leases {
         let has_ended =
             |at: u64, id: &LeaseId| self.ended.get(id) == Some(at) && !self.live.contains_key(id);
         if self.ended.len() != self.ended_at.len()
-            || !self.ended_at.iter().all(|(at, id)| has_ended(at, &id))
+            || !self.ended_at.iter().all(|(at, id)| at <= revision && has_ended(at, &id))
         {
             return Err("the records of ended leases are inconsistent");
         }

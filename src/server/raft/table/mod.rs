@@ -341,7 +341,7 @@ impl Table {
         let names = self.names.iter().map(|(name, (_, grant))| (grant, Key::Name(name)));
         let members =
             self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));
-        let mut leased = 0;
+        let mut leased_tokens = Vec::new();
         for (grant, key) in names.chain(members) {
             if grant.token == 0 || grant.token > grant.changed || grant.changed > self.revision {
                 return Err("an entry has an impossible fencing token or revision");
@@ -350,10 +350,14 @@ impl Table {
                 if !self.leases.binds_grant(lease, key, grant.token) {
                     return Err("a grant is not bound to its lease");
                 }
-                leased += 1;
+                leased_tokens.push(grant.token);
             }
         }
-        if leased != self.leases.bound_len() {
+        leased_tokens.sort_unstable();
+        if leased_tokens.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err("two entries of a lease have the same fencing token");
+        }
+        if leased_tokens.len() != self.leases.bound_len() {
             return Err("a lease refers to an entry that does not exist");
         }
         if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {

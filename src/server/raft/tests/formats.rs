@@ -568,3 +568,25 @@ fn key_text(key: &[u8]) -> String {
         key.split_at(key.iter().take_while(|byte| byte.is_ascii_graphic()).count());
     String::from_utf8_lossy(letters).into_owned() + &HEXLOWER.encode(numbers)
 }
+
+#[test]
+fn t2_a_table_with_a_wrong_number_is_rejected_or_stays_consistent() {
+    let bytes = postcard::to_allocvec(&table()).unwrap();
+    let mut accepted = 0;
+    let mut broken = Vec::new();
+    for at in 0..bytes.len() {
+        for number in 0..12 {
+            let mut forged = bytes.clone();
+            forged[at] = number;
+            if let Ok(mut table) = postcard::from_bytes::<Table>(&forged)
+                && table.check().is_ok()
+            {
+                accepted += 1;
+                let leases = table.leases().map(|lease| lease.number).collect();
+                table.apply_log_command(&LogCommand::Expire { leases }, &mut Events::default());
+                broken.extend(table.check().err().map(|error| (at, number, error)));
+            }
+        }
+    }
+    assert!(accepted > 0 && broken.is_empty(), "{broken:?}");
+}
