@@ -44,6 +44,9 @@ class Upgrade(ProgramTest):
         address = self.nodes.url(node).removeprefix("http://")
         run(PROGRAM, "health", "--http", address, "--ready", "--wait", 60)
 
+    def stop(self, node):
+        self.assertEqual(self.nodes.processes.pop(node).stop(), 0)
+
     def logs(self):
         return "".join(process.output() for process in self.box.processes)
 
@@ -64,7 +67,7 @@ class Upgrade(ProgramTest):
 
     def stop_when_safe(self, node):
         self.wait_until_spare(node)
-        self.assertEqual(self.nodes.processes.pop(node).stop(), 0)
+        self.stop(node)
 
     def restart(self, nodes, program):
         """Follows docs/operations/upgrades.md, without any pause in which the nodes could catch up."""
@@ -102,6 +105,7 @@ class Upgrade(ProgramTest):
 
     def start_under_load(self, program):
         self.nodes = Regions(self.box, program)
+        self.addCleanup(lambda: [self.stop(node) for node in list(self.nodes.processes)])
         self.endpoints = ",".join(self.nodes.urls)
         self.fleet = Fleet(self, PREVIOUS[0], self.nodes.urls)
         self.load = Load({"cp": self.endpoints, "ap": self.endpoints}, ttl=10, writers=4)

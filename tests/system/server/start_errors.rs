@@ -7,6 +7,9 @@ use std::process::{Command, Stdio};
 use test_support::nodes::{Nodes, free_port, http, listing, quorate, quorate_path, stderr};
 use test_support::temporary;
 
+/// An address that this machine lacks. Unlike loopback, it also causes warnings about security.
+const FOREIGN_ADDRESS: &str = "203.0.113.77:7401";
+
 /// Runs `serve` with these flags until it fails, and returns its exit code and error message.
 fn rejected(args: &[&str]) -> (i32, String) {
     let ports =
@@ -30,7 +33,9 @@ fn rejected(args: &[&str]) -> (i32, String) {
     child.stderr.take().unwrap().read_to_string(&mut printed).unwrap();
     drop(stdin);
     let line = printed.lines().last().unwrap_or_default().to_owned();
-    let is_about_security = |line: &&str| line.contains("can be reached from other machines");
+    let is_exposed = args.contains(&FOREIGN_ADDRESS);
+    let is_about_security =
+        |line: &&str| is_exposed && line.contains("can be reached from other machines");
     assert_eq!(printed.lines().filter(|line| !is_about_security(line)).count(), 1, "{printed}");
     (child.wait().unwrap().code().unwrap(), line)
 }
@@ -42,7 +47,7 @@ fn an_unusable_address_is_reported_with_the_flag_that_changes_it() {
     let dir = temporary();
     let data = dir.path().join("data").display().to_string();
     for flag in ["--http", "--peer"] {
-        for at in [in_use.as_str(), "203.0.113.77:7401"] {
+        for at in [in_use.as_str(), FOREIGN_ADDRESS] {
             let (code, line) = rejected(&[flag, at, "--data", &data]);
             assert_eq!(code, 3);
             assert!(line.contains(at) && line.contains(flag), "{line}");
