@@ -54,6 +54,12 @@ impl Growth {
         growth
     }
 
+    pub(super) fn add(&mut self, other: &Self) {
+        for (account, bytes) in &other.0 {
+            *self.0.entry(account.clone()).or_default() += bytes;
+        }
+    }
+
     pub(super) fn of_account(&self, account: &TableAccount) -> usize {
         self.0.get(account).copied().unwrap_or(0)
     }

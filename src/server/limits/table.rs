@@ -7,6 +7,7 @@
 //! any sooner than a small one.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_api::memory::{TableAccount, TableUsage};
@@ -81,6 +82,9 @@ struct AdmissionState {
     /// node that starts with a full table cannot tell who has leaked, so it blames nobody. Empty
     /// only before the first observation.
     baseline: BTreeMap<TableAccount, usize>,
+    /// What this node has admitted before its first observation. That is growth since startup, so
+    /// it must not become part of the baseline.
+    unobserved: Growth,
     /// The ceiling at the last observation.
     ceiling: Option<usize>,
     /// The table's lowest observed size since its ceiling last fell, or since startup.
@@ -112,8 +116,10 @@ impl TableAdmission {
                 .map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
             state.baseline = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
         }
+        let unobserved = mem::take(&mut state.unobserved);
         for (account, baseline) in &mut state.baseline {
-            *baseline = usage.of(account).min(*baseline);
+            let lowest = usage.of(account).saturating_sub(unobserved.of_account(account));
+            *baseline = lowest.min(*baseline);
         }
     }
 
@@ -131,8 +137,9 @@ impl TableAdmission {
         if !growth.0.keys().all(|account| state.may_grow(account, &growth, &usage, limits)) {
             return Err(FailureReason::Full);
         }
-        for (account, bytes) in &growth.0 {
-            *state.pending.0.entry(account.clone()).or_default() += bytes;
+        state.pending.add(&growth);
+        if state.baseline.is_empty() {
+            state.unobserved.add(&growth);
         }
         Ok(Reservation { admission: self.clone(), growth })
     }
@@ -285,6 +292,16 @@ mod tests {
         table.leak("leak", 2);
         table.admission = TableAdmission::default();
         assert_eq!(["leak", "large"].map(|name| table.leak(name, 2)), [50, 25]);
+    }
+
+    #[test]
+    fn a_share_does_not_depend_on_when_the_first_observation_comes() {
+        for early in [1, 800, 850, 900] {
+            let mut table = Sizes::default();
+            assert!(table.reserve("leak", early).is_some());
+            table.add("leak", early);
+            assert_eq!(["leak", "other"].map(|name| table.leak(name, 2)), [900 - early, 50]);
+        }
     }
 
     #[test]
