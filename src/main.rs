@@ -29,7 +29,18 @@ fn use_built_in_resolver() {
     unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
 }
 
+/// Stops glibc's allocator, which is hardly used, from reserving 64 MiB for each new thread. Under
+/// `ulimit -v`, those reservations would leave no room for stacks.
+#[cfg(target_env = "gnu")]
+#[allow(unsafe_code)]
+fn use_one_malloc_arena() {
+    // SAFETY: no other thread exists yet.
+    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
+}
+
 fn main() -> ExitCode {
+    #[cfg(target_env = "gnu")]
+    use_one_malloc_arena();
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     use_built_in_resolver();
     cli::main()

@@ -203,9 +203,12 @@ pub fn main() -> ExitCode {
     // By default, anstream strips control characters from piped output, which would alter
     // metadata. clap has printed its help by now, and nothing else uses colours.
     anstream::ColorChoice::AlwaysAnsi.write_global();
-    if let Command::Serve(_) | Command::Agent(_) = cli.command
-        && let Err(reason) = servers::process_limits::check()
-    {
+    let limits = match &cli.command {
+        Command::Serve(_) | Command::Agent(_) => servers::process_limits::check(1),
+        Command::Dev(args) => servers::process_limits::check(args.processes()),
+        _ => Ok(()),
+    };
+    if let Err(reason) = limits {
         // The queue of the log would need a thread.
         eprintln!("quorate: {reason}");
         return Exit::NotDone.into();

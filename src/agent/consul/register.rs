@@ -39,7 +39,7 @@ pub(super) async fn add_service(
     let result = registering.await;
     if is_new && matches!(result, Err(RegistrationError::Unsaved(_))) {
         // A program whose registration has failed exits without deregistering.
-        let _ = api.registrar.change(|table| table.deregister_service(&requester, &id)).await;
+        let _ = api.registrar.change(|table| table.remove_unsaved_service(&requester, &id)).await;
     }
     result?;
     Ok(empty(200))

@@ -275,6 +275,16 @@ impl RegistrationTable {
         Ok(())
     }
 
+    /// Undoes the registration of a new service that could not be saved.
+    pub fn remove_unsaved_service(
+        &mut self,
+        requester: &Requester,
+        id: &str,
+    ) -> Result<(), RegistrationError> {
+        self.remove(self.find_service(requester, id)?, "because it could not be saved");
+        Ok(())
+    }
+
     /// Removes a check, if it exists.
     pub fn deregister_check(
         &mut self,

@@ -120,8 +120,10 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<Exit> {
         let mut stop = pin!(stop_signal());
         let waiting = tokio::select! {
             () = &mut stop => return (Exit::Yes, Arc::new(running)),
-            // The node has printed the reason.
-            _ = failures.recv() => return (Exit::NotDone, Arc::new(running)),
+            Some(failure) = failures.recv() => {
+                eprintln!("quorate: the cluster did not start, because {failure}");
+                return (Exit::NotDone, Arc::new(running));
+            }
             waiting = serving => waiting,
         };
         // From now on, a node that exits is restarted.
@@ -149,6 +151,11 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<Exit> {
 }
 
 impl DevArgs {
+    /// Returns the number of processes that the cluster needs, including this one.
+    pub fn processes(&self) -> usize {
+        1 + known_nodes(&self.data).len().max(self.nodes.into())
+    }
+
     /// Returns the port at which a node serves clients.
     fn port(&self, id: u16) -> u16 {
         self.http_port + id - 1
@@ -197,11 +204,16 @@ struct LocalNode {
     flags: Vec<String>,
     /// Receives a message if the node exits during cluster startup. The channel is closed
     /// afterwards.
-    failed: UnboundedSender<()>,
+    failed: UnboundedSender<String>,
 }
 
 impl LocalNode {
-    fn new(args: &DevArgs, id: u16, ids: &[u16], failed: UnboundedSender<()>) -> io::Result<Self> {
+    fn new(
+        args: &DevArgs,
+        id: u16,
+        ids: &[u16],
+        failed: UnboundedSender<String>,
+    ) -> io::Result<Self> {
         let peer = |id: u16| format!("127.0.0.1:{}", args.port(id) + PEER_PORT_OFFSET);
         let data = args.data.join(id.to_string());
         let flags = [
@@ -284,10 +296,11 @@ impl Program for LocalNode {
             println!("the others continue without server {}", self.id);
             return false;
         }
-        if self.failed.send(()).is_ok() {
+        let failure = format!("server {} has exited ({how})", self.id);
+        if self.failed.send(failure.clone()).is_ok() {
             return false;
         }
-        println!("server {} has exited ({how}) and is being restarted", self.id);
+        println!("{failure} and is being restarted");
         true
     }
 }

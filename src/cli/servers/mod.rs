@@ -3,7 +3,7 @@
 //! - [`serve`]: one server
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
 //! - [`systemd`]: what a server or an agent reports to its service manager
-//! - [`process_limits`]: the check that they can start their threads and open their files
+//! - [`process_limits`]: the check that they have enough threads, files and memory to start
 //! - [`health`]: whether a server is alive, or ready
 //! - [`cluster`]: the cluster's status and members
 //! - [`survey`]: the check that all endpoints belong to one cluster

@@ -7,6 +7,8 @@ use std::process::{Command, Stdio};
 use test_support::nodes::{Nodes, free_port, http, listing, quorate, quorate_path, stderr};
 use test_support::temporary;
 
+use super::dev::free_ports;
+
 /// An address that this machine lacks. Unlike loopback, it also causes warnings about security.
 const FOREIGN_ADDRESS: &str = "203.0.113.77:7401";
 
@@ -208,18 +210,34 @@ fn a_restriction_of_the_machine_is_reported_with_its_remedy() {
     // The limit on threads applies to the real user, and not to a process with capabilities.
     let threads =
         |count| format!("setpriv --ruid 54321 --bounding-set -all prlimit --nproc={count}");
-    let like_smb = "strace -f -qq -o /dev/null -e trace=fsync -e inject=fsync:error=EINVAL";
+    let inject =
+        |call, fault| format!("strace -f -qq -o /dev/null -e {call} -e inject={call}:{fault}");
     let serve = "serve --http 127.0.0.1:0 --peer 127.0.0.1:0";
+    let dev = format!("dev --http-port {}", free_ports());
     for (restriction, command, remedy) in [
         (threads(1), serve, "TasksMax"),
         (threads(7), serve, "TasksMax"),
         (threads(12), serve, "TasksMax"),
         (threads(4), "agent --dns 127.0.0.1:0 --consul 127.0.0.1:0", "TasksMax"),
         ("prlimit --nofile=6".to_owned(), serve, "ulimit -n"),
+        ("prlimit --as=250000000".to_owned(), serve, "LimitAS"),
+        ("prlimit --data=100000000".to_owned(), serve, "LimitDATA"),
         ("prlimit --fsize=0".to_owned(), serve, "File too large"),
         ("prlimit --fsize=65536".to_owned(), serve, "File too large"),
         ("env TOKIO_WORKER_THREADS=0".to_owned(), serve, "unset it"),
-        (like_smb.to_owned(), serve, "cannot sync directories; use a local file system"),
+        (
+            inject("fsync", "error=EINVAL"),
+            serve,
+            "cannot sync directories; use a local file system",
+        ),
+        (threads(1), &dev, "TasksMax"),
+        (threads(84), &dev, "TasksMax"),
+        ("prlimit --nofile=12".to_owned(), &dev, "ulimit -n"),
+        // This address space is enough, so the start gets as far as the other limit.
+        ("prlimit --as=747520000 --fsize=0".to_owned(), &dev, "File too large"),
+        // These servers have no chance to print a reason themselves.
+        (inject("setpgid", "error=ENOMEM"), &dev, "cannot be started"),
+        (inject("fsync", "signal=KILL"), &dev, "SIGKILL"),
     ] {
         let dir = temporary();
         let script = format!("timeout --signal KILL 30 {restriction} \"$0\" {command}");
