@@ -206,8 +206,15 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), response));
     let mut link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    link.writer.send(&request(0, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
+    let reading = async {
+        while begun.load(Ordering::Relaxed) == 0 {
+            sleep(BRIEFLY).await;
+        }
+    };
+    timeout(SOON, reading).await.expect("the first request is read");
     let sending = async {
-        for id in 0..10 {
+        for id in 1..10 {
             link.writer.send(&request(id, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
         }
     };
