@@ -209,7 +209,7 @@ impl Election {
         loop {
             let until = timeout.or(absent_since.map(|since| since + RETURN_TIMEOUT));
             let update = tokio::select! {
-                update = watch.next() => update,
+                update = watch.next_with_warnings() => update,
                 () = sleep_until_some(until) => return Ok(()),
             };
             // A registration whose response was lost can still win the name. This candidate keeps

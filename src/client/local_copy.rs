@@ -17,8 +17,8 @@ type CopyState = Option<Result<Arc<[Entry]>, Error>>;
 
 /// A watched copy of some names and groups, which can be read without a request.
 ///
-/// The copy may lag behind the registry, and keeps its last state during an outage. Clones share
-/// one watch, which ends when the last clone is dropped.
+/// The copy may lag behind the registry, and keeps its last state during an outage, which it logs
+/// as a warning. Clones share one watch, which ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 #[must_use = "dropping a copy ends its watch"]
 pub struct LocalCopy {
@@ -99,8 +99,8 @@ async fn follow(
     let mut has_changed = false;
     loop {
         // All changes that have arrived are applied first, so that a burst costs only one copy.
-        let update =
-            if has_changed { watch.next().now_or_never() } else { Some(watch.next().await) };
+        let next = watch.next_with_warnings();
+        let update = if has_changed { next.now_or_never() } else { Some(next.await) };
         is_current.fetch_and(watch.is_current(), Ordering::Release);
         match update {
             None => {
@@ -109,9 +109,6 @@ async fn follow(
             }
             Some(Ok(WatchUpdate::Synced)) => has_changed |= sender.borrow().is_none(),
             Some(Ok(WatchUpdate::Change(_))) => has_changed = true,
-            Some(Ok(WatchUpdate::Interrupted(cause))) => {
-                tracing::info!(%cause, "a local copy may be stale until a server responds");
-            }
             Some(Ok(_)) => {}
             Some(Err(WatchError::Rejected(causes))) => return Error::NoResponse(causes),
             Some(Err(WatchError::Compacted { .. })) => {

@@ -102,6 +102,17 @@ pub fn failure(mode: Mode, response: &Response) -> Cause {
     }
 }
 
+/// Parses the response to a stream that was not opened.
+pub fn stream_failure(mode: Mode, response: &Response) -> Cause {
+    match read::problem(mode, &response.body) {
+        // A stream can wait for room indefinitely, so its user needs to know which limit to raise.
+        Ok(ReceivedProblem { code: code @ Code::Overloaded, detail: Some(detail), .. }) => {
+            Cause::Rejected { code, detail }
+        }
+        _ => failure(mode, response),
+    }
+}
+
 fn command_error(mode: Mode, response: &Response, problem: ReceivedProblem) -> CommandError {
     match problem.code.outcome(response.status, problem.outcome) {
         FailureOutcome::NotApplied => CommandError::NotApplied(cause(mode, problem)),

@@ -69,7 +69,7 @@ impl EventStream {
                     probe: JoinSet::new(),
                 })
             }
-            ResponseStart::Whole(whole) => Err(response::failure(mode, &whole)),
+            ResponseStart::Whole(whole) => Err(response::stream_failure(mode, &whole)),
         }
     }
 

@@ -90,6 +90,8 @@ pub struct Watch {
     is_unsure: bool,
     /// `cp`: true if the server last reported that changes may be late.
     is_stalled: bool,
+    /// True if the current outage has been logged.
+    has_warned: bool,
     lag: LagMeter,
     streams: u64,
     ready: VecDeque<WatchUpdate>,
@@ -108,6 +110,7 @@ impl Client {
             view: None,
             is_unsure: false,
             is_stalled: false,
+            has_warned: false,
             lag: LagMeter::default(),
             streams: 0,
             ready: VecDeque::new(),
@@ -234,6 +237,29 @@ impl Watch {
                     self.report_interruption(cause);
                 }
             }
+        }
+    }
+
+    /// Like [`Watch::next`], but logs each outage once. The library uses this for its own watches,
+    /// whose updates the application never sees.
+    pub(super) async fn next_with_warnings(&mut self) -> Result<WatchUpdate, WatchError> {
+        let update = self.next().await?;
+        match &update {
+            WatchUpdate::Interrupted(cause) => self.warn_once(&cause.to_string()),
+            WatchUpdate::Stalled => self.warn_once("the server cannot reach a leader"),
+            _ if self.has_warned && self.is_synced() => {
+                self.has_warned = false;
+                tracing::info!(filter = ?self.filter, "a watch has a server again");
+            }
+            _ => {}
+        }
+        Ok(update)
+    }
+
+    fn warn_once(&mut self, reason: &str) {
+        if !self.has_warned {
+            self.has_warned = true;
+            tracing::warn!(filter = ?self.filter, "a watch is waiting for a server: {reason}");
         }
     }
 

@@ -411,6 +411,11 @@ defmodule Quorate do
   `:group`, as in `watch(:entries, name_prefix: "jobs/", group: "workers")`. The message is
   `{:quorate, :entries, key, entries}`, with a `t:entry/0` for everything that matches any filter.
 
+  All watches of the same name, group or filters share one connection for each client, so every
+  process of a node may watch its room. The first message can therefore lag behind the caller's own
+  write, like any later one. While no server accepts the watch, for example because each has reached
+  its limit of streams, the watch logs a warning and keeps trying.
+
   A slow reader should pass `active: :once`. The watch then pauses after each message until
   `watch_next/1` is called, so the reader gets the newest state instead of a backlog.
 

@@ -113,7 +113,8 @@ defmodule GroupsTest do
     {:ok, watch} = Quorate.watch(:members, group, active: :once)
     await_members(group, [])
     for at <- 1..5, do: Quorate.join(group, member: "m#{at}")
-    until(fn -> length(Quorate.View.entries(:sys.get_state(watch).newest)) == 5 end)
+    feed = :sys.get_state(watch).feed
+    until(fn -> length(Quorate.View.entries(:sys.get_state(feed).newest)) == 5 end)
     refute_received _
     Quorate.watch_next(watch)
     assert_receive {:quorate, :members, _, members}, 30_000

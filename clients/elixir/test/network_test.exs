@@ -120,13 +120,13 @@ defmodule NetworkTest do
     {:ok, watcher} = Quorate.Watcher.start_link(config, :owner, name, name, hold_max: hold_max)
     assert_receive {:quorate, :owner, _, "a"}, 30_000
 
-    # Do not poll the watcher's state, because each call would restart its timeout.
+    # Do not poll the feed's state, because each call would restart its timeout.
     report_hold = fn
       test, {:noreply, %{held_since: since}}, _ when since != nil -> send(test, :holds) && :done
       test, _, _ -> test
     end
 
-    :ok = :sys.install(watcher, {report_hold, self()})
+    :ok = :sys.install(:sys.get_state(watcher).feed, {report_hold, self()})
     Port.close(server)
     until(fn -> not Server.listens?(port) end)
     server = Server.start(port)

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 from . import aio
 from .agreement import Agreement
 from .background import log
-from .connection import Endpoint, EventStream, Health, Request, TransportError
+from .connection import QUIET_MAX, Endpoint, EventStream, Health, Request, TransportError
 from .entry import Change, Entry, Event
 from .errors import Error
 from .responses import LOCAL_REJECTIONS, UNREADABLE, failure, problem
@@ -72,6 +72,8 @@ class Watch:
         #: When a unanimous rejection becomes final. None until one follows an open stream.
         self._give_up_at: float | None = -math.inf
         self._open_at = 0.0
+        #: How long readers have waited in vain since a server last sent something, in seconds.
+        self._silence = 0.0
         self._is_stalled = False
         self._is_stream_unsure = False
         self._is_closed = False
@@ -153,28 +155,42 @@ class Watch:
             now = time.monotonic()
             if self._events or now >= deadline or stop.wait():
                 return
+
             if now < self._open_at:
                 time.sleep(min(deadline, self._open_at) - now)
-                continue
-            stream = self._stream
-            try:
-                if stream:
-                    self._handle_event(*stream.read(deadline))
-                    self._leave_if_unsure(deadline)
-                else:
-                    self._open(min(deadline, now + self._client.timeout))
-            except TransportError as broken:
-                self._abandon_stream()
-                if self._is_closed:
-                    break
-                if time.monotonic() < deadline:
-                    self._endpoint.close_idle()
-                    self._handle_error(failure(Request("GET", ""), broken, self._endpoint.name))
-                elif not stream:
-                    # Count the attempt, or a reader with short timeouts would never fail over.
-                    self._tries[self._endpoint] += 1
+            else:
+                self._read_or_open(deadline)
+
         # Another thread may have closed the watch while this one opened a stream.
         self.close()
+
+    def _read_or_open(self, deadline: float) -> None:
+        """Handles the next event of the stream, or opens a stream if there is none."""
+        began = time.monotonic()
+        stream = self._stream
+        try:
+            if stream:
+                self._handle_event(*stream.read(deadline))
+                self._leave_if_unsure(deadline)
+            else:
+                self._open(min(deadline, began + self._client.timeout))
+        except TransportError as broken:
+            self._abandon_stream()
+            if self._is_closed:
+                return
+
+            if time.monotonic() < deadline:
+                self._endpoint.close_idle()
+                self._handle_error(failure(Request("GET", ""), broken, self._endpoint.name))
+                return
+
+            # The reader's timeout has ended the attempt. Such attempts have to add up, or a reader
+            # with short timeouts would never fail over, and never learn of an outage.
+            if not stream:
+                self._tries[self._endpoint] += 1
+            self._silence += time.monotonic() - began
+            if self._silence >= QUIET_MAX:
+                self._stall("no server has sent anything within the reader's timeouts")
 
     def close(self) -> None:
         """Closes the watch. A thread that is waiting for an event gets None."""
@@ -228,6 +244,7 @@ class Watch:
 
     def _handle_event(self, kind: str, position: str | None, data: str) -> None:
         """Updates the watch's state for one server-sent event, and queues it for the reader."""
+        self._silence = 0.0
         if kind == "overflow":
             # The reader fell too far behind. Another server may still have the missed changes.
             self._abandon_stream()

@@ -104,13 +104,13 @@ class ClusterTest(WaitingTest):
             )
 
 
-def start_cluster(add_cleanup, count):
+def start_cluster(add_cleanup, count, flags=()):
     """Returns servers that a test may kill, pause and restart."""
     if "QUORATE_PROGRAM" not in os.environ:
         raise unittest.SkipTest("QUORATE_PROGRAM is not set")
     box = Sandbox()
     add_cleanup(box.close)
-    return Cluster(box, count)
+    return Cluster(box, count, flags)
 
 
 class Server:

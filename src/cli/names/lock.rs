@@ -295,7 +295,7 @@ fn describe_wait(reason: &WaitReason) -> String {
             None => format!("which no server can grant now: {}", explain_wait(error)),
         },
         WaitReason::PlaceLost(cause) => format!("again at the back of the queue, because {cause}"),
-        _ => "because no server has responded yet; check --endpoints, or ask `quorate cluster` why"
+        _ => "because no server has shown the queue yet; check --endpoints and `quorate cluster`"
             .to_owned(),
     }
 }

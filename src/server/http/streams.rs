@@ -45,7 +45,10 @@ impl Streams {
     ) -> Result<StreamPermit, RequestError> {
         let ticket = self.connections.open_stream(&caller.tenant(), self.max);
         let ticket = ticket.ok_or_else(|| {
-            RequestError::overloaded("this server has reached its limit of open streams")
+            RequestError::overloaded(
+                "this server has reached its limit of open streams; open fewer watches, or raise \
+                 the server's --memory or --max-streams",
+            )
         })?;
         Ok(StreamPermit {
             stop: self.stop.subscribe(),

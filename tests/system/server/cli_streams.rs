@@ -1,11 +1,44 @@
 //! `quorate lease`, `batch` and `watch` against real nodes.
 
+use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use test_support::nodes::{Nodes, quorate_path};
+use test_support::until;
 
 use super::cli::expect;
+use super::lock_recipes::machine;
+
+#[test]
+fn commands_that_wait_for_a_stream_say_why_and_continue_when_they_get_one() {
+    let nodes = Nodes::start(1, &["--max-streams", "1"]);
+    let port = nodes.http_port(0);
+    let dir = nodes.dir.path();
+    let start = |name: &str, arguments: &str| {
+        machine(dir, port, name, &format!("exec quorate {arguments} > {name}.log 2>&1"))
+    };
+    let output = |name: &str| fs::read_to_string(dir.join(format!("{name}.log")));
+
+    expect(port, &["register", "job", "--owner", "other"], 0, "");
+    let only_stream = start("first", "watch --name job --initial");
+    until("the stream is open", || output("first").is_ok_and(|text| text.contains("other")));
+
+    // An election has a watch, and a semaphore has a local copy.
+    let candidate = start("candidate", "lock job -- true");
+    let waiter = start("waiter", "lock pool --limit 2 -- true");
+    let watch = start("watch", "watch --name job");
+    for name in ["candidate", "waiter", "watch"] {
+        until(name, || output(name).is_ok_and(|text| text.contains("limit of open streams")));
+    }
+
+    drop(watch);
+    expect(port, &["unregister", "job"], 0, "");
+    drop(only_stream);
+    for mut command in [candidate, waiter] {
+        assert!(command.ended().success());
+    }
+}
 
 #[test]
 fn leases_batches_and_watches_in_both_modes() {
@@ -44,7 +77,7 @@ fn leases_batches_and_watches_in_both_modes() {
             r#"{"commands":[{"register":{"name":"b1","owner":"a"}},"#,
             r#"{"register":{"name":"b1","owner":"b"}},{"join":{"group":"g","member":"m"}}]}"#,
         );
-        std::fs::write(&file, commands).unwrap();
+        fs::write(&file, commands).unwrap();
         let file = file.display().to_string();
         let done = expect_with(&["batch", &file], 1, "b1 is owned by a");
         assert!(done.contains("m is in g"), "{done}");

@@ -66,9 +66,12 @@ defmodule Quorate.Client do
     end
   end
 
-  @doc "Validates a client's options, and stores the resulting config in a persistent term."
-  def publish(options, limiter) do
-    config = options |> validate!() |> hide_secrets() |> Map.new() |> Map.put(:limiter, limiter)
+  @doc """
+  Validates a client's options, and stores the resulting config in a persistent term. `processes`
+  has the pids of the client's `:limiter` and `:feeds`.
+  """
+  def publish(options, processes) do
+    config = options |> validate!() |> hide_secrets() |> Map.new() |> Map.merge(processes)
     scheme = if config.ssl.() == [], do: "http", else: "https"
     endpoints = config[:endpoints] |> List.wrap() |> Enum.flat_map(&endpoints(&1, scheme))
 
@@ -582,8 +585,8 @@ defmodule Quorate.Client do
 
   defp overloaded?(response), do: match?({:ok, 429, _, _}, response)
 
-  # Returns an error if the request should be retried, either at another server or later.
-  defp classify({:ok, status, headers, text}) do
+  @doc "Returns an error if the request should be retried, either at another server or later."
+  def classify({:ok, status, headers, text}) do
     case JSON.decode(text) do
       {:ok, %{"retryable" => true} = problem} -> {:error, describe(problem)}
       {:ok, problem} when status >= 500 -> {:error, describe(problem)}
@@ -592,7 +595,7 @@ defmodule Quorate.Client do
     end
   end
 
-  defp classify({_failure, why}), do: {:error, why}
+  def classify({_failure, why}), do: {:error, why}
 
   defp classify_body(status, body, headers) do
     if Agreement.local_rejection?(body),

@@ -13,16 +13,44 @@ defmodule Quorate.HTTP do
   def request(config, server, method, path, body, timeout, headers \\ []) do
     deadline = System.monotonic_time(:millisecond) + timeout
 
-    with {:ok, stream} <- open(config, server, method, path, body, timeout, headers),
-         result = read(stream, deadline, []),
-         close(stream),
-         {:ok, text} <- result do
-      parse(text)
-    else
-      {failure, :timeout} -> {failure, "no response within #{timeout} ms"}
-      {failure, reason} -> {failure, "no connection: #{inspect(reason)}"}
+    case open(config, server, method, path, body, timeout, headers) do
+      {:ok, stream} -> finish(stream, read(stream, deadline, []), timeout)
+      failure -> describe(failure, timeout)
     end
   end
+
+  @doc """
+  Requests a stream. Returns `{:stream, {module, socket}}` if the status is 200, and the stream then
+  continues with the rest of the headers. Any other result is that of `request/7`.
+  """
+  def open_stream(config, server, path, timeout) do
+    deadline = System.monotonic_time(:millisecond) + timeout
+
+    case open(config, server, "GET", path, "", timeout, []) do
+      {:ok, stream} -> read_status(stream, deadline, timeout)
+      failure -> describe(failure, timeout)
+    end
+  end
+
+  defp read_status({module, socket} = stream, deadline, timeout) do
+    case module.recv(socket, byte_size("HTTP/1.0 200"), time_left(deadline)) do
+      {:ok, <<"HTTP/1.", _, " 200">>} -> {:stream, stream}
+      {:ok, start} -> finish(stream, read(stream, deadline, start), timeout)
+      failure -> finish(stream, failure, timeout)
+    end
+  end
+
+  defp finish(stream, result, timeout) do
+    close(stream)
+
+    case result do
+      {:ok, text} -> parse(text)
+      failure -> describe(failure, timeout)
+    end
+  end
+
+  defp describe({failure, :timeout}, timeout), do: {failure, "no response within #{timeout} ms"}
+  defp describe({failure, reason}, _timeout), do: {failure, "no connection: #{inspect(reason)}"}
 
   defp parse(text) do
     with <<"HTTP/1.", _, " ", status::binary-size(3), rest::binary>> <- text,
@@ -45,15 +73,17 @@ defmodule Quorate.HTTP do
   defp truncated?(_header, _body), do: false
 
   defp read({module, socket} = stream, deadline, texts) do
-    case module.recv(socket, 0, max(deadline - System.monotonic_time(:millisecond), 0)) do
+    case module.recv(socket, 0, time_left(deadline)) do
       {:ok, text} -> read(stream, deadline, [texts, text])
       {:error, :closed} -> {:ok, IO.iodata_to_binary(texts)}
       error -> error
     end
   end
 
-  @doc "Sends a request, and returns the stream `{module, socket}` to read the response from."
-  def open(config, server, method, path, body, timeout, headers \\ []) do
+  defp time_left(deadline), do: max(deadline - System.monotonic_time(:millisecond), 0)
+
+  # Sends a request, and returns the stream `{module, socket}` to read the response from.
+  defp open(config, server, method, path, body, timeout, headers) do
     family = if tuple_size(server.address) == 8, do: :inet6, else: :inet
     options = [:binary, family, active: false, nodelay: true, send_timeout: timeout]
 

@@ -5,7 +5,8 @@ defmodule Quorate.Keeper do
   # keeper. Each name has a `Quorate.Guard`, which stops its process when the name is lost.
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Client, Clock, Entry, Guard, Limiter, Log, Recovery, Release, Renewal, Slots}
+  alias Quorate.{Client, Clock, Entry, Feeds, Guard, Limiter, Log, Recovery, Release, Renewal}
+  alias Quorate.Slots
 
   # The fields of an entry that describe its last acknowledged write.
   @written [:token, :digest, :revision, :meta_digest]
@@ -75,7 +76,8 @@ defmodule Quorate.Keeper do
     # Loading this can take seconds. Inside the first registrations, it would look like an outage.
     Code.ensure_loaded!(:crypto)
     {:ok, limiter} = Limiter.start_link()
-    config = Client.publish(options, limiter)
+    {:ok, feeds} = Feeds.start_link()
+    config = Client.publish(options, %{limiter: limiter, feeds: feeds})
     send(self(), :renew)
     # `monitors`: the key of each entry's monitor. `releaser`: the releasing task and its entries.
     # `released`: entries for the next releaser. `failing`: the last renewal has failed.
@@ -210,8 +212,9 @@ defmodule Quorate.Keeper do
     {:noreply, start_releaser(%{state | releaser: nil})}
   end
 
-  def handle_info({:EXIT, pid, reason}, %{config: %{limiter: pid}} = state),
-    do: {:stop, reason, state}
+  def handle_info({:EXIT, pid, reason}, %{config: config} = state)
+      when pid in [config.limiter, config.feeds],
+      do: {:stop, reason, state}
 
   def handle_info({:EXIT, _renewal, _}, state), do: {:noreply, state}
 

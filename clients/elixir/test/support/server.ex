@@ -12,10 +12,10 @@ defmodule Server do
   end
 
   @doc "Starts a server with an empty disk, and waits until it serves. Returns its Erlang port."
-  def start(http) do
+  def start(http, flags \\ "") do
     script = """
     exec #{System.get_env("QUORATE", "quorate")} serve --exit-with-stdin --found-after-ms 0 \
-      --data data --http 127.0.0.1:#{http} --peer 127.0.0.1:#{Cluster.free_port()} 2>log
+      --data data --http 127.0.0.1:#{http} --peer 127.0.0.1:#{Cluster.free_port()} #{flags} 2>log
     """
 
     server = shell(script, directory())
