@@ -25,6 +25,8 @@ use crate::service::{Principal, Service};
 
 /// The longest body, in bytes.
 pub(super) const BODY_LEN_MAX: usize = 1 << 20;
+/// The longest body that is read on a route without a body, in case it stands for no body.
+const PLACEHOLDER_LEN_MAX: usize = "null\r\n".len();
 
 /// The extractor of an admitted request, with its client and its share of this node's resources.
 ///
@@ -90,15 +92,16 @@ impl HttpRequest {
 
     /// Fails unless the body is empty, which a chunked body reveals only when it is read.
     async fn reject_body(&self) -> Result<(), RequestError> {
-        // Some HTTP libraries send an empty object instead of no body.
-        let tolerated = if self.head.method == Method::DELETE { "" } else { "{}" };
         let body = self.take_body();
-        if body.size_hint().lower() <= tolerated.len() as u64
+        if body.size_hint().lower() <= PLACEHOLDER_LEN_MAX as u64
             && let Ok(Ok(sent)) =
-                timeout_at(self.deadline()?, to_bytes(body, tolerated.len())).await
-            && (sent.is_empty() || sent == tolerated)
+                timeout_at(self.deadline()?, to_bytes(body, PLACEHOLDER_LEN_MAX)).await
         {
-            return Ok(());
+            // Some HTTP libraries send an empty object instead of no body.
+            let is_placeholder = sent == "{}" && self.head.method != Method::DELETE;
+            if is_placeholder || is_omitted(&sent) {
+                return Ok(());
+            }
         }
 
         let in_query =
@@ -280,5 +283,10 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
 pub(super) fn parse_optional_json<'b, T: Deserialize<'b> + Default>(
     body: &'b [u8],
 ) -> Result<T, RequestError> {
-    if body.is_empty() { Ok(T::default()) } else { parse_json(body) }
+    if is_omitted(body) { Ok(T::default()) } else { parse_json(body) }
+}
+
+/// Returns whether the client has omitted the body. Generated clients send `null` in that case.
+fn is_omitted(body: &[u8]) -> bool {
+    body.is_empty() || body.trim_ascii() == b"null"
 }

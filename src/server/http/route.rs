@@ -124,7 +124,8 @@ impl Route {
         self.with_body::<T>(Required::True)
     }
 
-    /// Describes a body that may be omitted, but must not be `null`.
+    /// Describes a body that may be omitted. The server accepts `null` too, but the schema does not
+    /// say so, because some generators cannot omit a nullable body.
     pub fn optional_body<T: ToSchema>(self) -> Self {
         self.with_body::<T>(Required::False)
     }

@@ -1,34 +1,11 @@
-"""Runs the programs and commands of docs/clients/other-languages.md. Only their ports are changed."""
+"""Runs the web servers of docs/clients/other-languages.md. Only their ports are changed."""
 
 import os
-import re
-import shlex
 import signal
-import tempfile
-from pathlib import Path
 
 from extras import conda_package
 from harness import TIMEOUT, Agent, Cluster, Consul, ProgramTest, doc_block, http, throughout, until
-
-PAGE = "docs/clients/other-languages.md"
-
-
-def go_environment():
-    go = conda_package("go-nocgo", "1.26.3")
-    return {"PATH": f"{go}/bin:{os.environ['PATH']}", "GOCACHE": f"{go}/cache", "CGO_ENABLED": "0"}
-
-
-def build(box, file, source, env):
-    """Builds an example with the documented commands. Returns a function that starts it."""
-    directory = Path(tempfile.mkdtemp(dir=box.dir))
-    (directory / file).write_text(source)
-
-    *steps, command = map(shlex.split, doc_block("sh", file, page=PAGE).splitlines())
-    for step in steps:
-        compiler = box.start("env", *step, env=env, cwd=directory)
-        # Go's first build compiles the standard library.
-        assert compiler.popen.wait(10 * TIMEOUT) == 0, compiler.output()
-    return lambda: box.start("env", *command, env=env, cwd=directory)
+from languages import PAGE, build, go_environment
 
 
 class Examples:
@@ -38,7 +15,7 @@ class Examples:
         """Starts an instance of an example. Returns its process and its address."""
         port = self.box.port()
         source = doc_block(language, "register", {8500: self.agent.port, 8000: port}, PAGE)
-        return build(self.box, file, source, env)(), f"127.0.0.1:{port}"
+        return build(self.box, {file: source}, doc_block("sh", file, page=PAGE), env)(), f"127.0.0.1:{port}"
 
     def registered(self):
         services = http(f"{self.agent.url}/v1/agent/services").json().values()
@@ -90,38 +67,3 @@ class WithQuorate(Examples, ProgramTest):
 class WithConsul(Examples, ProgramTest):
     def setUp(self):
         self.agent = Consul(self.box)
-
-
-class Elections(ProgramTest):
-    def check(self, language, file, env=None):
-        url = Cluster(self.box).url(1)
-        name = f"{url}/v1/cp/names/scheduler"
-        source = doc_block(language, "names/scheduler", {"http://127.0.0.1:7401": url}, PAGE)
-        start = build(self.box, file, source, env)
-
-        def tokens(process):
-            return [int(token) for token in re.findall(r"fencing token (\d+)\n", process.output())]
-
-        # The test holds the name until both candidates are running, however slowly they start.
-        http(name, "PUT", {"owner": "test"})
-        candidates = [start(), start()]
-        until("both wait", lambda: all("name_taken" in each.output() for each in candidates))
-        http(name, "DELETE")
-        first = until("one leads", lambda: next(filter(tokens, candidates), None))
-        [second] = [each for each in candidates if each is not first]
-        until("the leader continues", lambda: len(tokens(first)) >= 3)
-        self.assertEqual(tokens(second), [])
-
-        http(name, "DELETE")
-        self.assertEqual(first.popen.wait(TIMEOUT), 1)
-        self.assertIn("token_stale", first.output())
-        self.assertEqual(second.popen.wait(TIMEOUT), 0)
-        self.assertEqual(len(tokens(second)), 10)
-        self.assertGreater(min(tokens(second)), max(tokens(first)))
-        self.assertEqual(http(f"{url}/v1/cp/leases").json()["leases"], [])
-
-    def test_go(self):
-        self.check("go", "election.go", go_environment())
-
-    def test_java(self):
-        self.check("java", "Election.java")

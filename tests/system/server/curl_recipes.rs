@@ -44,8 +44,12 @@ impl Terminals {
         job
     }
 
-    fn finish(&self, name: &str, mut job: Job) -> String {
+    fn resume(&self, name: &str) {
         fs::write(self.dir.path().join(format!("{name}.go")), "").unwrap();
+    }
+
+    fn finish(&self, name: &str, mut job: Job) -> String {
+        self.resume(name);
         job.ended();
         self.output(name)
     }
@@ -73,6 +77,23 @@ fn the_election_has_one_leader_at_a_time_with_rising_fencing_tokens() {
         token.expect(&output).parse::<u64>().unwrap()
     });
     assert!(tokens[0] < tokens[1], "{tokens:?}");
+    assert!(!terminals.exists("/v1/cp/names/scheduler"));
+}
+
+#[test]
+fn a_leader_that_finishes_during_an_outage_frees_its_name_afterwards() {
+    let Some(mut terminals) = Terminals::new("docs/guides/recipes.md", "names/scheduler") else {
+        return;
+    };
+    let mut leader = terminals.paste("a", "paused");
+
+    terminals.nodes.kill(0);
+    terminals.resume("a");
+    until("the revocation fails", || terminals.output("a").contains("curl: (7)"));
+
+    terminals.nodes.restart(0);
+    leader.ended();
+    assert!(terminals.output("a").contains(r#"{"ended":"#), "{}", terminals.output("a"));
     assert!(!terminals.exists("/v1/cp/names/scheduler"));
 }
 

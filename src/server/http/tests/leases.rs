@@ -157,11 +157,13 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
     }
     // A keep-alive needs no body, and its response omits empty fields.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(7))]));
-    let response = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
-    assert_eq!(
-        (response.status, response.body.as_str()),
-        (200, r#"{"expires_in_ms":7,"digest":"0000000000000000"}"#)
-    );
+    for omitted in ["", "null", "null\n"] {
+        let response = send(&server, "POST", "/v1/cp/leases/l/keepalive", omitted).await;
+        assert_eq!(
+            (response.status, response.body.as_str()),
+            (200, r#"{"expires_in_ms":7,"digest":"0000000000000000"}"#)
+        );
+    }
 
     for (rejection, status, code) in [
         (Rejection::LeaseUnknown, 404, "lease_unknown"),

@@ -37,6 +37,8 @@ async fn every_route_rejects_a_body_or_a_condition_that_it_has_not_declared() {
                 (chunked(r#"{"token":"1"}"#), true),
                 (Body::from("{}"), method == "delete"),
                 (chunked(""), false),
+                (Body::from("null"), false),
+                (chunked("null\n"), false),
             ] {
                 let expected = says_something && !is_probe && operation["requestBody"].is_null();
                 let found = is_rejected(request().body(body).unwrap(), "takes no body").await;
