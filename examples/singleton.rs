@@ -29,7 +29,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// A resource for one writer at a time. It remembers the newest fencing token, and rejects older
-/// ones. In a database, this is one more condition in the update: `… WHERE token <= $1`.
+/// ones.
+///
+/// The workers only append and never read, so checking each write is enough. A worker that reads
+/// has to record its fencing token first, as "Fencing in SQL" in docs/guides/application.md shows.
 #[derive(Debug, Default)]
 struct Resource {
     newest: Option<Token>,

@@ -94,15 +94,19 @@ def lease():
 
 
 def fencing():
-    diagram = Diagram("A fencing token stops a late write", "Alice", "Your storage", "Bob")
+    diagram = Diagram("A new holder fences before it reads, which stops a late write", "Alice", "Your storage", "Bob")
     diagram.note(0, "owns the name, fencing token 7")
-    diagram.message(0, 1, "write with token 7")
-    diagram.event("Alice is paused, and her lease expires")
+    diagram.message(0, 1, "fence with token 7, then read")
+    diagram.event("Alice is paused before her write, and her lease expires")
     diagram.note(2, "owns the name, fencing token 9")
-    diagram.message(2, 1, "write with token 9")
+    diagram.message(2, 1, "fence with token 9")
+    diagram.note(1, "records token 9")
+    diagram.message(2, 1, "read")
     diagram.event("Alice resumes")
     diagram.message(0, 1, "write with token 7")
     diagram.message(1, 0, "rejected, because 7 < 9", RED)
+    diagram.note(2, "what he has read is still true")
+    diagram.message(2, 1, "write with token 9")
     diagram.save("fencing.svg")
 
 

@@ -3,9 +3,11 @@ import subprocess
 import sys
 import threading
 import time
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx2 as httpx
+import pytest
 import quorate
 from fastapi.testclient import TestClient
 
@@ -51,7 +53,6 @@ def test_a_worker_that_has_lost_its_lease_cannot_overwrite_a_total(endpoint, mon
 
     monkeypatch.setattr(worker, "count_words", count_slowly)
     store.add_message("lobby", "good morning")
-    store.add_message("lobby", "to all of you")
 
     with ThreadPoolExecutor() as threads, quorate.Client(endpoint) as client:
         pool = client.shards("chat", worker.SHARDS, grace=60)
@@ -62,9 +63,27 @@ def test_a_worker_that_has_lost_its_lease_cannot_overwrite_a_total(endpoint, mon
         # The paused handler is about to write a total of 2.
         for shard in client.names(prefix="chat/shards/"):
             httpx.delete(f"{endpoint}/v1/cp/leases/{shard.lease}")
+        store.add_message("lobby", "to all of you")
         with worker_process():
-            wait_until(lambda: store.total("lobby") == 6)
+            wait_until(lambda: store.read_total("lobby") == (6, 2))
 
         resume.set()
         running.result()
-    assert store.total("lobby") == 6
+    assert store.read_total("lobby") == (6, 2)
+
+
+def test_a_worker_locks_its_predecessor_out_before_it_reads(monkeypatch):
+    store.add_message("lobby", "good morning")
+    store.fence("lobby", token=7)
+    shard = quorate.Shard(zlib.crc32(b"lobby") % worker.SHARDS, token=9)
+
+    # The predecessor resumes after the worker has read the total, but before the worker writes.
+    def count_during_a_late_write(text):
+        shard.stop()
+        with pytest.raises(store.Fenced):
+            store.save_total("lobby", 100, 1, token=7)
+        return len(text.split())
+
+    monkeypatch.setattr(worker, "count_words", count_during_a_late_write)
+    worker.handle(shard)
+    assert store.read_total("lobby") == (2, 1)

@@ -35,4 +35,5 @@ async def chat(socket: WebSocket, room: str, user: str):
 def show(room: str):
     members = app.state.registry.group(f"chat/rooms/{room}").members()
     users = {member.meta["user"] for member in members}
-    return {"present": sorted(users), "words": store.total(room)}
+    words, _ = store.read_total(room)
+    return {"present": sorted(users), "words": words}

@@ -16,9 +16,12 @@ def count_words(text):
 
 def handle(shard):
     while shard.valid:
-        if message := store.next_message(shard.index, SHARDS):
-            number, room, text, total = message
-            store.save_total(room, total + count_words(text), number, shard.token)
+        if room := store.room_with_new_messages(shard.index, SHARDS):
+            store.fence(room, shard.token)
+            words, seen = store.read_total(room)
+            for seen, text in store.messages_after(room, seen):
+                words += count_words(text)
+            store.save_total(room, words, seen, shard.token)
         else:
             shard.sleep(0.2)
 

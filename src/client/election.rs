@@ -273,8 +273,9 @@ impl HeldEntry {
         self
     }
 
-    /// Returns the fencing token. A resource that the name protects should reject older tokens. In
-    /// `ap`, a name that is registered again gets a new token.
+    /// Returns the fencing token. Record it in your storage before you read from there, and let
+    /// the storage reject writes with older tokens. In `ap`, a name that is registered again gets a
+    /// new token, which cannot be used for fencing.
     pub fn token(&self) -> Token {
         self.bound.state.borrow().token
     }

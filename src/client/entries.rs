@@ -122,8 +122,9 @@ impl Client {
         single(self.query(&Query::Whereis { name: ident(name)?, token: None }).await?)
     }
 
-    /// Returns whether this is still the name's current fencing token. A resource can check this
-    /// before it serves an owner.
+    /// Returns whether this was the name's current fencing token when the server checked it. The
+    /// name can change owners immediately afterwards, so this does not replace a fence in the
+    /// storage.
     pub async fn is_current(
         &self,
         name: impl IntoIdent<Name>,

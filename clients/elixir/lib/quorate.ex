@@ -283,9 +283,9 @@ defmodule Quorate do
   Returns the fencing token of a name that a local process holds, or `nil` if it may be lost.
 
   In `cp`, the fencing token is an integer that increases with each registration. Read it once when
-  the process starts, and send it with every write, because a paused process does not immediately
-  know that it has lost its name. Make your storage reject any value that is not an integer, or that
-  is smaller than one it has seen.
+  the process starts. Record it in your storage before you read from there, and send it with every
+  write, because a paused process does not immediately know that it has lost its name. Make your
+  storage reject any value that is not an integer, or that is smaller than the recorded one.
 
   In `ap`, the value is an opaque string that cannot be used for fencing. It changes whenever the
   name is registered again.

@@ -76,8 +76,15 @@ defmodule PagesTest do
       Enum.reduce(1..5, [], fn _, former ->
         :yes = Quorate.register_name({:cart, "17"}, self())
         token = Quorate.token({:cart, "17"})
-        assert storage.write(token, "new") == :ok
-        for old <- [nil | former], do: assert(storage.write(old, "old") == {:error, :stale})
+        assert storage.fence_and_read(token) == {:ok, former}
+
+        # The former leaders resume between the read and the first write.
+        for old <- [nil | former] do
+          assert storage.fence_and_read(old) == {:error, :stale}
+          assert storage.write(old, []) == {:error, :stale}
+        end
+
+        assert storage.write(token, [token | former]) == :ok
         Quorate.unregister_name({:cart, "17"})
         [token | former]
       end)

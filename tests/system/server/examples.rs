@@ -170,6 +170,7 @@ fn the_code_of_the_application_guide_is_part_of_tested_files() {
         "examples/chat/store.py",
         "examples/chat/conftest.py",
         "examples/chat/test_chat.py",
+        "tests/acceptance/integrations/test_fencing.py",
         "clients/elixir/test/fixture_test.exs",
         "tests/system/server/client/handlers.rs",
     ]
