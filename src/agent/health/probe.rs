@@ -1,7 +1,7 @@
 //! HTTP and TCP probes. Each one opens a new connection, because a server that accepts no more
 //! connections is not healthy.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -107,9 +107,7 @@ impl HealthProbe {
     pub fn validate(&self) -> Result<(), InvalidProbe> {
         match self {
             Self::Http(probe) => probe.prepare(&probe.parse_url()?).map(drop),
-            Self::Tcp(address) => split_address(address)
-                .map(drop)
-                .ok_or_else(|| InvalidProbe::Address(address.clone())),
+            Self::Tcp(address) => parse_address(address).map(drop),
         }
     }
 
@@ -122,12 +120,11 @@ impl HealthProbe {
                     Ok((probe.status_of(code), format!("responded with {}", code.as_u16())))
                 }
                 Self::Tcp(address) => {
-                    let (host, port) = split_address(address)
-                        .ok_or_else(|| InvalidProbe::Address(address.clone()).to_string())?;
+                    let (host, port) = parse_address(address).map_err(|error| error.to_string())?;
                     let connect = |addresses: Vec<SocketAddr>| async move {
                         TcpStream::connect(&*addresses).await.map_err(|error| error.to_string())
                     };
-                    with_addresses(host, port, connect).await?;
+                    with_addresses(&host, port, connect).await?;
                     Ok((HealthStatus::Passing, "accepted a connection".to_owned()))
                 }
             }
@@ -164,8 +161,16 @@ impl HttpProbe {
             Some((scheme, rest)) if rest.starts_with(':') && !rest.contains('@') => {
                 format!("{scheme}://localhost{rest}")
             }
-            _ => self.url.clone(),
+            Some((scheme, rest)) => {
+                let authority_len = rest.find(['/', '\\', '?', '#']).unwrap_or(rest.len());
+                let (authority, path) = rest.split_at(authority_len);
+                let (login, address) =
+                    authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
+                format!("{scheme}://{login}{}{path}", without_ipv4_brackets(address))
+            }
+            None => self.url.clone(),
         };
+
         let url = Url::parse(&text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
         url.ok_or(InvalidProbe::NotHttp)
     }
@@ -262,6 +267,27 @@ impl HttpProbe {
     }
 }
 
+/// Returns the host and the port of a TCP probe.
+fn parse_address(address: &str) -> Result<(String, u16), InvalidProbe> {
+    match split_address(&without_ipv4_brackets(address)) {
+        Some((host, port)) => Ok((host.to_owned(), port)),
+        None => Err(InvalidProbe::Address(address.to_owned())),
+    }
+}
+
+/// Turns `[IPv4]` and `[IPv4]:PORT` into their usual forms, and returns any other text unchanged.
+/// Consul accepts these brackets, and Fabio puts them around every IP address.
+fn without_ipv4_brackets(address: &str) -> String {
+    // Only a port may follow, because `[10.0.0.1]5` must not become another host.
+    if let Some((host, port)) = address.strip_prefix('[').and_then(|rest| rest.split_once(']'))
+        && host.parse::<Ipv4Addr>().is_ok()
+        && (port.is_empty() || port.starts_with(':'))
+    {
+        return format!("{host}{port}");
+    }
+    address.to_owned()
+}
+
 /// Adds advice to the errors of TLS, which arrive here as the text that rustls has given them.
 fn with_advice(cause: Cause) -> String {
     let text = cause.to_string();
@@ -277,4 +303,40 @@ fn with_advice(cause: Cause) -> String {
         return text;
     };
     format!("{text}; {advice}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn brackets_around_an_ipv4_address_never_lead_to_another_host() {
+        for (url, expected) in [
+            ("http://[10.0.0.1]:9998/health", Some("http://10.0.0.1:9998/health")),
+            ("https://[10.0.0.1]?a=@[10.0.0.2]", Some("https://10.0.0.1/?a=@[10.0.0.2]")),
+            ("http://user:secret@[10.0.0.1]:81", Some("http://user:secret@10.0.0.1:81/")),
+            ("http://host/@[10.0.0.1]", Some("http://host/@[10.0.0.1]")),
+            ("http://[::1]:81", Some("http://[::1]:81/")),
+            ("http://[10.0.0.1]5:81", None),
+            ("http://[10.0.0.1].example.com", None),
+            ("http://[example.com]:81", None),
+            ("http://[0x0a.1]:81", None),
+            ("ftp://[10.0.0.1]:81", None),
+        ] {
+            let probe = HttpProbe {
+                url: url.to_owned(),
+                method: "GET".to_owned(),
+                headers: Vec::new(),
+                body: String::new(),
+                verifies_certificate: false,
+                redirects: Redirects::Follow,
+            };
+            assert_eq!(probe.parse_url().ok().as_ref().map(Url::as_str), expected, "{url}");
+        }
+
+        assert_eq!(parse_address("[10.0.0.1]:81"), Ok(("10.0.0.1".to_owned(), 81)));
+        for address in ["[10.0.0.1]", "[10.0.0.1]5:81", "[example.com]:81"] {
+            assert!(parse_address(address).is_err(), "{address}");
+        }
+    }
 }

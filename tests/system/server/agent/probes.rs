@@ -1,4 +1,4 @@
-//! HTTP checks of servers that are healthy, but not strict about HTTP or TLS.
+//! Checks of servers that are healthy, but not strict about URLs, HTTP or TLS.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -8,8 +8,9 @@ use serde_json::json;
 use test_support::nodes::Nodes;
 use test_support::{temporary, until};
 
-use super::support::{Agent, command, web};
+use super::support::{Agent, command, node_and_agent, web};
 use crate::doc_examples::lacks;
+use crate::health_endpoint::HealthEndpoint;
 
 const MAKE_CERTIFICATES: &str = "
     openssl ecparam -genkey -name prime256v1 -out key &&
@@ -60,4 +61,18 @@ fn checks_pass_on_unusual_servers_and_cause_no_errors_there() {
     }
     servers.wait().unwrap();
     assert_eq!(fs::read_to_string(log).unwrap(), "sent the whole body\n".repeat(3));
+}
+
+#[test]
+fn a_check_may_have_an_ipv4_address_in_brackets_as_fabios_has() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    let health = HealthEndpoint::start(200);
+    let address = format!("[127.0.0.1]:{}", health.address.port());
+    let checks = json!([
+        { "HTTP": format!("http://{address}/health"), "Interval": "1h" },
+        { "TCP": address, "Interval": "1h" },
+    ]);
+
+    agent.put("service/register", &web("fabio", 9998, json!({ "Checks": checks })));
+    agent.wait_members("web", &["fabio"]);
 }
