@@ -2,6 +2,7 @@
 //!
 //! - [`check`], [`registration`]: a check, and a service with its checks
 //! - [`permissions`]: the rights of an access token, as reported by the servers
+//! - [`room`]: the limits on registrations, and the ids that a new one may evict
 //! - [`table`]: all registrations, and the rules for changing them. It does no I/O
 //! - [`mod@file`]: the table on disk
 //! - [`publisher`]: the memberships of one access token, under one lease
@@ -13,6 +14,7 @@ mod permissions;
 mod publisher;
 mod registrar;
 mod registration;
+mod room;
 mod table;
 
 pub(crate) use self::check::{

@@ -79,6 +79,45 @@ impl ServiceDefinition {
     }
 }
 
+/// Groups services by their member. Returns the access token of the last service, and the metadata
+/// that each one has while it is healthy. `of_node` are the checks of the machine.
+pub(super) fn group_by_member<'a>(
+    config: &Config,
+    rows: impl Iterator<Item = &'a LocalRegistration>,
+    of_node: &[&LocalRegistration],
+    is_selected: impl Fn(&InstanceKey) -> bool,
+) -> BTreeMap<InstanceKey, (AccessToken, Vec<Value>)> {
+    let mut members = BTreeMap::<_, (AccessToken, Vec<_>)>::new();
+    for row in rows {
+        let Some(service) = &row.service else { continue };
+        let Some(key) = service.key().ok().filter(&is_selected) else { continue };
+
+        // The word "critical" is never published. It is longer than the other statuses, so a full
+        // member would seem too large as soon as its checks failed.
+        let mut checks = summaries(row, of_node, |check| !check.is_maintenance());
+        checks.iter_mut().for_each(|check| check.status = check.status.min(HealthStatus::Warning));
+
+        let (token, instances) = members.entry(key).or_default();
+        token.clone_from(&row.token);
+        instances.push(service.instance_meta(config, checks));
+    }
+    members
+}
+
+/// Returns the selected checks of the machine, followed by those of a service.
+pub(super) fn summaries(
+    row: &LocalRegistration,
+    of_node: &[&LocalRegistration],
+    is_selected: impl Fn(&&LocalCheck) -> bool,
+) -> Vec<CheckSummary> {
+    let mut summaries = Vec::new();
+    for row in of_node.iter().chain([&row]) {
+        let checks = row.checks.iter().filter(&is_selected);
+        summaries.extend(checks.map(|check| check.summary(row.service.is_none())));
+    }
+    summaries
+}
+
 /// Combines the metadata of a member's instances, oldest first. [`Instance::expand`] reverses this.
 pub(super) fn member_meta(mut instances: Vec<Value>) -> Result<Meta, IdentError> {
     let tags = instances.iter().filter_map(|meta| meta["tags"].as_array()).flatten();

@@ -1,26 +1,22 @@
 //! All registrations of this machine, and the rules for changing them (protocol G6 and G7).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
 use quorate_api::Meta;
 use quorate_client::AccessToken;
-use serde_json::Value;
 use tokio::time::Instant;
 
 use super::check::{CheckDefinition, CheckKind, DefinitionSource, LocalCheck};
 use super::permissions::{RegistrationError, Requester};
-use super::registration::{InstanceKey, LocalRegistration, ServiceDefinition, member_meta};
-use crate::budget::AgentBudget;
+use super::registration::{
+    InstanceKey, LocalRegistration, ServiceDefinition, group_by_member, member_meta, summaries,
+};
+use super::room::EvictionPlan;
 use crate::catalog::{CheckSummary, Host, Instance};
 use crate::config::Config;
 use crate::health::HealthStatus;
-
-/// Maximum number of provisional registrations of a known access token, or of all unknown ones.
-const PROVISIONAL_MAX: usize = 256;
-/// The memory of the lease and the connections of one access token.
-const TOKEN_BYTES: usize = 128 * 1024;
 
 /// The members that should be in the registry, each with its access token and its metadata.
 pub(super) type WantedMembers = BTreeMap<InstanceKey, (AccessToken, Meta)>;
@@ -114,7 +110,8 @@ impl RegistrationTable {
             return wanted;
         }
         let healthy = self.active().filter(|row| !row.is_critical());
-        for (key, (token, instances)) in self.members(healthy, &of_node, is_selected) {
+        let members = group_by_member(&self.config, healthy, &of_node, is_selected);
+        for (key, (token, instances)) in members {
             match member_meta(instances) {
                 Ok(meta) => _ = wanted.insert(key, (token, meta)),
                 Err(error) => {
@@ -162,26 +159,6 @@ impl RegistrationTable {
 
     fn node_rows(&self) -> Vec<&LocalRegistration> {
         self.authorised().filter(|row| row.service.is_none()).collect()
-    }
-
-    /// Groups services by their member. Returns the access token of the last service, and the
-    /// metadata that each one has while it is healthy.
-    fn members<'a>(
-        &self,
-        rows: impl Iterator<Item = &'a LocalRegistration>,
-        of_node: &[&LocalRegistration],
-        is_selected: impl Fn(&InstanceKey) -> bool,
-    ) -> BTreeMap<InstanceKey, (AccessToken, Vec<Value>)> {
-        let mut members = BTreeMap::<_, (AccessToken, Vec<_>)>::new();
-        for row in rows {
-            let Some(service) = &row.service else { continue };
-            let Some(key) = service.key().ok().filter(&is_selected) else { continue };
-            let checks = summaries(row, of_node, |check| !check.is_maintenance());
-            let (token, instances) = members.entry(key).or_default();
-            token.clone_from(&row.token);
-            instances.push(service.instance_meta(&self.config, checks));
-        }
-        members
     }
 
     /// Returns the index of a registration that the client is about to change.
@@ -365,8 +342,8 @@ impl RegistrationTable {
         }
         let old = self.find(requester, |other| other.is_same(&row))?;
         row.measure();
-        self.check_room(&row, old)?;
-        self.check_size(&row)?;
+        let plan = EvictionPlan::new(&self.config, &self.rows, &row, old);
+        let evicted = plan.fit_member()?.fit_quota()?.finish();
 
         let index = old.unwrap_or(self.rows.len());
         if old.is_some() {
@@ -384,62 +361,8 @@ impl RegistrationTable {
             tracing::info!("{:?} is registered", row.label());
         }
         self.rows.insert(index, row);
+        let index = self.evict_for(index, &evicted);
         self.claim_ids(index);
-        Ok(())
-    }
-
-    /// Lets an access token use half of the memory that the others leave free. All access tokens
-    /// without an authorised registration count as one, because they may be forged.
-    fn check_room(
-        &self,
-        row: &LocalRegistration,
-        old: Option<usize>,
-    ) -> Result<(), RegistrationError> {
-        let known = self.authorised().map(|row| &row.token).collect::<HashSet<_>>();
-        let payer = |row: &LocalRegistration| {
-            (!row.is_provisional || known.contains(&row.token)).then(|| row.token.clone())
-        };
-        if old.is_some_and(|old| {
-            payer(&self.rows[old]) == payer(row) && row.cost <= self.rows[old].cost
-        }) {
-            return Ok(());
-        }
-
-        let others = self
-            .rows
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| Some(*index) != old)
-            .map(|(_, other)| other);
-        let all = others.chain([row]);
-        let own = all.clone().filter(|other| payer(other) == payer(row));
-        let leases = all.clone().filter_map(payer).collect::<HashSet<_>>().len();
-        let needed =
-            all.chain(own.clone()).map(|row| row.cost).sum::<usize>() + leases * TOKEN_BYTES;
-        let is_full = needed > AgentBudget::of(&self.config).registration_bytes;
-        match row.is_provisional {
-            true if is_full || own.filter(|row| row.is_provisional).count() > PROVISIONAL_MAX => {
-                Err(RegistrationError::TooManyProvisional)
-            }
-            false if is_full => Err(RegistrationError::Full),
-            true | false => Ok(()),
-        }
-    }
-
-    /// Fails if a member that the registration affects would exceed the limits of the registry.
-    fn check_size(&self, row: &LocalRegistration) -> Result<(), RegistrationError> {
-        let own_key = row.service.as_ref().map(|service| {
-            service.key().map_err(|error| RegistrationError::TooLarge(service.name.clone(), error))
-        });
-        let own_key = own_key.transpose()?;
-        let rows =
-            Vec::from_iter(self.authorised().filter(|other| !other.is_same(row)).chain([row]));
-        let of_node = Vec::from_iter(rows.iter().copied().filter(|row| row.service.is_none()));
-        let is_affected = |key: &InstanceKey| own_key.as_ref().is_none_or(|own| own == key);
-        let members = self.members(rows.into_iter(), &of_node, is_affected);
-        for ((group, _), (_, instances)) in members {
-            member_meta(instances).map_err(|error| RegistrationError::TooLarge(group, error))?;
-        }
         Ok(())
     }
 }
@@ -487,14 +410,20 @@ impl RegistrationTable {
             let is_complete = has_address || row.service.iter().all(|it| it.has_address);
             row.is_provisional && row.token == *token && (is_complete || verdict.is_err())
         };
+
         while let Some(index) = self.rows.iter().position(is_due) {
-            let fits = self.check_size(&self.rows[index]);
-            let row = &mut self.rows[index];
-            match verdict.clone().and_then(|requester| requester.check_write(row)).and(fits) {
-                Ok(()) => {
+            let mut row = LocalRegistration { is_provisional: false, ..self.rows[index].clone() };
+            let plan = verdict.clone().and_then(|requester| {
+                requester.check_write(&row)?;
+                EvictionPlan::new(&self.config, &self.rows, &row, Some(index)).fit_member()
+            });
+
+            match plan.map(EvictionPlan::finish) {
+                Ok(evicted) => {
                     tracing::info!("{:?} is registered", row.label());
-                    row.is_provisional = false;
                     row.checks.iter_mut().for_each(LocalCheck::begin);
+                    self.rows[index] = row;
+                    let index = self.evict_for(index, &evicted);
                     self.claim_ids(index);
                 }
                 Err(RegistrationError::Unverified(_)) => return,
@@ -572,6 +501,29 @@ impl RegistrationTable {
             }
             self.touch(index);
         }
+        self.shrink_oversized_members();
+    }
+
+    /// Evicts ids from the members that no longer fit into the registry. Each id repeats the
+    /// machine's address and node name, so a longer one can make a full member too large.
+    fn shrink_oversized_members(&mut self) {
+        let members = group_by_member(&self.config, self.authorised(), &self.node_rows(), |_| true);
+        for (key, (_, instances)) in members {
+            if member_meta(instances).is_ok() {
+                continue;
+            }
+
+            let is_of_member = |row: &LocalRegistration| {
+                let own_key = row.service.as_ref().and_then(|service| service.key().ok());
+                !row.is_provisional && own_key.as_ref() == Some(&key)
+            };
+            let Some(newest) = self.rows.iter().rposition(is_of_member) else { continue };
+            let plan =
+                EvictionPlan::new(&self.config, &self.rows, &self.rows[newest], Some(newest));
+            if let Ok(evicted) = plan.fit_member().map(EvictionPlan::finish) {
+                self.evict_for(newest, &evicted);
+            }
+        }
     }
 
     /// Removes the services and checks from files for which `is_kept` returns false. Its arguments
@@ -619,6 +571,23 @@ impl RegistrationTable {
         }
     }
 
+    /// Removes the rows that have to make room for a registration. Returns its index afterwards.
+    fn evict_for(&mut self, index: usize, evicted: &BTreeSet<usize>) -> usize {
+        if evicted.is_empty() {
+            return index;
+        }
+
+        let row = &self.rows[index];
+        tracing::warn!(
+            service = row.scope(),
+            "a service has too many ids, so the agent evicts old ones: give each instance a fixed \
+             id, or deregister it when it stops"
+        );
+        let reason = format!("to make room for {:?}", row.label());
+        evicted.iter().rev().for_each(|other| self.remove(*other, &reason));
+        index - evicted.range(..index).count()
+    }
+
     /// Makes the ids of a new registration unique, by taking them from the others.
     fn claim_ids(&mut self, index: usize) {
         self.touch(index);
@@ -659,18 +628,4 @@ impl RegistrationTable {
         let keys = affected.iter().filter_map(|row| row.service.as_ref()?.key().ok());
         self.touched.get_or_insert_default().extend(keys);
     }
-}
-
-/// Returns the selected checks of the machine, followed by those of a service.
-fn summaries(
-    row: &LocalRegistration,
-    of_node: &[&LocalRegistration],
-    is_selected: impl Fn(&&LocalCheck) -> bool,
-) -> Vec<CheckSummary> {
-    let mut summaries = Vec::new();
-    for row in of_node.iter().chain([&row]) {
-        let checks = row.checks.iter().filter(&is_selected);
-        summaries.extend(checks.map(|check| check.summary(row.service.is_none())));
-    }
-    summaries
 }

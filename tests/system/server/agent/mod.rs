@@ -6,6 +6,7 @@
 //! - [`on_demand`], [`costs`]: a copy of only some services, and what an agent costs its servers
 //! - [`keys`], [`sessions`]: requests that are forwarded to the servers
 //! - [`registration`], [`registration_faults`], [`probes`]: services that register themselves
+//! - [`crash_loops`]: services that leave their old ids behind
 //! - [`config_dir`]: services that are defined in files
 //! - [`machine`]: the address, the name and the health of the agent's own node
 //! - [`prefixes`], [`floods`]: the cost of many keys, and of hostile clients
@@ -15,6 +16,7 @@ mod catalog;
 mod config_dir;
 mod copy;
 mod costs;
+mod crash_loops;
 mod dns;
 #[cfg(target_os = "linux")]
 mod floods;

@@ -160,7 +160,8 @@ fn every_id_of_a_member_is_an_instance_with_or_without_a_port() {
 
     let large = |id| web(id, 0, json!({ "Tags": ["x".repeat(6_000)] }));
     agent.put("service/register", &large("b"));
-    assert_error(&agent.call(REGISTER, &large("c").to_string()), 413, "share a member");
+    let as_another = format!("{REGISTER}?token=another");
+    assert_error(&agent.call(&as_another, &large("c").to_string()), 413, "share a member");
 }
 
 #[test]
