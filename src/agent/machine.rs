@@ -92,10 +92,10 @@ pub(crate) async fn report_name_conflicts(
         let Some(own) = config.advertise.get() else { continue };
         let others = catalog
             .read()
-            .instances_at(&name)
-            .filter_map(|instance| instance.details.as_ref())
-            .filter(|details| details.node.eq_ignore_ascii_case(&name))
-            .filter_map(|details| details.node_address.clone())
+            .members_at(&name)
+            .filter_map(|member| member.node.as_ref())
+            .filter(|node| node.name.eq_ignore_ascii_case(&name))
+            .filter_map(|node| node.address.clone())
             .filter(|address| address != own)
             .collect::<BTreeSet<_>>();
         for address in others.difference(&reported) {

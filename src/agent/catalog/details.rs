@@ -11,6 +11,9 @@ use serde_json::Value;
 use super::host::Host;
 use crate::health::HealthStatus;
 
+/// The longest name in DNS, and therefore the longest name or address of a node.
+const NODE_LEN_MAX: usize = 255;
+
 /// The facts that an agent publishes about a registered instance, beside its tags and its metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InstanceDetails {
@@ -35,6 +38,14 @@ impl InstanceDetails {
     /// The key in a member's metadata. Consul reserves this prefix, so no service metadata can have
     /// it.
     pub const KEY: &str = "consul-registration";
+
+    /// Returns whether an agent could have this name and address. Indexes and responses repeat
+    /// both, so made-up ones of 16 KB would multiply the memory of their member.
+    pub(super) fn has_plausible_node(&self) -> bool {
+        let has_long_address =
+            matches!(&self.node_address, Some(Host::Name(name)) if name.len() > NODE_LEN_MAX);
+        self.node.len() <= NODE_LEN_MAX && !has_long_address
+    }
 }
 
 /// The further registrations of a member that several service ids share.

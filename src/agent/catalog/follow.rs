@@ -307,7 +307,7 @@ impl Follower {
     }
 
     /// Applies an update to the copy. Returns whether the copy may now have entries that the watch
-    /// has dropped.
+    /// has dropped, or has replaced with equal ones.
     fn apply(&self, update: &WatchUpdate, watch: &Watch) -> bool {
         match update {
             WatchUpdate::State(entries) => {
@@ -329,6 +329,7 @@ impl Follower {
                 }
                 is_of_state
             }
+            WatchUpdate::Reloading => true,
             _ => false,
         }
     }

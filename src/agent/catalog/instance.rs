@@ -1,6 +1,7 @@
 //! Members as instances of a service.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use quorate_api::host::split_address;
 use quorate_api::{Group, Member, Meta};
@@ -11,7 +12,8 @@ use super::details::{InstanceDetails, SharedMember, Weights};
 use super::host::Host;
 use crate::health::HealthStatus;
 
-/// A registration, or a member that is a `HOST:PORT` and that no agent has registered.
+/// A registration, or a member that is a `HOST:PORT` and that no agent has registered. This
+/// is the decoded form, which exists only briefly, for example while a response is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Instance {
     /// The group, whose case may differ from the name that a client has asked for.
@@ -35,17 +37,23 @@ impl Instance {
         if !member.as_str().ends_with(":0") && split_address(member.as_str()).is_none() {
             return Vec::new();
         }
+
         let mut newest = serde_json::from_str::<Value>(meta.as_str()).unwrap_or_default();
         let shared =
             newest.get(SharedMember::KEY).and_then(|it| SharedMember::deserialize(it).ok());
-        let mut instances = Vec::new();
-        if let Some(SharedMember { own_tags, others }) = shared {
-            newest["tags"] = own_tags;
-            let others = others.into_iter().filter_map(|meta| Self::parse(service, member, meta));
-            // Otherwise a few bytes of metadata could stand for a whole instance.
-            instances.extend(others.filter(|instance| instance.details.is_some()));
-        }
-        instances.extend(Self::parse(service, member, newest));
+        let Some(SharedMember { own_tags, others }) = shared else {
+            return Vec::from_iter(Self::parse(service, member, newest));
+        };
+        newest["tags"] = own_tags;
+        let Some(newest) = Self::parse(service, member, newest) else { return Vec::new() };
+
+        // One agent publishes all ids of a member. Without this rule, a few bytes of metadata could
+        // stand for a whole instance, or for a whole node in the copy's index of machines.
+        let has_same_agent =
+            |other: &Self| other.agent().is_some_and(|it| Some(it) == newest.agent());
+        let others = others.into_iter().filter_map(|meta| Self::parse(service, member, meta));
+        let mut instances = Vec::from_iter(others.filter(has_same_agent));
+        instances.push(newest);
         instances.sort_by(|a, b| a.id().cmp(b.id()));
         instances
     }
@@ -61,7 +69,8 @@ impl Instance {
 
         let details = fields
             .get(InstanceDetails::KEY)
-            .and_then(|it| Box::<InstanceDetails>::deserialize(it).ok());
+            .and_then(|it| Box::<InstanceDetails>::deserialize(it).ok())
+            .filter(|details| details.has_plausible_node());
         let (host, port) = match member.as_str().strip_suffix(":0") {
             Some(host) if details.is_some() => (host.parse().ok()?, 0),
             _ => Host::with_port(member.as_str())?,
@@ -89,6 +98,11 @@ impl Instance {
         self.details.as_ref().map_or(self.member.as_str(), |details| &details.id)
     }
 
+    /// Returns the name and the address of the agent that the instance was registered with.
+    fn agent(&self) -> Option<(&str, Option<&Host>)> {
+        self.details.as_ref().map(|details| (details.node.as_str(), details.node_address.as_ref()))
+    }
+
     /// Returns the name of the agent that the instance was registered with, or else its host.
     pub fn node_name(&self) -> String {
         self.details.as_ref().map_or_else(|| self.host.to_string(), |details| details.node.clone())
@@ -103,10 +117,10 @@ impl Instance {
     }
 
     /// Returns the address that a dual-stack instance has registered for its other IP version.
-    pub fn second_host(&self) -> Option<Host> {
+    pub(super) fn second_ip(&self) -> Option<IpAddr> {
         let Host::Ip(ip) = self.host else { return None };
         let tag = if ip.is_ipv4() { "lan_ipv6" } else { "lan_ipv4" };
-        self.details.as_ref()?.tagged_addresses.get(tag)?.address.parse().ok().map(Host::Ip)
+        self.details.as_ref()?.tagged_addresses.get(tag)?.address.parse().ok()
     }
 
     /// Returns whether no check has a warning. A critical instance is not a member at all.
@@ -125,11 +139,6 @@ impl Instance {
     pub fn weight(&self) -> u16 {
         if self.is_passing() { self.weights().passing } else { self.weights().warning }
     }
-
-    /// Returns whether the instance has all these tags. Tags are case-insensitive, as in Consul.
-    pub fn has_tags(&self, wanted: &[&str]) -> bool {
-        wanted.iter().all(|wanted| self.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
-    }
 }
 
 #[cfg(test)]
@@ -147,7 +156,11 @@ mod tests {
             }})
         };
         let mut shared = registered("b");
-        shared[SharedMember::KEY] = json!({"own_tags": 7, "others": [registered("a"), {}, 7]});
+        let mut foreign = registered("c");
+        foreign[InstanceDetails::KEY]["node"] = "another".into();
+        let others = json!([registered("a"), foreign, {}, 7]);
+        shared[SharedMember::KEY] = json!({"own_tags": 7, "others": others});
+
         for (member, meta, expected) in [
             ("alice", registered("a"), &[][..]),
             ("[::1]:80", json!({"tags": [1, {}]}), &["[::1]:80"]),

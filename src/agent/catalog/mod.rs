@@ -2,6 +2,7 @@
 //! endpoints are served from it.
 //!
 //! - [`host`], [`details`], [`instance`]: a member as an instance of a service
+//! - [`tags`], [`member`]: the compact form in which the copy keeps a member
 //! - [`demand`]: the part of the registry that is copied
 //! - [`state`]: the copy, and the rules for when it may report an entry as absent
 //! - [`mod@follow`]: the watch that keeps the copy up to date
@@ -14,7 +15,9 @@ mod follow;
 mod group_list;
 mod host;
 mod instance;
+mod member;
 mod state;
+mod tags;
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
@@ -33,7 +36,9 @@ pub use self::follow::FRESHNESS;
 pub(crate) use self::follow::{Followed, follow, read_groups};
 pub use self::host::{Host, InvalidHost};
 pub(crate) use self::instance::Instance;
+pub(crate) use self::member::CatalogMember;
 pub(crate) use self::state::{CatalogState, Uncertain};
+pub(crate) use self::tags::TagSet;
 
 /// A reader that lags by more than this many name changes reads its key again.
 const NAME_CHANGES_MAX: usize = 1_024;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, Member, Name, Token};
+use quorate_api::{Entry, Group, Holder, Member, Meta, Name, Token};
 use tokio::time::Instant;
 
 use super::demand::{Demand, Need, Subscription};
 use super::host::Host;
-use super::instance::Instance;
+use super::member::CatalogMember;
 use crate::index::next_index;
 
 /// The services and the owners that are addresses, as far as the agent knows them.
@@ -27,7 +27,7 @@ pub(crate) struct CatalogState {
     instance_count: usize,
     /// The groups in `services`, by their names in lower case.
     spellings: BTreeMap<String, Spellings>,
-    /// The instances in `services`, by each of their [`machine_keys`].
+    /// The members in `services`, by each of their [`machine_keys`].
     machines: BTreeMap<String, BTreeSet<(Group, Member)>>,
     owners: BTreeMap<Name, (Host, Option<u16>)>,
     /// The index of the last change of any service.
@@ -46,13 +46,7 @@ pub(crate) struct CatalogState {
 #[derive(Debug, Default)]
 struct Service {
     /// Shared, so that a response can be rendered after the lock on the copy is released.
-    members: BTreeMap<Member, Box<[Arc<Instance>]>>,
-}
-
-impl Service {
-    fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
-        self.members.values().flatten()
-    }
+    members: BTreeMap<Member, Arc<CatalogMember>>,
 }
 
 /// The groups whose names differ only in case. There is usually just one.
@@ -223,25 +217,25 @@ impl CatalogState {
         !self.services.is_empty() || self.demand.lists_any()
     }
 
-    /// Returns all instances, in the order of their services and members.
-    pub fn all_instances(&self) -> Result<Vec<&Arc<Instance>>, Uncertain> {
+    /// Returns all members, in the order of their services.
+    pub fn all_members(&self) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
         self.check_complete()?;
         self.check_loaded(Need::AllServices)?;
         if self.services.is_empty() {
             self.check_current()?;
         }
-        Ok(self.services.values().flat_map(Service::instances).collect())
+        Ok(self.services.values().flat_map(|service| service.members.values()).collect())
     }
 
-    /// Returns the instances of a service that have all these tags, in the order of their members.
-    pub fn instances(
+    /// Returns the members of a service that have an instance with all these tags, in order.
+    pub fn members(
         &self,
         service: &str,
         tags: &[&str],
-    ) -> Result<Vec<&Arc<Instance>>, Uncertain> {
+    ) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
         self.check_complete()?;
-        let all = self.find(service).into_iter().flat_map(Service::instances);
-        let found = all.filter(|instance| instance.has_tags(tags)).collect::<Vec<_>>();
+        let all = self.find(service).into_iter().flat_map(|service| service.members.values());
+        let found = all.filter(|member| member.has_tags(tags)).collect::<Vec<_>>();
         if found.is_empty() {
             self.check_loaded(Need::Service(service))?;
             self.check_absent(service, Scope::may_read_service)?;
@@ -249,11 +243,15 @@ impl CatalogState {
         Ok(found)
     }
 
-    /// Returns the instances of one member of exactly this group.
-    pub fn member(&self, group: &Group, member: &Member) -> Result<&[Arc<Instance>], Uncertain> {
+    /// Returns one member of exactly this group.
+    pub fn member(
+        &self,
+        group: &Group,
+        member: &Member,
+    ) -> Result<Option<&CatalogMember>, Uncertain> {
         match self.services.get(group).and_then(|service| service.members.get(member)) {
-            None => self.check_absent(group.as_str(), Scope::may_read_service).map(|()| &[][..]),
-            Some(found) => Ok(found),
+            None => self.check_absent(group.as_str(), Scope::may_read_service).map(|()| None),
+            Some(found) => Ok(Some(found)),
         }
     }
 
@@ -278,13 +276,13 @@ impl CatalogState {
         self.services.get(group)
     }
 
-    /// Returns the instances with this host, node name or node address, which is in lower case.
-    pub fn instances_at<'a>(
+    /// Returns the members with this host, node name or node address, which is in lower case.
+    pub fn members_at<'a>(
         &'a self,
         machine: &str,
-    ) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    ) -> impl Iterator<Item = &'a CatalogMember> + use<'a> {
         let keys = self.machines.get(machine).into_iter().flatten();
-        keys.flat_map(|(group, member)| &self.services[group].members[member]).map(Arc::as_ref)
+        keys.map(|(group, member)| self.services[group].members[member].as_ref())
     }
 
     /// Returns the owner of a name, if it is an address.
@@ -362,33 +360,26 @@ impl CatalogState {
                     None => self.owners.remove(name),
                 };
             }
-            Holder::Member(group, member) => match Instance::expand(group, member, &entry.meta) {
-                none if none.is_empty() => self.remove_member(group, member),
-                instances => self.insert_member(group, member, instances, entry.token),
+            Holder::Member(group, member) => match CatalogMember::new(group, member, &entry.meta) {
+                Some(new) => self.insert_member(Arc::new(new), entry.token),
+                None => self.remove_member(group, member),
             },
         }
     }
 
-    fn insert_member(
-        &mut self,
-        group: &Group,
-        member: &Member,
-        instances: Vec<Instance>,
-        token: Token,
-    ) {
-        let instances = Box::from_iter(instances.into_iter().map(Arc::new));
+    fn insert_member(&mut self, new: Arc<CatalogMember>, token: Token) {
+        let CatalogMember { service: group, member, .. } = &*new;
         let service = self.services.entry(group.clone()).or_default();
-        // A member that rejoins under a new lease is not a change for a load balancer.
-        if service.members.get(member) == Some(&instances) {
-            return;
+        if let Some(old) = service.members.insert(member.clone(), new.clone()) {
+            // A member that rejoins under a new lease is not a change for a load balancer.
+            if old.is_described_by(&new.meta) {
+                return;
+            }
+            self.unindex(&old);
         }
 
-        let keys = Vec::from_iter(instances.iter().flat_map(|instance| machine_keys(instance)));
-        self.instance_count += instances.len();
-        for replaced in service.members.insert(member.clone(), instances).unwrap_or_default() {
-            self.unindex(&replaced);
-        }
-        for key in keys {
+        self.instance_count += new.summaries().len();
+        for key in machine_keys(&new) {
             self.machines.entry(key).or_default().insert((group.clone(), member.clone()));
         }
 
@@ -425,16 +416,16 @@ impl CatalogState {
             self.spellings.remove(&lower);
             self.absent_index = self.index;
         }
-        removed.iter().for_each(|instance| self.unindex(instance));
+        self.unindex(&removed);
     }
 
-    /// Takes an instance that was removed out of the count and out of `machines`.
-    fn unindex(&mut self, instance: &Instance) {
-        self.instance_count -= 1;
-        for key in machine_keys(instance) {
-            let Some(instances) = self.machines.get_mut(&key) else { continue };
-            instances.remove(&(instance.service.clone(), instance.member.clone()));
-            if instances.is_empty() {
+    /// Takes a member that was removed out of the count and out of `machines`.
+    fn unindex(&mut self, removed: &CatalogMember) {
+        self.instance_count -= removed.summaries().len();
+        for key in machine_keys(removed) {
+            let Some(members) = self.machines.get_mut(&key) else { continue };
+            members.remove(&(removed.service.clone(), removed.member.clone()));
+            if members.is_empty() {
                 self.machines.remove(&key);
             }
         }
@@ -446,10 +437,14 @@ impl CatalogState {
         let mut members = BTreeSet::new();
         for entry in entries {
             match &entry.holder {
-                Holder::Owner(name, _) => names.insert(name),
-                Holder::Member(group, member) => members.insert((group, member)),
-            };
+                Holder::Owner(name, _) => _ = names.insert(name),
+                Holder::Member(group, member) => {
+                    members.insert((group, member));
+                    self.share_meta(group, member, &entry.meta);
+                }
+            }
         }
+
         self.owners.retain(|name, _| names.contains(name));
         let all = self
             .services
@@ -461,10 +456,21 @@ impl CatalogState {
             .collect::<Vec<_>>();
         gone.iter().for_each(|holder| self.remove(holder));
     }
+
+    /// Makes a member use the watch's allocation of its metadata. A watch that has read its state
+    /// again has new allocations, and reports only the entries that have changed.
+    fn share_meta(&mut self, group: &Group, member: &Member, meta: &Meta) {
+        if let Some(service) = self.services.get_mut(group)
+            && let Some(known) = service.members.get_mut(member)
+            && known.meta == *meta
+        {
+            Arc::make_mut(known).meta = meta.clone();
+        }
+    }
 }
 
-/// Returns the keys under which node lookups and reverse lookups find an instance.
-fn machine_keys(instance: &Instance) -> [String; 3] {
-    [instance.host.to_string(), instance.node_name(), instance.node_address().to_string()]
+/// Returns the keys under which node lookups and reverse lookups find a member.
+fn machine_keys(member: &CatalogMember) -> [String; 3] {
+    [member.host.to_string(), member.node_name().into_owned(), member.node_address().to_string()]
         .map(|key| key.to_ascii_lowercase())
 }

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// The longest response that is covered by its connection's memory allowance. Any single key fits.
@@ -178,5 +178,30 @@ impl io::Write for JsonWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// A JSON array whose items a function produces while they are written. Collecting them first could
+/// take many times the memory of the longest response.
+pub(super) struct LazyArray<F>(pub F);
+
+impl<F: Fn() -> I, I: Iterator<Item: Serialize>> Serialize for LazyArray<F> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq((self.0)())
+    }
+}
+
+/// Like [`LazyArray`], for the keys and values of a JSON object.
+pub(super) struct LazyObject<F>(pub F);
+
+impl<F, I, K, V> Serialize for LazyObject<F>
+where
+    F: Fn() -> I,
+    I: Iterator<Item = (K, V)>,
+    K: Serialize,
+    V: Serialize,
+{
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map((self.0)())
     }
 }

@@ -4,21 +4,25 @@
 //! instance, or else the member's host. A critical instance has left its group, and is not listed.
 //! Only the lists of checks add the critical instances of this machine.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
 use quorate_api::Mode;
 use quorate_client::AccessToken;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 use super::api::ConsulApi;
-use super::body::{JsonWriter, ResponseBody, TooLong};
+use super::body::{JsonWriter, LazyArray, LazyObject, ResponseBody, TooLong};
 use super::coalescing::CopyVersion;
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, typed, with_index};
 use super::shapes::{Shapes, checks_of, node_check};
-use crate::catalog::{CatalogState, CheckSummary, Instance, Need, Uncertain, read_groups};
+use crate::catalog::{
+    CatalogMember, CatalogState, CheckSummary, Instance, Need, TagSet, Uncertain, read_groups,
+};
 use crate::health::HealthStatus;
 use crate::registrations::RegistrationTable;
 
@@ -43,6 +47,14 @@ struct CatalogQuery<'a> {
     wants_passing: bool,
     /// The node whose instances come first.
     near: Option<&'a str>,
+}
+
+/// The response to `catalog/node`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct NodeServices<S> {
+    node: Value,
+    services: S,
 }
 
 /// Responds to a catalog query. A blocking query first waits until the index changes or its wait
@@ -89,11 +101,10 @@ pub(super) async fn list(
     let render = api.respond_within_budget(request.has("pretty"), |writer| {
         let state = catalog.read();
         let version = listing.version(api, &state);
-        let instances = query.instances(&state)?;
+        let members = query.members(&state)?;
         // Rendering takes long. A change would wait for the lock, and DNS would wait behind it.
         drop(state);
-        let instances = query.with_critical(instances);
-        Ok(query.respond(&instances, version, "stale", writer))
+        Ok(query.respond(&members, version, "stale", writer))
     });
     let key = query.key(request.has("pretty"));
     api.coalescer.respond(key, || listing.version(api, &catalog.read()), render).await
@@ -116,9 +127,9 @@ async fn list_from_servers(
     let index = query.listing.index(api, &api.catalogs.services.read());
     let state = read_groups(&api.registrar.client, &api.config.prefixes, service).await?;
     let version = CopyVersion { index, is_current: state.is_current() };
-    let instances = query.with_critical(query.instances(&state)?);
+    let members = query.members(&state)?;
     api.respond_within_budget(request.has("pretty"), |writer| {
-        Ok(query.respond(&instances, version, "consistent", writer))
+        Ok(query.respond(&members, version, "consistent", writer))
     })
     .await
 }
@@ -191,42 +202,47 @@ impl<'a> CatalogQuery<'a> {
         format!("{listing:?} {tags:?} {wants_passing} {near:?} {is_pretty}")
     }
 
-    /// Collects the candidate instances for the response.
-    fn instances(&self, state: &CatalogState) -> Result<Vec<Arc<Instance>>, Uncertain> {
-        let instances = match self.listing.service() {
-            Some(service) => state.instances(service, &self.tags)?,
-            None => state.all_instances()?,
+    /// Collects the candidate members for the response.
+    fn members(&self, state: &CatalogState) -> Result<Vec<Arc<CatalogMember>>, Uncertain> {
+        let members = match self.listing.service() {
+            Some(service) => state.members(service, &self.tags)?,
+            None => state.all_members()?,
         };
-        Ok(instances.into_iter().cloned().collect())
+        Ok(members.into_iter().cloned().collect())
     }
 
-    /// Adds the critical instances of this machine to a list of checks. Spring and Steeltoe look
-    /// for their own maintenance there.
-    fn with_critical(&self, mut listed: Vec<Arc<Instance>>) -> Vec<Arc<Instance>> {
-        if !self.listing.is_of_checks() {
-            return listed;
-        }
+    /// Decodes the wanted instances of these members, one member at a time.
+    fn instances(&self, members: &[&CatalogMember]) -> impl Iterator<Item = Instance> {
+        let instances = members.iter().flat_map(|member| member.instances_with(&self.tags));
+        instances.filter(|instance| instance.is_passing() || !self.wants_passing)
+    }
+
+    /// Returns the instances for a list of checks, which begins with the critical instances of this
+    /// machine. Spring and Steeltoe look for their own maintenance there.
+    fn with_critical(&self, members: &[&CatalogMember]) -> impl Iterator<Item = Instance> {
         let mut critical = self.api.registrar.read(RegistrationTable::critical_instances);
         critical.retain(|Instance { service, .. }| {
             self.listing.service().is_none_or(|it| it.eq_ignore_ascii_case(service.as_str()))
                 && self.api.catalogs.services.read().is_public(service)
         });
+
         // The catalog keeps a failed instance until the servers have removed it.
-        let failed = BTreeSet::from_iter(critical.iter().map(|it| (&it.member, it.id())));
-        listed.retain(|it| !failed.contains(&(&it.member, it.id())));
-        critical.into_iter().map(Arc::new).chain(listed).collect()
+        let key = |instance: &Instance| (instance.member.clone(), instance.id().to_owned());
+        let failed = BTreeSet::from_iter(critical.iter().map(key));
+        let listed = self.instances(members).filter(move |it| !failed.contains(&key(it)));
+        critical.into_iter().chain(listed)
     }
 
     fn respond(
         &self,
-        instances: &[Arc<Instance>],
+        members: &[Arc<CatalogMember>],
         version: CopyVersion,
         consistency: &'static str,
         writer: JsonWriter,
     ) -> Result<HttpResponse, TooLong> {
         let shapes =
             Shapes { datacenter: self.api.config.datacenter.as_str(), index: version.index };
-        let body = self.body(self.select(instances), shapes, writer)?;
+        let body = self.body(&self.select(members), shapes, writer)?;
         let mut response =
             with_index(typed(200, "application/json", body), version.index, version.is_current);
         response
@@ -235,12 +251,11 @@ impl<'a> CatalogQuery<'a> {
         Ok(response)
     }
 
-    /// Filters and orders the instances for the response.
-    fn select<'i>(&self, instances: &'i [Arc<Instance>]) -> Vec<&'i Instance> {
-        let mut selected = instances.iter().map(Arc::as_ref).collect::<Vec<_>>();
-        selected.retain(|instance| instance.is_passing() || !self.wants_passing);
+    /// Filters and orders the members for the response.
+    fn select<'m>(&self, members: &'m [Arc<CatalogMember>]) -> Vec<&'m CatalogMember> {
+        let mut selected = members.iter().map(Arc::as_ref).collect::<Vec<_>>();
         if let Listing::Node(node) = self.listing {
-            selected.retain(|instance| instance.node_name().eq_ignore_ascii_case(node));
+            selected.retain(|member| member.node_name().eq_ignore_ascii_case(node));
         }
         if let Some(near) = self.near {
             // A member that `quorate run` has added is known to be local only by its address.
@@ -253,43 +268,19 @@ impl<'a> CatalogQuery<'a> {
 
     fn body(
         &self,
-        selected: Vec<&Instance>,
+        selected: &[&CatalogMember],
         shapes: Shapes<'_>,
         writer: JsonWriter,
     ) -> Result<ResponseBody, TooLong> {
-        let own_name = self.api.config.node_name.as_str();
         match self.listing {
-            Listing::Services => {
-                let mut services = BTreeMap::<&str, BTreeSet<&String>>::new();
-                for instance in selected {
-                    services.entry(instance.service.as_str()).or_default().extend(&instance.tags);
-                }
-                writer.value(&services)
-            }
-            Listing::Nodes => {
-                let nodes = selected.iter().map(|it| (it.node_name(), it.node_address()));
-                let own =
-                    self.api.config.advertise.get().map(|address| (own_name.to_owned(), address));
-                let nodes = nodes.chain(own);
-                let mut nodes = Vec::from_iter(nodes.collect::<BTreeMap<_, _>>());
-                nodes.sort_by_key(|(name, _)| Some(name.as_str()) != self.near);
-                writer.array(nodes.into_iter().map(|(name, address)| shapes.node(&name, address)))
-            }
-            Listing::Node(name) => {
-                let node = match selected.last() {
-                    Some(instance) => shapes.node(&instance.node_name(), instance.node_address()),
-                    None if name == own_name => shapes.node(name, &self.api.config.own_address()),
-                    None => return writer.value(&Value::Null),
-                };
-                let services =
-                    selected.into_iter().map(|instance| (instance.id(), shapes.service(instance)));
-                writer.value(&json!({ "Node": node, "Services": services.collect::<Value>() }))
-            }
+            Listing::Services => write_services(selected, writer),
+            Listing::Nodes => self.write_nodes(selected, shapes, writer),
+            Listing::Node(name) => self.write_node(name, selected, shapes, writer),
             Listing::Instances(_) => {
-                writer.array(selected.into_iter().map(|instance| shapes.catalog_entry(instance)))
+                writer.array(self.instances(selected).map(|it| shapes.catalog_entry(&it)))
             }
             Listing::Health(_) => {
-                writer.array(selected.into_iter().map(|instance| shapes.health_entry(instance)))
+                writer.array(self.instances(selected).map(|it| shapes.health_entry(&it)))
             }
             Listing::ChecksInState("any") => self.write_checks(selected, shapes, writer, |_| true),
             Listing::Checks(_) => {
@@ -301,10 +292,51 @@ impl<'a> CatalogQuery<'a> {
         }
     }
 
+    /// Writes the nodes of the members, and this machine.
+    fn write_nodes(
+        &self,
+        selected: &[&CatalogMember],
+        shapes: Shapes<'_>,
+        writer: JsonWriter,
+    ) -> Result<ResponseBody, TooLong> {
+        let config = &self.api.config;
+        let own = config.advertise.get().map(|address| (Cow::from(&config.node_name), address));
+        let nodes = selected.iter().map(|it| (it.node_name(), it.node_address())).chain(own);
+
+        let mut nodes = Vec::from_iter(nodes.collect::<BTreeMap<_, _>>());
+        nodes.sort_by_key(|(name, _)| Some(&**name) != self.near);
+        writer.array(nodes.into_iter().map(|(name, address)| shapes.node(&name, address)))
+    }
+
+    /// Writes one node with its instances, by their ids.
+    fn write_node(
+        &self,
+        name: &str,
+        selected: &[&CatalogMember],
+        shapes: Shapes<'_>,
+        writer: JsonWriter,
+    ) -> Result<ResponseBody, TooLong> {
+        let config = &self.api.config;
+        let node = match selected.last() {
+            Some(member) => shapes.node(&member.node_name(), member.node_address()),
+            None if name == config.node_name => shapes.node(name, &config.own_address()),
+            None => return writer.value(&Value::Null),
+        };
+
+        let services = LazyObject(|| {
+            // Instances of different services can have the same id. The last one is shown.
+            let mut written = BTreeSet::new();
+            let instances = selected.iter().flat_map(|member| member.instances()).rev();
+            let distinct = instances.filter(move |it| written.insert(it.id().to_owned()));
+            distinct.map(|it| (it.id().to_owned(), shapes.service(&it)))
+        });
+        writer.value(&NodeServices { node, services })
+    }
+
     /// Writes the wanted checks of this machine and of the instances, each once.
     fn write_checks(
         &self,
-        selected: Vec<&Instance>,
+        selected: &[&CatalogMember],
         shapes: Shapes<'_>,
         mut writer: JsonWriter,
         is_wanted: impl Fn(&CheckSummary) -> bool,
@@ -318,14 +350,30 @@ impl<'a> CatalogQuery<'a> {
             }
             written.insert((own_node.clone(), check.id));
         }
-        for instance in selected {
+
+        for instance in self.with_critical(selected) {
             let node = instance.node_name();
-            for check in checks_of(instance).into_iter().filter(&is_wanted) {
+            for check in checks_of(&instance).into_iter().filter(&is_wanted) {
                 if !check.is_of_node || written.insert((node.clone(), check.id.clone())) {
-                    writer.push(&shapes.check(&node, &check, Some(instance)))?;
+                    writer.push(&shapes.check(&node, &check, Some(&instance)))?;
                 }
             }
         }
         Ok(writer.end_array())
     }
+}
+
+/// Writes the name of each service, with the tags of all its instances.
+fn write_services(members: &[&CatalogMember], writer: JsonWriter) -> Result<ResponseBody, TooLong> {
+    let mut services = BTreeMap::<&str, Vec<&TagSet>>::new();
+    for member in members {
+        let tags = member.summaries().iter().map(|summary| &summary.tags);
+        services.entry(member.service.as_str()).or_default().extend(tags);
+    }
+
+    writer.value(&LazyObject(|| {
+        services
+            .iter()
+            .map(|(name, sets)| (name, LazyArray(|| TagSet::union(sets.iter().copied()))))
+    }))
 }

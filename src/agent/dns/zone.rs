@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::encoding::{PLAIN_LEN_MAX, fit};
 use super::host_cache::{HostCache, HostReader, PendingLookups};
 use super::question::{Question, address_label, strip_labels};
-use crate::catalog::{Catalogs, Host, Need, PendingLoad, Uncertain};
+use crate::catalog::{CatalogMember, Catalogs, Host, Need, PendingLoad, Uncertain};
 use crate::config::Config;
 use crate::metrics::Metrics;
 
@@ -56,15 +56,30 @@ pub(super) enum Attempt {
 /// A host that a name resolves to.
 struct Destination {
     host: Host,
-    /// Only address queries use it.
-    second_host: Option<Host>,
+    /// The host's addresses of the other IP version. Only address queries use them.
+    second_ips: Vec<IpAddr>,
     port: Option<u16>,
     weight: u16,
 }
 
 impl Destination {
     fn without_port(host: Host) -> Self {
-        Self { host, second_host: None, port: None, weight: 1 }
+        Self { host, second_ips: Vec::new(), port: None, weight: 1 }
+    }
+
+    /// Combines the instances of a member that have these tags. The first one decides the weight.
+    fn of_member(member: &CatalogMember, tags: &[&str]) -> Self {
+        let mut second_ips = Vec::new();
+        let mut weight = None;
+        for summary in member.summaries() {
+            if summary.tags.contains_all(tags) {
+                second_ips.extend(summary.second_ip);
+                weight.get_or_insert(summary.weight);
+            }
+        }
+
+        let weight = weight.unwrap_or_default();
+        Self { host: member.host.clone(), second_ips, port: Some(member.port), weight }
     }
 }
 
@@ -270,15 +285,9 @@ impl Zone {
         Ok(match question {
             Question::Service { service, tag } => {
                 let state = self.catalogs.services.read();
-                let instances = state.instances(&service, tag.as_deref().as_slice())?.into_iter();
-                instances
-                    .map(|it| Destination {
-                        host: it.host.clone(),
-                        second_host: it.second_host(),
-                        port: Some(it.port),
-                        weight: it.weight(),
-                    })
-                    .collect()
+                let tag = tag.as_deref();
+                let members = state.members(&service, tag.as_slice())?.into_iter();
+                members.map(|member| Destination::of_member(member, tag.as_slice())).collect()
             }
             Question::Owner(name) => {
                 let state = self.catalogs.names.read();
@@ -306,9 +315,8 @@ impl Zone {
         }
         let state = self.catalogs.services.read();
         state.check_complete()?;
-        let instances =
-            state.instances_at(node).filter(|it| it.node_name().eq_ignore_ascii_case(node));
-        Ok(instances.map(|it| it.node_address().clone()).collect())
+        let members = state.members_at(node).filter(|it| it.node_name().eq_ignore_ascii_case(node));
+        Ok(members.map(|it| it.node_address().clone()).collect())
     }
 
     /// Returns the PTR record for the address of a node, or else for the address of an instance.
@@ -319,11 +327,10 @@ impl Zone {
         }
         let host = Host::Ip(network.addr());
         let state = self.catalogs.services.read();
-        let instances = || state.instances_at(&host.to_string());
+        let members = || state.members_at(&host.to_string());
         // The node of a member that no agent has registered is named only after its address.
-        let on_node = instances()
-            .filter(|it| *it.node_address() == host)
-            .min_by_key(|it| it.details.is_none());
+        let on_node =
+            members().filter(|it| *it.node_address() == host).min_by_key(|it| it.node.is_none());
         let name = if self.config.advertise.get() == Some(&host) {
             format!("{}.node", self.config.node_name)
         } else if let Some(node) =
@@ -331,7 +338,7 @@ impl Zone {
         {
             format!("{node}.node")
         } else {
-            format!("{}.service", instances().find(|it| it.host == host)?.service)
+            format!("{}.service", members().find(|it| it.host == host)?.service)
         };
         let name = host_name(&format!("{name}.{}.{}", self.config.datacenter, self.config.domain))?;
         Some(Record::from_rdata(query.name.clone(), TTL, RData::PTR(PTR(name))))
@@ -356,6 +363,7 @@ impl Zone {
             }
             Host::Name(_) => return,
         };
+
         let hosts = match strip_labels(&name, self.config.domain.as_str()) {
             None => expansion.hosts.get(&name),
             Some(_) if expansion.followed >= RECORDS_MAX => return,
@@ -363,12 +371,7 @@ impl Zone {
                 let question = Question::parse(local, self.config.datacenter.as_str());
                 // A tag that matches nothing still costs a pass over its service.
                 if let Question::Service { service, tag: Some(_) } = &question {
-                    expansion.followed += self
-                        .catalogs
-                        .services
-                        .read()
-                        .instances(service, &[])
-                        .map_or(0, |all| all.len());
+                    expansion.followed += self.count_instances(service);
                 }
                 let destinations = self.destinations(question, expansion).unwrap_or_default();
                 expansion.followed += destinations.len();
@@ -376,6 +379,12 @@ impl Zone {
             }
         };
         hosts.iter().for_each(|host| self.expand(host, depth + 1, expansion, ips));
+    }
+
+    fn count_instances(&self, service: &str) -> usize {
+        let state = self.catalogs.services.read();
+        let members = state.members(service, &[]).unwrap_or_default();
+        members.iter().map(|member| member.summaries().len()).sum()
     }
 
     /// Adds each address of the type that was asked for, once.
@@ -387,11 +396,11 @@ impl Zone {
         expansion: &mut Expansion,
     ) {
         let record = |data| Record::from_rdata(query.name.clone(), TTL, data);
-        let hosts = destinations
-            .iter()
-            .flat_map(|it| it.second_host.iter().chain([&it.host]))
-            .collect::<BTreeSet<_>>();
+        let hosts = destinations.iter().map(|it| &it.host).collect::<BTreeSet<_>>();
         let mut ips = BTreeSet::new();
+        for destination in destinations {
+            ips.extend(&destination.second_ips);
+        }
         hosts.iter().for_each(|host| self.expand(host, 0, expansion, &mut ips));
 
         // The client's resolver may know a host that this machine cannot resolve. A name has either
@@ -418,7 +427,7 @@ impl Zone {
         expansion: &mut Expansion,
     ) {
         let mut added = BTreeSet::new();
-        // Several service ids can share an address and a port.
+        // Members can spell one address differently, as in `[::1]:80` and `[0::1]:80`.
         let mut listed = BTreeSet::new();
         let distinct = destinations.iter().filter(|it| listed.insert((&it.host, it.port)));
         for Destination { host, port, weight, .. } in distinct.take(RECORDS_MAX) {

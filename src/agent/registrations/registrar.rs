@@ -19,7 +19,7 @@ use super::permissions::{RegistrationError, Requester};
 use super::publisher::publish;
 use super::registration::{InstanceKey, LocalRegistration};
 use super::table::{RegistrationTable, WantedMembers};
-use crate::catalog::{Catalog, Instance};
+use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::health::{HealthStatus, HealthTracker};
 use crate::jitter::jittered;
@@ -138,10 +138,11 @@ impl Registrar {
     /// Returns whether the catalog is known to differ from the desired state of an instance.
     fn differs(&self, key: &InstanceKey, wanted: &WantedMembers) -> bool {
         let (group, member) = key;
-        let expected = wanted.get(key).map(|(_, meta)| Instance::expand(group, member, meta));
-        let state = self.catalog.read();
-        let listed = state.member(group, member);
-        listed.is_ok_and(|listed| !listed.iter().map(Arc::as_ref).eq(expected.iter().flatten()))
+        match (self.catalog.read().member(group, member), wanted.get(key)) {
+            (Ok(Some(listed)), Some((_, meta))) => !listed.is_described_by(meta),
+            (Ok(listed), expected) => listed.is_some() != expected.is_some(),
+            (Err(_), _) => false,
+        }
     }
 
     /// Calls a function that may change the table, and wakes the tasks if it has.

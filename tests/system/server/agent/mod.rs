@@ -9,7 +9,7 @@
 //! - [`crash_loops`]: services that leave their old ids behind
 //! - [`config_dir`]: services that are defined in files
 //! - [`machine`]: the address, the name and the health of the agent's own node
-//! - [`prefixes`], [`floods`]: the cost of many keys, and of hostile clients
+//! - [`prefixes`], [`floods`], [`large_members`]: the cost of many keys, and of hostile clients
 //! - [`process`], [`fuzz`]: startup, shutdown, health and invalid input
 
 mod catalog;
@@ -22,6 +22,8 @@ mod dns;
 mod floods;
 mod fuzz;
 mod keys;
+#[cfg(target_os = "linux")]
+mod large_members;
 mod machine;
 mod on_demand;
 mod prefixes;
