@@ -135,35 +135,34 @@ impl Agent {
         if let Some(ports) = self.dns {
             parts.spawn(ports.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
-        if let Some(ConsulPort { listener, file, saved, .. }) = self.consul {
-            // Publishing the saved services without the address would change every catalog twice.
-            let _ =
-                timeout(START_TIMEOUT, machine::detect_address(&self.client, &self.config)).await;
-            parts.spawn(machine::report_name_conflicts(
-                self.config.clone(),
-                catalogs.services.clone(),
-                metrics.clone(),
-            ));
-            let registrar = Registrar::new(
-                service_client,
-                self.config.clone(),
-                catalogs.services.clone(),
-                saved,
-            );
-            let registrar = Arc::new(registrar);
-            parts.spawn(registrar.clone().run(file));
-            let (loaded, first_load) = oneshot::channel();
-            let loader =
-                DefinitionLoader::new(self.config.clone(), registrar.clone(), metrics.clone());
-            parts.spawn(loader.run(self.reload, loaded));
-            // A heartbeat for a check from a file must not arrive before the check.
-            let _ = timeout(START_TIMEOUT, first_load).await;
-            let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
-            parts.spawn(consul::serve(listener, api));
-        } else {
+
+        let Some(ConsulPort { listener, file, saved, .. }) = self.consul else {
             // DNS needs the address too, for the machine's own node.
-            parts.spawn(machine::wait_for_address(self.client, self.config));
-        }
+            parts.spawn(machine::follow_address(self.client, self.config, || {}));
+            parts.join_all().await;
+            return;
+        };
+
+        // Publishing the saved services without the address would change every catalog twice.
+        let _ = timeout(START_TIMEOUT, machine::detect_address(&self.client, &self.config)).await;
+        parts.spawn(machine::report_name_conflicts(
+            self.config.clone(),
+            catalogs.services.clone(),
+            metrics.clone(),
+        ));
+        let registrar =
+            Registrar::new(service_client, self.config.clone(), catalogs.services.clone(), saved);
+        let registrar = Arc::new(registrar);
+        parts.spawn(registrar.clone().run(file));
+
+        // A heartbeat for a check from a file must not arrive before the check.
+        let (loaded, first_load) = oneshot::channel();
+        let loader = DefinitionLoader::new(self.config.clone(), registrar.clone(), metrics.clone());
+        parts.spawn(loader.run(self.reload, loaded));
+        let _ = timeout(START_TIMEOUT, first_load).await;
+
+        let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
+        parts.spawn(consul::serve(listener, api));
         parts.join_all().await;
     }
 

@@ -1,10 +1,10 @@
 //! The settings of an agent.
 
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_api::Mode;
 
@@ -51,7 +51,7 @@ impl Config {
 
     /// Returns the address that the agent reports for its own machine.
     pub(crate) fn own_address(&self) -> Host {
-        self.advertise.get().cloned().unwrap_or(Host::Ip(Ipv4Addr::LOCALHOST.into()))
+        self.advertise.get().unwrap_or(Host::Ip(Ipv4Addr::LOCALHOST.into()))
     }
 }
 
@@ -77,19 +77,33 @@ impl Default for Config {
 }
 
 /// The address at which other machines reach this one. By default, the agent detects it from the
-/// route to its servers. Clones share the address, which never changes once it is known.
+/// route to its servers, and again if the machine loses that address. Clones share the address.
 #[derive(Clone, Debug, Default)]
-pub struct AdvertisedAddress(pub(crate) Arc<OnceLock<Host>>);
+pub struct AdvertisedAddress {
+    configured: Option<Host>,
+    detected: Arc<Mutex<Option<IpAddr>>>,
+}
 
 impl AdvertisedAddress {
-    pub fn get(&self) -> Option<&Host> {
-        self.0.get()
+    /// Returns the present address, or None until it has been detected.
+    pub fn get(&self) -> Option<Host> {
+        let detected = || *self.detected.lock().unwrap_or_else(PoisonError::into_inner);
+        self.configured.clone().or_else(|| detected().map(Host::Ip))
+    }
+
+    pub(crate) fn is_configured(&self) -> bool {
+        self.configured.is_some()
+    }
+
+    /// Records a detected address, and returns the previous one.
+    pub(crate) fn replace_detected(&self, ip: IpAddr) -> Option<IpAddr> {
+        self.detected.lock().unwrap_or_else(PoisonError::into_inner).replace(ip)
     }
 }
 
 impl From<Host> for AdvertisedAddress {
     fn from(host: Host) -> Self {
-        Self(Arc::new(host.into()))
+        Self { configured: Some(host), ..Self::default() }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The identity of this machine in the catalog: its address, and its node name.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,30 +18,87 @@ use crate::jitter::jittered;
 use crate::metrics::Metrics;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The mean time between two attempts to find the machine's address.
+/// The mean time between two attempts to find the machine's address, or to confirm it.
 const DETECT_PAUSE: Duration = Duration::from_secs(2);
 const CONFLICT_PERIOD: Duration = Duration::from_secs(1);
 /// A route does not depend on the port, but a socket cannot connect without one.
 const ANY_PORT: u16 = 9;
 
-/// Keeps trying to find the machine's address, until it is known.
-pub(crate) async fn wait_for_address(client: Client, config: Config) {
-    while !detect_address(&client, &config).await {
+/// Keeps the machine's address up to date, and calls `apply` whenever it may have changed. Never
+/// returns.
+///
+/// An address stays in use for as long as the machine has it. Following the route instead would
+/// move all services whenever a VPN or a second uplink comes or goes.
+pub(crate) async fn follow_address(client: Client, config: Config, apply: impl Fn()) {
+    // The address may also have changed while the agent was not running.
+    let mut was_local = true;
+    loop {
+        detect_address(&client, &config).await;
+        apply();
+
+        if let Some(Host::Ip(ip)) = config.advertise.get() {
+            let is_local = is_local(ip);
+            if was_local && !is_local {
+                report_missing_address(ip, &config);
+            }
+            was_local = is_local;
+
+            if !is_local && !config.advertise.is_configured() {
+                adopt_route_address(&client, &config).await;
+                apply();
+            }
+        }
         sleep(jittered(DETECT_PAUSE)).await;
     }
 }
 
-/// Makes one attempt to find the machine's address, unless it is known. Returns whether it is known
-/// afterwards.
-pub(crate) async fn detect_address(client: &Client, config: &Config) -> bool {
-    if config.advertise.get().is_none()
-        && let Some(ip) = address_towards_servers(client).await
-        && config.advertise.0.set(Host::Ip(ip)).is_ok()
-    {
-        let limit = if ip.is_loopback() { ", which other machines cannot reach" } else { "" };
-        tracing::info!("services without an address get {ip}{limit}; --advertise chooses another");
+/// Makes one attempt to find the machine's address, unless it is known.
+pub(crate) async fn detect_address(client: &Client, config: &Config) {
+    if config.advertise.get().is_none() {
+        adopt_route_address(client, config).await;
     }
-    config.advertise.get().is_some()
+}
+
+/// Makes the local address of the route to the servers the machine's address, if a server responds.
+async fn adopt_route_address(client: &Client, config: &Config) {
+    let Some(ip) = address_towards_servers(client).await else { return };
+    let limit = if ip.is_loopback() { ", which other machines cannot reach" } else { "" };
+
+    match config.advertise.replace_detected(ip) {
+        None => tracing::info!(
+            "services without an address get {ip}{limit}; --advertise chooses another"
+        ),
+        Some(old) if old != ip => tracing::warn!(
+            "this machine's address has changed from {old} to {ip}{limit}. Services without an \
+             address move there. A service that has registered with {old} stays listed there while \
+             its checks pass: restart it, or correct its definition"
+        ),
+        Some(_) => {}
+    }
+}
+
+fn report_missing_address(ip: IpAddr, config: &Config) {
+    let consequence = if config.advertise.is_configured() {
+        "Its services are listed there because of --advertise. That is normal behind NAT; \
+         otherwise correct the flag, and restart the agent"
+    } else {
+        "The agent detects the new one as soon as a server responds"
+    };
+    tracing::warn!("this machine does not have the address {ip}. {consequence}");
+}
+
+/// Returns whether the machine has an address. Sends no packet.
+///
+/// Listing the interfaces needs a netlink socket, which the systemd unit forbids. Binding alone
+/// proves nothing on a load balancer, where `ip_nonlocal_bind` is often set.
+fn is_local(ip: IpAddr) -> bool {
+    let target = SocketAddr::new(ip, ANY_PORT);
+    match ip {
+        // Linux connects an IPv4 socket only if its source is local.
+        IpAddr::V4(_) => UdpSocket::bind((ip, 0)).and_then(|it| it.connect(target)).is_ok(),
+        // The preferred source for a local IPv6 address is that address (RFC 6724).
+        IpAddr::V6(_) => source_for(target) == Some(ip),
+    }
 }
 
 /// Returns the local address of the route to the servers. That is loopback only if the whole
@@ -69,14 +126,15 @@ async fn address_towards_servers(client: &Client) -> Option<IpAddr> {
 
 /// Asks the kernel from which address it would reach `HOST` or `HOST:PORT`. Sends no packet there.
 async fn source_address(authority: &str) -> Option<IpAddr> {
-    let source_for = |target: SocketAddr| {
-        let socket = Socket::new(Domain::for_address(target), Type::DGRAM, None).ok()?;
-        socket.connect(&target.into()).ok()?;
-        Some(socket.local_addr().ok()?.as_socket()?.ip().to_canonical())
-    };
     let lookup =
         with_addresses(without_port(authority), ANY_PORT, |all| std::future::ready(Ok(all)));
     timeout(LOOKUP_TIMEOUT, lookup).await.ok()?.ok()?.into_iter().filter_map(source_for).min()
+}
+
+fn source_for(target: SocketAddr) -> Option<IpAddr> {
+    let socket = Socket::new(Domain::for_address(target), Type::DGRAM, None).ok()?;
+    socket.connect(&target.into()).ok()?;
+    Some(socket.local_addr().ok()?.as_socket()?.ip().to_canonical())
 }
 
 /// Reports the other machines that publish services under this agent's node name. Never returns.
@@ -87,16 +145,20 @@ pub(crate) async fn report_name_conflicts(
 ) {
     let name = config.node_name.to_ascii_lowercase();
     let mut reported = BTreeSet::new();
+    // After a change of address, the catalog lists this machine at the old one for a while.
+    let mut own_addresses = BTreeSet::new();
     loop {
         sleep(CONFLICT_PERIOD).await;
         let Some(own) = config.advertise.get() else { continue };
+        own_addresses.insert(own);
+
         let others = catalog
             .read()
             .members_at(&name)
             .filter_map(|member| member.node.as_ref())
             .filter(|node| node.name.eq_ignore_ascii_case(&name))
             .filter_map(|node| node.address.clone())
-            .filter(|address| address != own)
+            .filter(|address| !own_addresses.contains(address))
             .collect::<BTreeSet<_>>();
         for address in others.difference(&reported) {
             tracing::warn!(

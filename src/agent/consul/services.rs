@@ -261,7 +261,9 @@ impl<'a> CatalogQuery<'a> {
             // A member that `quorate run` has added is known to be local only by its address.
             let config = &self.api.config;
             let address = if near == config.node_name { config.advertise.get() } else { None };
-            selected.sort_by_cached_key(|it| it.node_name() != near && Some(&it.host) != address);
+            selected.sort_by_cached_key(|it| {
+                it.node_name() != near && Some(&it.host) != address.as_ref()
+            });
         }
         selected
     }
@@ -300,7 +302,8 @@ impl<'a> CatalogQuery<'a> {
         writer: JsonWriter,
     ) -> Result<ResponseBody, TooLong> {
         let config = &self.api.config;
-        let own = config.advertise.get().map(|address| (Cow::from(&config.node_name), address));
+        let own_address = config.advertise.get();
+        let own = own_address.as_ref().map(|address| (Cow::from(&config.node_name), address));
         let nodes = selected.iter().map(|it| (it.node_name(), it.node_address())).chain(own);
 
         let mut nodes = Vec::from_iter(nodes.collect::<BTreeMap<_, _>>());

@@ -311,7 +311,7 @@ impl Zone {
         if let Some(host) = self.config.advertise.get()
             && node.eq_ignore_ascii_case(&self.config.node_name)
         {
-            return Ok([host.clone()].into());
+            return Ok([host].into());
         }
         let state = self.catalogs.services.read();
         state.check_complete()?;
@@ -331,7 +331,7 @@ impl Zone {
         // The node of a member that no agent has registered is named only after its address.
         let on_node =
             members().filter(|it| *it.node_address() == host).min_by_key(|it| it.node.is_none());
-        let name = if self.config.advertise.get() == Some(&host) {
+        let name = if self.config.advertise.get().as_ref() == Some(&host) {
             format!("{}.node", self.config.node_name)
         } else if let Some(node) =
             on_node.map(|it| it.node_name()).filter(|node| !node.contains(':'))

@@ -170,7 +170,7 @@ impl Registrar {
         tokio::join!(
             self.save(file),
             self.run_timers(),
-            self.detect_address(),
+            self.follow_address(),
             self.authorise(),
             self.confirm_tokens(),
             self.run_probes(),
@@ -230,9 +230,9 @@ impl Registrar {
         }
     }
 
-    async fn detect_address(&self) {
-        machine::wait_for_address(self.client.clone(), self.config.clone()).await;
-        self.update(RegistrationTable::apply_address);
+    async fn follow_address(&self) {
+        let apply = || _ = self.update(RegistrationTable::apply_address);
+        machine::follow_address(self.client.clone(), self.config.clone(), apply).await;
     }
 
     /// Keeps asking whether the servers still accept each access token. A lease cannot tell,

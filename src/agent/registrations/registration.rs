@@ -62,7 +62,7 @@ impl ServiceDefinition {
         meta[InstanceDetails::KEY] = json!(InstanceDetails {
             id: self.id.clone(),
             node: config.node_name.clone(),
-            node_address: config.advertise.get().cloned(),
+            node_address: config.advertise.get(),
             has_address: self.has_address,
             weights: self.weights,
             tagged_addresses: self.tagged_addresses.clone(),

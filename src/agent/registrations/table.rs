@@ -134,9 +134,12 @@ impl RegistrationTable {
     }
 
     /// Returns the machine's address. Until that is detected, it is the saved one.
-    fn address(&self) -> Option<&Host> {
+    fn address(&self) -> Option<Host> {
         let mut services = self.authorised().filter_map(|row| row.service.as_ref());
-        self.config.advertise.get().or_else(|| Some(&services.find(|it| !it.has_address)?.host))
+        self.config
+            .advertise
+            .get()
+            .or_else(|| Some(services.find(|it| !it.has_address)?.host.clone()))
     }
 
     /// Returns the ids of the services from files, each with the path of its file.
@@ -208,7 +211,7 @@ impl RegistrationTable {
         if !service.has_address
             && let Some(address) = self.address()
         {
-            service.host = address.clone();
+            service.host = address;
         }
         let old = self.find(requester, |row| row.service_id() == Some(&service.id))?;
         let mut row = self.new_row(requester, Some(service))?;
@@ -491,16 +494,18 @@ impl RegistrationTable {
 
     /// Gives the machine's address, if it is known, to the services that have none of their own.
     pub(super) fn apply_address(&mut self) {
-        if self.applied_address.as_ref() == self.config.advertise.get() {
+        let Some(address) = self.config.advertise.get() else { return };
+        if self.applied_address.as_ref() == Some(&address) {
             return;
         }
-        self.applied_address = self.config.advertise.get().cloned();
+
         for index in 0..self.rows.len() {
             if let Some(service) = self.rows[index].service.as_mut().filter(|it| !it.has_address) {
-                Arc::make_mut(service).host = self.config.own_address();
+                Arc::make_mut(service).host = address.clone();
             }
             self.touch(index);
         }
+        self.applied_address = Some(address);
         self.shrink_oversized_members();
     }
 

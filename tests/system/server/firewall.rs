@@ -12,7 +12,7 @@ const INSIDE: &str = "QUORATE_TEST_INSIDE";
 const UNSHARE: [&str; 3] = ["--user", "--map-root-user", "--net"];
 
 /// Returns true inside a network namespace. Outside, it runs the calling test again in one.
-fn enter_namespace() -> bool {
+pub fn enter_namespace() -> bool {
     if std::env::var_os(INSIDE).is_some() {
         run("ip", &["link", "set", "lo", "up"]);
         return true;
@@ -42,7 +42,7 @@ fn enter_namespace() -> bool {
     false
 }
 
-fn run(program: &str, args: &[&str]) {
+pub fn run(program: &str, args: &[&str]) {
     let done = Command::new(program).args(args).output().unwrap();
     assert!(done.status.success(), "{program}: {}", stderr(&done));
 }

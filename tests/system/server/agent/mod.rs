@@ -9,9 +9,12 @@
 //! - [`crash_loops`]: services that leave their old ids behind
 //! - [`config_dir`]: services that are defined in files
 //! - [`machine`]: the address, the name and the health of the agent's own node
+//! - [`address_changes`]: a machine that gets another address while its agent runs
 //! - [`prefixes`], [`floods`], [`large_members`]: the cost of many keys, and of hostile clients
 //! - [`process`], [`fuzz`]: startup, shutdown, health and invalid input
 
+#[cfg(target_os = "linux")]
+mod address_changes;
 mod catalog;
 mod config_dir;
 mod copy;
