@@ -165,7 +165,7 @@ fn the_index_links_to_every_page() {
 
 #[test]
 fn every_alert_links_to_its_section_of_the_runbook() {
-    let rules = read("deploy/alerts.yaml");
+    let rules = read("deploy/alerts.yaml") + &read("deploy/target-alerts.yaml");
     let alerts = rules.split("- alert: ").skip(1).collect::<Vec<_>>();
     assert!(!alerts.is_empty());
     for alert in alerts {

@@ -53,6 +53,19 @@ class Nomad:
 
         until("the deployment succeeds", has_succeeded, SLOW, period=0.5)
 
+    def render(self, template):
+        """Keeps rendering a template. Returns a function that reads the present result."""
+        task = {
+            "Name": "idle",
+            "Driver": "raw_exec",
+            "Config": {"command": "sleep", "args": ["infinity"]},
+            "Templates": [{"EmbeddedTmpl": template, "DestPath": "local/result", "ChangeMode": "noop"}],
+        }
+        job = {"Job": {"ID": "template", "TaskGroups": [{"Name": "template", "Tasks": [task]}]}}
+        self.command("job", "run", "-detach", "-json", self._box.write("template.json", json.dumps(job)))
+        results = "nomad/alloc/*/idle/local/result"
+        return until("a first result", lambda: list(self._box.dir.glob(results)), SLOW)[0].read_text
+
 
 class Broker:
     """The RabbitMQ broker `rabbit@HOST`.

@@ -2,9 +2,11 @@
 
 import shlex
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
 
 import proxies
 from harness import (
+    ROOT,
     Agent,
     Cluster,
     ProgramTest,
@@ -91,9 +93,11 @@ class Discovery:
         throughout(30, route_to_all)
         self.assert_follow_the_group(*[balancer.reached for balancer in balancers])
 
-    def test_prometheus_scrapes_the_members_with_their_metadata(self):
+    def test_prometheus_scrapes_the_members_with_their_metadata_and_alerts_when_one_vanishes(self):
         address = f"127.0.0.1:{self.box.port()}"
         config = doc_block("yaml", "consul_sd_configs", {8500: self.agent.port})
+        config += doc_block("yaml", "rule_files") + "global: {evaluation_interval: 1s}\n"
+        self.box.write("target-alerts.yaml", (ROOT / "deploy/target-alerts.yaml").read_text())
         path = self.box.write("prometheus.yaml", config)
         self.box.start("prometheus", "--config.file", path, "--web.listen-address", address)
 
@@ -103,7 +107,24 @@ class Discovery:
             labels = [target["labels"] for target in targets if target["health"] == "up"]
             return {each["instance"] for each in labels if each.get("rack") == "b2"}
 
+        def query(expression):
+            return http(f"http://{address}/api/v1/query?query={quote(expression)}").json()["data"]["result"]
+
+        def alerting():
+            return {each["metric"]["instance"] for each in query('ALERTS{alertstate="firing"}')}
+
+        removed = self.services[0]
         self.assert_follow_the_group(scraped)
+        too_few = doc_block("promql", "sum(up")
+        until("three instances are enough", lambda: not query(too_few))
+
+        # The rule cannot tell this crash from the planned removal above.
+        crashed = self.services.pop()
+        crashed.process.kill()
+        vanished = {removed.address, crashed.address}
+        until("both alerts fire", lambda: alerting() == vanished, timeout=180, period=1)
+        self.assertEqual(query("up == 0"), [])
+        self.assertTrue(query(too_few))
 
     def test_dnsmasq_forwards_to_the_agent(self):
         port = self.box.port()

@@ -112,6 +112,21 @@ class Registration:
         self.assert_no_gap(group, lambda: None)
         self.assertEqual(self.resolve(group), set(addresses))
 
+    def test_a_template_keeps_a_failed_service_only_if_it_names_it(self):
+        local = f"{self.agents[0].url}/v1/agent"
+        for name, port in [("web", 8000), ("api", 8001)]:
+            service = {"Name": name, "Port": port, "Check": {"TTL": "1h", "Status": "passing"}}
+            http(f"{local}/service/register", "PUT", service)
+        documented = doc_block("gotemplate", "upstream", page=PAGE)
+        all_services = "{{ range services }}# listed: {{ .Name }}\n{{ end }}"
+        rendered = Nomad(self.box, self.observer).render(documented + all_services)
+        signs_of_api = [":8001;", "listed: api"]
+        until("api is rendered", lambda: all(sign in rendered() for sign in signs_of_api))
+
+        http(f"{local}/check/fail/service:api", "PUT")
+        until("api has failed", lambda: not any(sign in rendered() for sign in signs_of_api))
+        self.assertRegex(rendered(), r"upstream api {\s+server 127.0.0.1:1 down;\s+}")
+
     def test_nomad_deploys_a_job_with_a_service_and_a_check(self):
         nomad = Nomad(self.box, self.agents[0])
         nomad.deploy()

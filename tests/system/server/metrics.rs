@@ -214,7 +214,7 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
     .unwrap();
     if promtool(&["check", "metrics"], &metrics.0) {
         promtool(&["check", "rules", "alerts.yaml"], "");
-        promtool(&["test", "rules", "alerts.test.yaml"], "");
+        promtool(&["test", "rules", "alerts.test.yaml", "target-alerts.test.yaml"], "");
     }
 }
 
