@@ -11,7 +11,6 @@ use tokio::time::{Instant, timeout};
 use super::call::Call;
 use super::client::{Client, final_error};
 use super::error::{CallError, Cause, CommandError, Error};
-use super::event::MoveReason;
 use super::failover::{Attempt, Attempts, Position};
 use super::options::CallOptions;
 use super::server_client::ServerClient;
@@ -41,7 +40,7 @@ impl<T, F: Future<Output = Response<T>>> SlowRequests<F> {
 /// request is left in `unfinished`, and counts as timed out. The caller must record its real
 /// outcome before the whole call fails.
 async fn ask<T, F: Future<Output = Response<T>>>(
-    attempts: &Attempts<'_>,
+    attempts: &mut Attempts<'_>,
     send: impl Fn(Arc<ServerClient>, Position, Duration) -> F,
     delay_max: Duration,
     unfinished: &mut Option<Pin<Box<F>>>,
@@ -77,14 +76,12 @@ impl Client {
             (self.attempt_within(&server, call, timeout).await, at)
         };
         let mut attempts = self.attempts(time_limit, call.resend);
-        let first = attempts.server();
         let mut slow = SlowRequests { pending: FuturesUnordered::new(), errors: Vec::new() };
 
         let late_success = loop {
-            let at = attempts.server();
             let mut unfinished = None;
             let asking = async {
-                let result = ask(&attempts, &send, delay_max, &mut unfinished).await;
+                let result = ask(&mut attempts, &send, delay_max, &mut unfinished).await;
                 attempts.finish(result).await
             };
             let result = tokio::select! {
@@ -94,14 +91,14 @@ impl Client {
             };
             slow.pending.extend(unfinished);
             match result {
-                Some(Ok(value)) => return Ok((value, at)),
+                Some(Ok(value)) => return Ok((value, attempts.server())),
                 Some(Err(_)) => break slow.next_success().await,
                 None => {}
             }
         };
 
         if let Some((value, at)) = late_success {
-            self.servers().move_on(first, at, MoveReason::Failed);
+            attempts.prefer(at);
             return Ok((value, at));
         }
         for (at, error) in slow.errors {

@@ -50,6 +50,28 @@ defmodule ReconnectTest do
         do: assert({:quorate, :refused, "unauthorized"} = catch_exit(request.(key.())))
   end
 
+  # Starts a fake server that responds to nothing, and reports the method of each request.
+  defp silent_reporting do
+    test = self()
+    report = fn request -> send(test, {:silent_got, hd(String.split(request))}) end
+    stall = fn request -> report.(request) && Process.sleep(:infinity) end
+    elem(Wire.start_link(Cluster.port(1), before_request: stall), 0)
+  end
+
+  test "after a timeout, a retry skips the other silent servers", %{name: name} do
+    urls = [silent(), silent_reporting(), silent_reporting()] ++ Cluster.urls()
+    assert Quorate.join({client(:cp, endpoints: urls, timeout: 20_000), name}) == :ok
+    refute_received {:silent_got, "POST"}
+  end
+
+  test "after a timeout, the next write skips the other silent servers", %{name: name} do
+    urls = [silent(), silent_reporting(), silent_reporting()] ++ Cluster.urls()
+    key = {client(:cp, endpoints: urls, timeout: 20_000), name}
+    assert {:quorate, :unknown, _} = catch_exit(Quorate.put(key, "owner", %{}, timeout: 200))
+    assert {:ok, _} = Quorate.put(key, "owner", %{})
+    refute_received {:silent_got, "PUT"}
+  end
+
   test "a rejection does not hide that a write may have been applied", %{name: name} do
     key = {client(:cp, endpoints: [serve(fn _ -> :close end), rejecting()]), name}
     assert {:quorate, :unavailable, why} = catch_exit(Quorate.register_name(key, self()))

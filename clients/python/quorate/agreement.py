@@ -30,6 +30,10 @@ class Agreement:
         if not self._rejecting():
             self._errors.clear()
 
+    def is_pending(self) -> bool:
+        """Returns true if a server has rejected the client, so that the others are being asked."""
+        return bool(self._errors)
+
     def _rejecting(self) -> list[Endpoint]:
         return [at for at, error in self._errors.items() if error.code in LOCAL_REJECTIONS]
 
@@ -37,7 +41,7 @@ class Agreement:
         """Raises `TransportError` if a server has rejected the client, and this one is silent. A
         write would otherwise wait for it, and get an unknown outcome.
         """
-        if self._errors:
+        if self.is_pending():
             share = self._endpoints.attempt_deadline(deadline)
             limit = min(share, time.monotonic() + CONFIRM_TIMEOUT)
             endpoint.send(Request("GET", ""), "/livez", limit, limit)

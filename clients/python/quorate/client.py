@@ -7,13 +7,12 @@ import json
 import math
 import socket
 import time
-from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Callable, TypeVar
 
 from . import aio, release
 from .access import TlsFiles, token_source
-from .agreement import Agreement
+from .attempts import Attempts
 from .block import GRACE
 from .config import Config
 from .connection import Endpoint, Health, Origin, Request, TransportError, segment
@@ -26,16 +25,7 @@ from .hedge import Hedge
 from .lease import DeferredLease, Lease
 from .listing import Pages
 from .resources import Resources
-from .responses import (
-    LEASE_GONE,
-    LOCAL_REJECTIONS,
-    TITLES,
-    UNREADABLE,
-    Reply,
-    error_rank,
-    failure,
-    problem,
-)
+from .responses import LEASE_GONE, UNREADABLE, Reply, failure, problem
 from .scheduling import PerProcess
 from .semaphore import Semaphore
 from .shards import Shards
@@ -359,51 +349,37 @@ class Client:
         self, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
         """Tries each server in turn until the registry accepts or rejects the request."""
-        failed: dict[Endpoint, Error] = {}
-        tries: Counter[Endpoint] = Counter()
-        agreement = Agreement(self.endpoints)
+        attempts = Attempts(self.endpoints, request, deadline)
         delay_max = min(HEDGE_DELAY_MAX, self.timeout / 2) if request.is_keep_alive else math.inf
         hedge = Hedge(delay_max) if request.is_hedged else None
         longest = 0.0
 
         def accept(at: Endpoint, reply: Reply[T]) -> Reply[T]:
-            agreement.accept()
+            attempts.agreement.accept()
             self.endpoints.mark_responded(at)
             if request.method != "GET":
                 self.endpoints.write_time = now() - reply.sent
             return reply
 
         while True:
-            at = self.endpoints.pick(tries, deadline)
+            at = attempts.next_server(lambda: bool(hedge and hedge.has_result()))
             began = time.monotonic()
             try:
                 try:
-                    agreement.probe(at, deadline)
+                    attempts.agreement.probe(at, deadline)
                 except TransportError as broken:
                     # The request itself has not been sent.
                     broken.is_sent = False
                     raise failure(request, broken, at.name) from None
+
                 if hedge:
-                    at, reply = self._ask_hedged(hedge, at, request, read, deadline)
-                else:
-                    reply = self.ask(at, request, read, deadline)
-                return accept(at, reply)
+                    return accept(*self._ask_hedged(hedge, at, request, read, deadline))
+                return accept(at, self.ask(at, request, read, deadline))
             except Error as error:
                 longest = max(longest, time.monotonic() - began)
-                if error.retryable or error.code in TITLES or error.outcome == "unknown":
-                    self.endpoints.mark_failed(at)
-                failed[at] = max(failed.get(at, error), error, key=error_rank)
-                tries[at] += 1
-                is_overloaded = error.code == "overloaded" and not request.is_keep_alive
-                wait = self.endpoints.pause(tries, is_overloaded)
-                agreement.record(at, error)
-                may_retry = error.retryable or error.code in LOCAL_REJECTIONS
-                if not may_retry or agreement.unanimous():
-                    break
-            if time.monotonic() + wait >= deadline:
-                # Otherwise every request could spend most of its time at the same slow server.
-                first_asked = next(iter(tries))
-                self.endpoints.mark_failed(first_asked)
+                wait = attempts.retry_after(at, error)
+
+            if wait is None:
                 break
             time.sleep(wait)
 
@@ -411,14 +387,11 @@ class Client:
             for at, result in hedge.late_results():
                 if not isinstance(result, Error):
                     return accept(at, result)
-                failed[at] = max(failed[at], result, key=error_rank)
+                attempts.record(at, result)
         else:
             self.endpoints.write_time = longest
 
-        # If any attempt had an unknown outcome, the whole request has an unknown outcome.
-        first, *others = sorted(failed.values(), key=error_rank, reverse=True)
-        first.others = tuple(others)
-        raise first
+        raise attempts.give_up()
 
     def ask(
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float

@@ -17,6 +17,7 @@ from typing import Callable
 
 from . import background
 from .connection import Address, Endpoint, Health, Origin, Request, TransportError
+from .probes import find_responsive
 
 #: Seconds between DNS lookups of a host name that is in use, normally and after a failure.
 LOOKUP_PERIOD = 5.0
@@ -124,6 +125,8 @@ class Endpoints:
         #: The seconds that the latest write's successful attempt took, or its longest attempt if
         #: the write failed.
         self.write_time = 0.0
+        #: True if a request has failed after a timeout, so that the next one begins with probes.
+        self.needs_probes = False
         self._clock = itertools.count(1)
         self._search: Search | None = None
 
@@ -141,6 +144,23 @@ class Endpoints:
         host = min(self.hosts, key=lambda host: min(map(order, host.endpoints)))
         host.wait(self.attempt_deadline(deadline))
         return min(host.endpoints, key=order)
+
+    def skip_silent(
+        self, tries: Counter[Endpoint], deadline: float, is_obsolete: Callable[[], bool]
+    ) -> None:
+        """Makes `pick` return the first server of this round that responds to a probe, if any."""
+        known = sorted(self.known(), key=lambda endpoint: endpoint.rank)
+        rounds = min(tries[endpoint] for endpoint in known)
+        # The last server is the one that has just timed out.
+        candidates = [endpoint for endpoint in known[:-1] if tries[endpoint] == rounds]
+
+        responsive = find_responsive(candidates, deadline - time.monotonic(), is_obsolete)
+        if not responsive:
+            return
+
+        for skipped in candidates[: candidates.index(responsive)]:
+            tries[skipped] += 1
+            self.mark_failed(skipped)
 
     def attempt_deadline(self, deadline: float) -> float:
         """Returns the deadline for one attempt, which leaves time to try another server."""

@@ -64,6 +64,10 @@ class Hedge:
                 raise result
             self._late_errors.append((server, result))
 
+    def has_result(self) -> bool:
+        """Returns true if a slow attempt has ended since the last `ask`."""
+        return not self._finished.empty()
+
     def late_results(self) -> Iterator[tuple[Endpoint, Reply[Any] | Error]]:
         """Waits for the slow attempts, which end by their deadline, and yields their results. A
         request must read all of them before it fails (protocol C3).

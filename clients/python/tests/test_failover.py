@@ -97,6 +97,28 @@ class FailoverTest(unittest.TestCase):
         client.whereis("x")
         self.assertEqual([len(server.requests) for server in self.servers], [1, 2])
 
+    def requests_except_probes(self):
+        return [sum("/livez" not in text for text in server.requests) for server in self.servers]
+
+    @mock.patch("quorate.probes.PROBE_TIMEOUT", 30)
+    def test_after_a_timeout_a_retry_skips_the_other_silent_servers(self):
+        for request in [Request("GET", "names/x"), Request("DELETE", "names/x?token=7")]:
+            client = self.client(is_silent, is_silent, is_silent, GOOD, timeout=30)
+            # Only the first attempt is short, so that the test does not wait for its timeout.
+            first = client.endpoints.known()[0]
+            client.endpoints.attempt_deadline = lambda end: end if first.rank else time.monotonic()
+            client.call(request, dict)
+            self.assertEqual(self.requests_except_probes()[1:], [0, 0, 1])
+
+    @mock.patch("quorate.probes.PROBE_TIMEOUT", 30)
+    def test_after_a_timeout_the_next_request_skips_the_other_silent_servers(self):
+        client = self.client(is_silent, is_silent, is_silent, GOOD, timeout=30)
+        self.assertRaises(quorate.Error, client.register, "x", "a", timeout=0.1)
+        for _ in range(2):
+            client.register("x", "a")
+        self.assertEqual(self.requests_except_probes()[1:], [0, 0, 2])
+        self.assertEqual(len(self.servers[3].requests), 3, "only the first write needs a probe")
+
     def test_a_command_that_may_have_been_applied_is_not_sent_again(self):
         client = self.client(hangs_up, GOOD)
         with self.assertRaises(quorate.OutcomeUnknown) as caught:

@@ -1,11 +1,13 @@
 //! Failover: which server a request tries next, and whether it may be retried.
 
+mod responsive;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -45,6 +47,8 @@ pub(super) struct Servers {
     last_good: Mutex<Position>,
     /// The duration of the latest command's successful attempt, or else of its longest attempt.
     command_time: Mutex<Duration>,
+    /// True if a request has failed after a timeout, so that the next one has to begin with probes.
+    needs_probes: AtomicBool,
     /// When a request last waited for a search for a sure server.
     last_delay: Mutex<Option<Instant>>,
     /// The servers that have been reported as lacking a majority since the client last moved.
@@ -84,6 +88,7 @@ impl Servers {
             address_seed: None,
             last_good: Mutex::default(),
             command_time: Mutex::default(),
+            needs_probes: AtomicBool::new(false),
             last_delay: Mutex::default(),
             without_majority: Mutex::default(),
             was_list_sure: AtomicBool::new(true),
@@ -201,11 +206,15 @@ impl Servers {
 
     /// Returns the server to ask after this one has failed.
     pub fn after(&self, failed: Position) -> Position {
-        let host = self.endpoints[failed.endpoint].named.host();
-        host.refresh_after_failure();
-        match failed.address + 1 {
-            address if address < host.address_count() => Position { address, ..failed },
-            _ => Position { endpoint: (failed.endpoint + 1) % self.endpoints.len(), address: 0 },
+        self.endpoints[failed.endpoint].named.host().refresh_after_failure();
+        self.following(failed)
+    }
+
+    fn following(&self, at: Position) -> Position {
+        let host = self.endpoints[at.endpoint].named.host();
+        match at.address + 1 {
+            address if address < host.address_count() => Position { address, ..at },
+            _ => Position { endpoint: (at.endpoint + 1) % self.endpoints.len(), address: 0 },
         }
     }
 
@@ -271,6 +280,8 @@ impl Servers {
     /// Starts the attempts of one request. With `once`, no server is tried twice.
     pub fn attempts(&self, timeout: Duration, resend: Resend, once: bool) -> Attempts<'_> {
         let first = self.last_good();
+        let begins_with_probes = self.needs_probes.load(Relaxed);
+
         Attempts {
             servers: self,
             deadline: Instant::now() + timeout,
@@ -282,6 +293,9 @@ impl Servers {
             failures: Vec::new(),
             agreement: Agreement::default(),
             rejected_at: None,
+            begins_with_probes,
+            needs_probes: begins_with_probes,
+            has_timed_out: false,
         }
     }
 }
@@ -301,6 +315,10 @@ pub(super) struct Attempts<'s> {
     agreement: Agreement,
     /// The latest server that has rejected the client (protocol H9).
     rejected_at: Option<Position>,
+    begins_with_probes: bool,
+    /// True if the next attempt follows a timeout.
+    needs_probes: bool,
+    has_timed_out: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -333,10 +351,16 @@ pub(super) struct Attempt {
 
 impl Attempts<'_> {
     /// Returns the next attempt to make, or why the server cannot be asked.
-    pub async fn next(&self) -> Result<Attempt, Cause> {
+    pub async fn next(&mut self) -> Result<Attempt, Cause> {
+        // A rejection becomes final only after every server was asked, so none may be skipped.
         let is_confirming = self.agreement.is_pending();
+        if self.needs_probes && !is_confirming {
+            self.skip_silent_servers().await;
+        }
+
         let limit = || if is_confirming { self.share().min(CONFIRM_TIMEOUT) } else { self.share() };
         let caller = self.servers.caller(self.at, Instant::now() + limit()).await?;
+
         // Probe first, because a frozen server still accepts connections and would leave the
         // outcome unknown.
         let is_doubtful = self.resend == Resend::IfNotApplied
@@ -345,10 +369,29 @@ impl Attempts<'_> {
         if is_confirming || is_doubtful {
             caller.get("/livez", limit()).await?;
         }
-        let share = self.share();
+
         // A request that cannot be retried gets all the remaining time once it is sent.
+        let share = self.share();
         let timeout = if self.resend == Resend::IfNotApplied { self.left() } else { share };
         Ok(Attempt { caller, timeout, connect_timeout: share })
+    }
+
+    /// Advances to the first server of this round that responds to a probe, if there is one.
+    async fn skip_silent_servers(&mut self) {
+        let left = self.left();
+        self.at = self.servers.skip_silent(self.at, &mut self.backoff, left).await;
+
+        // Other requests must not stop probing before they would begin at the responsive server.
+        if self.begins_with_probes {
+            self.prefer(self.at);
+            self.first = self.at;
+            self.servers.needs_probes.store(false, Relaxed);
+        }
+    }
+
+    /// Makes future requests start at a server, unless another request has moved the client.
+    pub fn prefer(&self, server: Position) {
+        self.servers.move_on(self.first, server, MoveReason::Failed);
     }
 
     /// Returns the server of the latest attempt.
@@ -378,41 +421,62 @@ impl Attempts<'_> {
     pub async fn finish<T>(&mut self, result: Result<T, CommandError>) -> Option<Result<T, Error>> {
         let failure = match result {
             Ok(value) => {
-                self.servers.move_on(self.first, self.at, MoveReason::Failed);
+                self.prefer(self.at);
                 return Some(Ok(value));
             }
             Err(error) => Failure::of(error),
         };
-        let may_resend = match self.resend {
-            Resend::IfNotApplied => !failure.may_be_applied,
-            Resend::Always | Resend::Hedged | Resend::Promptly => true,
-            Resend::UntilRejected => !failure.cause.is_rejected_by_cluster(),
-        } && is_temporary(&failure.cause);
-        // All servers hold the same data, so the next one is full, too.
-        let may_resend = may_resend && failure.cause != Cause::Server(FailureReason::Full);
+
         self.agreement.record(self.servers.describe(self.at), &failure.cause);
         if failure.cause.is_local_rejection() {
             self.rejected_at = Some(self.at);
         }
         let is_unanimous = self.agreement.unanimous(self.servers.describe_all()).is_some();
-        let may_resend = (may_resend || failure.cause.is_local_rejection()) && !is_unanimous;
+        let may_resend = self.may_resend(&failure) && !is_unanimous;
+
         self.backoff.is_overloaded = self.resend != Resend::Promptly
             && failure.cause == Cause::Server(FailureReason::Overloaded);
-        let is_silent = failure.cause == Cause::TimedOut;
+        let is_silent = is_timeout(&failure.cause);
+        self.needs_probes = is_silent;
+        self.has_timed_out |= is_silent;
         self.record(self.at, failure);
         if may_resend && self.next_server().await {
             return None;
         }
+
+        // Requests that keep failing take turns at probing, because on a slow network a request may
+        // need all of its time.
+        if self.has_timed_out && !self.begins_with_probes {
+            self.servers.needs_probes.store(true, Relaxed);
+        }
+
         if is_unanimous && let Some(rejecting) = self.rejected_at {
             // A write that reaches a silent server first has an unknown outcome, so a caller that
             // retries would never learn that it is rejected.
-            self.servers.move_on(self.first, rejecting, MoveReason::Failed);
+            self.prefer(rejecting);
         } else if is_silent || self.left().is_zero() {
             // Otherwise every request would spend most of its time at the same slow server.
             let failed = if may_resend { self.first } else { self.at };
             self.servers.move_on(failed, self.servers.after(failed), MoveReason::Failed);
         }
         Some(Err(self.error()))
+    }
+
+    fn may_resend(&self, failure: &Failure) -> bool {
+        if failure.cause.is_local_rejection() {
+            return true;
+        }
+
+        // All servers hold the same data, so the next one is full, too.
+        if failure.cause == Cause::Server(FailureReason::Full) || !is_temporary(&failure.cause) {
+            return false;
+        }
+
+        match self.resend {
+            Resend::IfNotApplied => !failure.may_be_applied,
+            Resend::Always | Resend::Hedged | Resend::Promptly => true,
+            Resend::UntilRejected => !failure.cause.is_rejected_by_cluster(),
+        }
     }
 
     /// Records the failure of an attempt that was still under way when the next one began.
@@ -461,6 +525,14 @@ impl Attempts<'_> {
         sleep(pause).await;
         self.at = self.servers.after(self.at);
         true
+    }
+}
+
+/// Returns whether a server has left a request or a new connection without a response.
+pub(super) fn is_timeout(cause: &Cause) -> bool {
+    match cause {
+        Cause::Unreachable(error) => error.kind() == io::ErrorKind::TimedOut,
+        _ => *cause == Cause::TimedOut,
     }
 }
 

@@ -212,11 +212,75 @@ async fn a_silent_server_does_not_use_up_the_time_of_the_others() {
             .await
             .unwrap();
     };
-    let attempts = several.attempts(all, Resend::IfNotApplied, false);
+    let mut attempts = several.attempts(all, Resend::IfNotApplied, false);
     let attempt = tokio::join!(attempts.next(), response).0.unwrap();
     assert!(attempt.timeout > half && attempt.connect_timeout <= half);
     several.move_on(several.last_good(), several.after(several.last_good()), MoveReason::Failed);
     assert!(several.attempts(SPLIT_MIN, Resend::IfNotApplied, false).next().await.is_err());
+}
+
+/// Returns servers of which only the last one responds, once. The listeners keep the others silent.
+async fn silent_servers_and_one_more(silent: usize) -> (Servers, Vec<TcpListener>) {
+    let mut listeners = Vec::new();
+    for _ in 0..=silent {
+        listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
+    }
+    let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string());
+    let callers = addresses.map(|address| ServerClient::new(&address).unwrap()).collect();
+
+    let last = listeners.pop().unwrap();
+    tokio::spawn(async move {
+        let (mut socket, _) = last.accept().await.unwrap();
+        assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+        socket.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        std::future::pending::<()>().await;
+    });
+    (Servers::new(callers, EventHandler::default()), listeners)
+}
+
+#[tokio::test]
+async fn after_a_timeout_a_retry_skips_the_other_silent_servers() {
+    let no_response = CommandError::Unknown(Cause::TimedOut);
+    let dropped = io::Error::from(io::ErrorKind::TimedOut);
+    let no_connection = CommandError::NotApplied(Cause::Unreachable(dropped.into()));
+
+    for (timeout, outcome) in [(no_response, "unknown"), (no_connection, "not applied")] {
+        let (servers, _silent) = silent_servers_and_one_more(3).await;
+        let mut attempts = servers.attempts(LONG, Resend::Always, true);
+        assert_eq!(attempts.finish::<()>(Err(timeout)).await, None);
+        attempts.next().await.unwrap();
+        assert_eq!(attempts.server().endpoint, 3);
+
+        // The skipped servers count as tried, and their probes do not change the outcome.
+        assert_eq!(kind(attempts.finish(not_applied()).await), Some(outcome));
+    }
+}
+
+#[tokio::test]
+async fn after_a_timeout_the_next_request_skips_the_other_silent_servers() {
+    let (servers, _silent) = silent_servers_and_one_more(3).await;
+    let timeout = || Err(CommandError::Unknown(Cause::TimedOut));
+    let mut attempts = servers.attempts(LONG, Resend::IfNotApplied, false);
+    assert_eq!(kind(attempts.finish(timeout()).await), Some("unknown"));
+
+    let mut attempts = servers.attempts(LONG, Resend::Always, true);
+    attempts.next().await.unwrap();
+    assert_eq!((attempts.server().endpoint, servers.last_good().endpoint), (3, 3));
+}
+
+#[tokio::test]
+async fn requests_that_keep_timing_out_take_turns_at_probing() {
+    let servers = servers(2);
+    for is_expected in [false, true, false, true] {
+        let mut attempts = servers.attempts(LONG, Resend::Always, true);
+        assert_eq!(attempts.begins_with_probes, is_expected);
+
+        for expected in [None, Some("unknown")] {
+            attempts.next().await.unwrap();
+            let timeout = Err(CommandError::Unknown(Cause::TimedOut));
+            assert_eq!(kind(attempts.finish(timeout).await), expected);
+        }
+    }
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ defmodule Quorate.Client do
   #
   # Later requests start at the server that responded, until a healthier one is found (`ap`).
 
-  alias Quorate.{Access, Agreement, HTTP, JSON, Limiter, Log, Servers}
+  alias Quorate.{Access, Agreement, HTTP, JSON, Limiter, Log, Probes, Servers}
 
   @options [
     :endpoints,
@@ -223,10 +223,12 @@ defmodule Quorate.Client do
       request: request,
       deadline: deadline,
       agreement: %{},
-      overloaded: false
+      overloaded: false,
+      begins_with_probes: Servers.needs_probes?(config)
     }
 
     isolated(fn ->
+      if call.begins_with_probes, do: leave_silent_servers(call)
       try_in_turn(call, Servers.list(config), "could not resolve any server address")
     end)
   end
@@ -267,12 +269,31 @@ defmodule Quorate.Client do
         why = "#{Servers.describe(server)}: #{why}"
         agreement = Agreement.record(call.agreement, server, response)
         call = %{call | agreement: agreement, overloaded: overloaded?(response)}
+        if timed_out?(response, call.deadline), do: probe_next_time(call)
 
         if not_applied?(response),
           do: try_in_turn(call, others, why),
           else: {:error, {:unknown, "#{why}. Read the name to see whether it was written"}}
     end
   end
+
+  # Moves the client to the first server that responds to a probe, after an earlier request has
+  # timed out. The last server is the one at which that happened.
+  defp leave_silent_servers(%{config: config} = call) do
+    candidates = Enum.drop(Servers.list(config), -1)
+    silent = isolated(fn -> Probes.silent(config, candidates, time_left(call)) end)
+
+    Enum.each(silent, &Servers.avoid(config, &1))
+    Servers.set_needs_probes(config, false)
+  end
+
+  # Requests that keep failing take turns at probing, because on a slow network a request may need
+  # all of its time.
+  defp probe_next_time(call),
+    do: call.begins_with_probes or Servers.set_needs_probes(call.config, true)
+
+  defp timed_out?({:ok, _status, _headers, _text}, _deadline), do: false
+  defp timed_out?({_failure, _why}, deadline), do: now() >= deadline
 
   defp not_applied?({:ok, status, _, text}),
     do: status in 400..499 or match?({:ok, %{"outcome" => "not_applied"}}, JSON.decode(text))
@@ -383,7 +404,7 @@ defmodule Quorate.Client do
       timeout: timeout,
       deadline: now() + timeout,
       is_hedged: method == "GET" or String.starts_with?(path, "/leases"),
-      mark: Servers.mark(config),
+      mark: nil,
       first: nil,
       # When each server's latest attempt began, and the duration of the longest failed attempt.
       began: %{},
@@ -395,7 +416,11 @@ defmodule Quorate.Client do
       agreement: %{},
       overloaded: false,
       # True if a failed attempt may have reached its server.
-      was_sent: false
+      was_sent: false,
+      begins_with_probes: Servers.needs_probes?(config),
+      # After a timeout, probes are `:due` and then `:running`, before the next attempt starts.
+      probes: nil,
+      has_timed_out: false
     }
 
     isolated(fn -> start(call) end)
@@ -416,25 +441,45 @@ defmodule Quorate.Client do
 
   defp start(call) do
     Servers.refresh(call.config, @lookup_age)
-    try_next(call)
+    if call.begins_with_probes, do: leave_silent_servers(call)
+    try_next(%{call | mark: Servers.mark(call.config)})
+  end
+
+  defp try_next(%{probes: :running} = call), do: await(call, time_left(call))
+
+  # The probes have a process of their own, so that a slow response to a hedged attempt still
+  # counts. A rejection becomes final only after every server was asked, so none may be skipped.
+  defp try_next(%{probes: :due, config: config} = call) when call.agreement == %{} do
+    parent = self()
+    candidates = untried_servers(call)
+
+    spawn_helper(:link, fn ->
+      send(
+        parent,
+        {:silent, isolated(fn -> Probes.silent(config, candidates, time_left(call)) end)}
+      )
+    end)
+
+    await(%{call | probes: :running}, time_left(call))
   end
 
   defp try_next(call) do
     case idle_servers(call) do
       # A DNS lookup may still return another address.
       [] ->
-        await(call, if(call.running == [], do: 10, else: 100))
+        await(%{call | probes: nil}, if(call.running == [], do: 10, else: 100))
 
       [server | others] ->
         {timeout, delay} = attempt_times(call, others)
         start_attempt(%{call | deadline: now() + timeout}, server)
 
+        # The attempt counts as timed out, unless it fails in another way before the next one.
         call = %{
-          call
+          count_try(call, server)
           | first: call.first || server,
             running: [server | call.running],
-            tries: Map.update(call.tries, server, 1, &(&1 + 1)),
-            began: Map.put(call.began, server, now())
+            began: Map.put(call.began, server, now()),
+            probes: :due
         }
 
         await(call, delay)
@@ -466,12 +511,20 @@ defmodule Quorate.Client do
     )
   end
 
+  # Returns the servers that the request has not tried in its current round.
+  defp untried_servers(call) do
+    rounds = Enum.chunk_by(idle_servers(call), &Map.get(call.tries, &1, 0))
+    List.first(rounds, [])
+  end
+
+  defp count_try(call, server), do: %{call | tries: Map.update(call.tries, server, 1, &(&1 + 1))}
+
   defp start_attempt(%{request: {method, path, body}} = call, server) do
     parent = self()
 
     spawn_helper(:link, fn ->
       response = attempt(call, server, {method, path, body, []})
-      send(parent, {server, classify(response), response})
+      send(parent, {server, classify(response), response, timed_out?(response, call.deadline)})
     end)
   end
 
@@ -488,27 +541,18 @@ defmodule Quorate.Client do
 
   defp await(call, time) do
     receive do
-      {server, {:error, why}, response} ->
-        # The last attempt may have had very little time, so its timeout must not hide an earlier
-        # error.
-        is_late = time_left(call) <= div(call.timeout, 10)
-        failures = Map.update(call.failures, server, why, &if(is_late, do: &1, else: why))
-        call = %{call | running: call.running -- [server], failures: failures}
-        agreement = Agreement.record(call.agreement, server, response)
+      {:silent, servers} ->
+        call = Enum.reduce(servers, call, &count_try(&2, &1))
+        try_next(%{call | probes: nil})
 
-        call = %{
-          call
-          | agreement: agreement,
-            longest: max(call.longest, elapsed(call, server)),
-            overloaded: overloaded?(response),
-            was_sent: call.was_sent or not not_applied?(response)
-        }
+      {server, {:error, why}, response, timed_out} ->
+        call = call |> record_failure(server, why, response) |> record_timeout(timed_out)
 
-        if call.running == [] and Agreement.unanimous(agreement, call.config),
+        if call.running == [] and Agreement.unanimous(call.agreement, call.config),
           do: give_up(call),
           else: await(call, pause(call, Map.get(call.tries, List.first(idle_servers(call)), 0)))
 
-      {server, {:ok, status, body, health}, _response} ->
+      {server, {:ok, status, body, health}, _response, _timed_out} ->
         if elem(call.request, 0) != "GET",
           do: Servers.set_write_time(call.config, elapsed(call, server))
 
@@ -527,11 +571,31 @@ defmodule Quorate.Client do
     end
   end
 
+  defp record_failure(call, server, why, response) do
+    # The last attempt may have had very little time, so its timeout must not hide an earlier error.
+    is_late = time_left(call) <= div(call.timeout, 10)
+
+    %{
+      call
+      | running: call.running -- [server],
+        failures: Map.update(call.failures, server, why, &if(is_late, do: &1, else: why)),
+        agreement: Agreement.record(call.agreement, server, response),
+        longest: max(call.longest, elapsed(call, server)),
+        overloaded: overloaded?(response),
+        was_sent: call.was_sent or not not_applied?(response)
+    }
+  end
+
+  defp record_timeout(call, true), do: %{call | has_timed_out: true}
+  defp record_timeout(%{probes: :due} = call, false), do: %{call | probes: nil}
+  defp record_timeout(call, false), do: call
+
   # A rejection must not hide that another attempt of a write may have been applied.
   defp give_up(%{config: config, request: {method, _, _}} = call) do
     case Agreement.undisputed(call.agreement) do
       nil ->
         unless call.is_hedged, do: note_timeout(call)
+        if call.has_timed_out or call.running != [], do: probe_next_time(call)
         {:error, why_failed(call)}
 
       {server, status, body} ->

@@ -42,6 +42,7 @@ defmodule Quorate.Servers do
     # - `unawaited`: the number of releases in flight to silent servers.
     # - `caught_up`, `shortcut_failed`: the last catch-up and failure of `Quorate.Shortcut`.
     # - `unsure_list`: 1 if the last list came from an unsure server.
+    # - `needs_probes`: 1 if a request has failed after a timeout, and no request has probed since.
     %{
       endpoints: endpoints,
       first: :atomics.new(1, []),
@@ -52,6 +53,7 @@ defmodule Quorate.Servers do
       caught_up: long_ago(),
       shortcut_failed: long_ago(),
       unsure_list: :atomics.new(1, []),
+      needs_probes: :atomics.new(1, []),
       write_time: :atomics.new(1, [])
     }
   end
@@ -118,6 +120,12 @@ defmodule Quorate.Servers do
   def write_time(config), do: :atomics.get(config.write_time, 1)
 
   def set_write_time(config, time), do: :atomics.put(config.write_time, 1, time)
+
+  @doc "Returns whether the next request has to begin with probes."
+  def needs_probes?(config), do: :atomics.get(config.needs_probes, 1) == 1
+
+  def set_needs_probes(config, needs),
+    do: :atomics.put(config.needs_probes, 1, if(needs, do: 1, else: 0))
 
   @doc "Returns whether a release has timed out at a server that has not responded since."
   def silent?(config, server), do: :persistent_term.get(silent_key(config, server), false)

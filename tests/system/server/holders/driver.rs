@@ -10,7 +10,7 @@ use quorate_client::Mode;
 
 use super::program;
 use super::programs::{Program, Role, variable};
-use super::run::Run;
+use super::run::{Run, SERVERS};
 use crate::doc_examples::lacks;
 
 /// The number of clusters that run at the same time. Their programs mostly wait.
@@ -25,6 +25,8 @@ pub enum Schedule {
     Alone,
     /// The cells share a cluster and its faults, but use different names.
     SharedCluster,
+    /// The cells share a cluster that is so large that it needs the processors for itself.
+    LargeCluster,
     /// The programs compete with each other, so selecting one column runs them all.
     Mixed,
 }
@@ -65,6 +67,7 @@ pub struct Row {
     scenario: String,
     columns: &'static [Program],
     schedule: Schedule,
+    servers: usize,
     script: Box<dyn Fn(&mut Run) + Sync>,
     expected_failure: Option<&'static str>,
     cells: Mutex<BTreeMap<Program, Cell>>,
@@ -84,6 +87,7 @@ impl Row {
             scenario: scenario.to_owned(),
             columns,
             schedule: Schedule::OwnCluster,
+            servers: SERVERS,
             script: Box::new(script),
             expected_failure: None,
             cells: Mutex::default(),
@@ -96,6 +100,10 @@ impl Row {
 
     pub fn on(self, schedule: Schedule) -> Self {
         Self { schedule, ..self }
+    }
+
+    pub fn with_servers(self, servers: usize) -> Self {
+        Self { servers, ..self }
     }
 
     /// Makes this row a test of a check. As with `should_panic`, it has to fail with this message.
@@ -119,7 +127,7 @@ impl Row {
         }
         match self.schedule {
             Schedule::OwnCluster | Schedule::Alone => columns.chunks(1).map(Vec::from).collect(),
-            Schedule::SharedCluster => vec![columns],
+            Schedule::SharedCluster | Schedule::LargeCluster => vec![columns],
             Schedule::Mixed => vec![self.columns.to_vec()],
         }
     }
@@ -127,7 +135,7 @@ impl Row {
     /// Runs the script on a new cluster. It has its own thread, so a panic fails only these cells.
     fn fill(&self, columns: &[Program], seed: u64) {
         let script = || {
-            let mut run = Run::start(self.mode, self.role, columns, seed);
+            let mut run = Run::start(self.mode, self.role, columns, self.servers, seed);
             (self.script)(&mut run);
             run.assert_exclusion();
             run.cells.clone()
@@ -164,7 +172,7 @@ pub fn run(mut rows: Vec<Row>) {
     let (alone, concurrent): (Vec<_>, Vec<_>) = rows
         .iter()
         .flat_map(|row| row.selected_clusters().into_iter().map(move |columns| (row, columns)))
-        .partition(|(row, _)| row.schedule == Schedule::Alone);
+        .partition(|(row, _)| matches!(row.schedule, Schedule::Alone | Schedule::LargeCluster));
     let queue = Mutex::new(concurrent.into_iter());
     let next = || queue.lock().unwrap().next();
     thread::scope(|scope| {

@@ -1,11 +1,11 @@
 //! One table of scenarios, which every client has to pass alike.
 //!
-//! - this file: the rows, in four sections
+//! - this file: the rows, in five sections
 //! - [`driver`]: runs the cells, and prints their times side by side
 //! - [`programs`], [`program`]: the columns, which are one small program for each language
 //! - [`run`]: a cluster with its programs, and the faults of its servers
 //! - [`work`]: the file in which the programs record their work, and the rules for that file
-//! - [`elections`], [`recipes`], [`deploys`], [`outages`], [`groups`]: the scripts of the rows
+//! - [`elections`], [`recipes`], [`deploys`], [`outages`], [`silence`], [`groups`]: the scripts
 //!
 //! docs/internals/testing.md explains how to select rows and columns.
 
@@ -18,15 +18,18 @@ mod program;
 pub mod programs;
 mod recipes;
 mod run;
+mod silence;
 mod work;
 
 use quorate_client::Mode::{Ap, Cp};
 
 use self::driver::Row;
-use self::driver::Schedule::{Alone, Mixed, SharedCluster};
+use self::driver::Schedule::{Alone, LargeCluster, Mixed, SharedCluster};
 use self::elections::HolderFault;
 use self::programs::Program::{self, Agent, Asyncio, Cli, Elixir, OldPython, Python, Rust};
-use self::programs::Role::{Crowd, Election, Lister, Member, Reader, Semaphore, Shards};
+use self::programs::Role::{
+    Crowd, Election, Lister, Member, Reader, Semaphore, Shards, Updater, Writer,
+};
 use self::recipes::WorkerFault;
 
 const LANGUAGES: &[Program] = &[Rust, Python, Elixir];
@@ -94,6 +97,24 @@ fn holders_work_again_after_outages() {
             let row = Row::new(role, name, columns, move |run| outages::recover(run, outage));
             rows.push(row.in_mode(mode).on(SharedCluster));
         }
+    }
+    driver::run(rows);
+}
+
+#[test]
+#[ignore = "long: four minutes of silent servers"]
+fn clients_wait_for_only_one_silent_server() {
+    let mut rows = Vec::new();
+    for (name, servers) in [("two of five are silent", 5), ("three of seven are silent", 7)] {
+        for mode in [Cp, Ap] {
+            for role in [Writer, Updater] {
+                let row = Row::new(role, name, LIBRARIES, silence::writes_resume);
+                rows.push(row.in_mode(mode).with_servers(servers).on(LargeCluster));
+            }
+        }
+
+        let row = Row::new(Election, name, LIBRARIES_AND_CLI, silence::leaders_keep_their_names);
+        rows.push(row.with_servers(servers).on(LargeCluster));
     }
     driver::run(rows);
 }

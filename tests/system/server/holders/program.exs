@@ -58,6 +58,9 @@ defmodule Program do
     end
   end
 
+  defp run("Writer"), do: repeat(fn -> {:ok, _} = Quorate.put(name(), worker(), %{}) end)
+  defp run("Updater"), do: repeat(fn -> :ok = Quorate.join(name(), defer: false) end)
+
   # A service also has a name. If it loses that name, the whole program ends.
   defp run("Service") do
     :yes = Quorate.register_name(worker(), self())
@@ -70,6 +73,18 @@ defmodule Program do
       Enum.each(known -- members, &IO.puts("left #{&1}"))
       members
     end)
+  end
+
+  defp repeat(write) do
+    try do
+      write.()
+      record("written", 0)
+    catch
+      :exit, {:quorate, _kind, _why} -> :ok
+    end
+
+    Process.sleep(50)
+    repeat(write)
   end
 
   defp lists, do: Stream.repeatedly(fn -> receive do: ({:quorate, :members, _, all} -> all) end)

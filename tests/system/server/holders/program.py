@@ -139,6 +139,28 @@ def list_members():
         record("sure" if members.is_sure else "unsure", len(members))
 
 
+def repeat(write):
+    while True:
+        with contextlib.suppress(quorate.Error):
+            write()
+            record("written", 0)
+        time.sleep(0.05)
+
+
+def write_name():
+    repeat(lambda: client.register(name, worker))
+
+
+def update():
+    with client.lease(ttl) as lease:
+        repeat(lambda: lease.join(name, worker))
+
+
+async def update_async():
+    async with client.lease(ttl) as lease:
+        await asyncio.to_thread(repeat, lambda: lease.join(name, worker))
+
+
 def serve():
     with group.join(worker, ttl=ttl):
         known = set()
@@ -157,6 +179,8 @@ THREADS = {
     "Crowd": join_and_leave,
     "Reader": read,
     "Lister": list_members,
+    "Writer": write_name,
+    "Updater": update,
     "Service": serve,
 }
 TASKS = {
@@ -164,6 +188,8 @@ TASKS = {
     "Semaphore": hold_async,
     "Shards": own_shards_async,
     "Crowd": join_and_leave_async,
+    "Writer": lambda: asyncio.to_thread(write_name),
+    "Updater": update_async,
 }
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())

@@ -30,6 +30,8 @@ pub fn run_if_asked() {
             "Crowd" => join_and_leave(&group).await,
             "Reader" => read(&group).await,
             "Lister" => list(&group).await,
+            "Writer" => repeat(|| client.register(name, "rust").send()).await,
+            "Updater" => update(&client, name).await,
             _ => panic!("this program cannot be a {role}"),
         }
         std::process::exit(0)
@@ -124,5 +126,19 @@ async fn list(group: &Group) {
     for _ in stdin().lines() {
         let members = group.members().await.unwrap();
         record(if members.is_sure { "sure" } else { "unsure" }, members.len());
+    }
+}
+
+async fn update(client: &Client, group: &str) {
+    let lease = client.lease(ttl()).await.unwrap();
+    repeat(|| lease.join(group, "rust", "{}")).await
+}
+
+async fn repeat<T, E, F: Future<Output = Result<T, E>>>(write: impl Fn() -> F) {
+    loop {
+        if write().await.is_ok() {
+            record("written", 0);
+        }
+        sleep(Duration::from_millis(50)).await;
     }
 }

@@ -59,6 +59,10 @@ pub enum Role {
     Reader,
     /// Lists a group for each line of its input, and records `sure` or `unsure` and the length.
     Lister,
+    /// Keeps writing a name without a lease, which is not idempotent, and records each success.
+    Writer,
+    /// Keeps repeating a join, which is idempotent, and records each success.
+    Updater,
     /// Stays in a group, and prints who joins and leaves it.
     Service,
 }

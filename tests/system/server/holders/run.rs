@@ -19,6 +19,7 @@ use super::programs::{Program, Role, Settings, TTL, Worker};
 use super::work::Work;
 use crate::bad_day::{LogPipe, Network};
 
+/// The size of a cluster, unless its row sets another one.
 pub const SERVERS: usize = 3;
 /// The time for a round trip and for the scheduler of a busy machine.
 pub const SLACK: Duration = Duration::from_millis(700);
@@ -60,12 +61,12 @@ pub struct Run {
 }
 
 impl Run {
-    pub fn start(mode: Mode, role: Role, columns: &[Program], seed: u64) -> Self {
-        let ports = (0..SERVERS).map(|_| (free_port(), free_port())).collect();
+    pub fn start(mode: Mode, role: Role, columns: &[Program], servers: usize, seed: u64) -> Self {
+        let ports = (0..servers).map(|_| (free_port(), free_port())).collect();
         let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--enable-faults"]);
-        let logs = (0..SERVERS).map(|_| LogPipe::open()).collect::<Vec<_>>();
-        (0..SERVERS).for_each(|at| nodes.restart_with_output(at, &|| logs[at].stdio()));
-        (0..SERVERS).for_each(|at| nodes.wait_ready(at));
+        let logs = (0..servers).map(|_| LogPipe::open()).collect::<Vec<_>>();
+        (0..servers).for_each(|at| nodes.restart_with_output(at, &|| logs[at].stdio()));
+        (0..servers).for_each(|at| nodes.wait_ready(at));
         let file = nodes.dir.path().join("work");
         fs::write(&file, "").unwrap();
         Self {
@@ -83,13 +84,17 @@ impl Run {
         }
     }
 
+    pub fn servers(&self) -> usize {
+        self.nodes.ports.len()
+    }
+
     /// Starts a worker without waiting for it. Returns its number.
     pub fn launch(&mut self, program: Program, settings: Settings) -> usize {
         let number = self.workers.len();
-        let mut servers = Vec::from_iter((0..SERVERS).map(|at| self.nodes.http_port(at)));
+        let mut servers = Vec::from_iter((0..self.servers()).map(|at| self.nodes.http_port(at)));
         // Workers that share a name begin at different servers.
         let earlier = self.workers.iter().filter(|worker| worker.settings.name == settings.name);
-        servers.rotate_left(earlier.count() % SERVERS);
+        servers.rotate_left(earlier.count() % self.servers());
         let network = Network::to(&servers);
         // The simulated network would be the bottleneck of a large group.
         let is_direct = matches!(self.role, Role::Crowd | Role::Reader);
@@ -189,7 +194,7 @@ impl Run {
 
     /// Sends a request to one server after the other, until it succeeds.
     pub fn call(&self, method: &str, path: &str, body: &str) -> Value {
-        let mut servers = (0..SERVERS).cycle();
+        let mut servers = (0..self.servers()).cycle();
         let mut response = None;
         until(&format!("{method} {path} succeeds"), || {
             let port = self.nodes.http_port(servers.next().unwrap());
@@ -233,9 +238,8 @@ impl Run {
                 signal(&self.nodes, Signal::STOP).unwrap();
             }
             ServerFault::HangingDisk => set_faults(leader, r#"{"disk":{"hang":true}}"#),
-            ServerFault::SlowDisks => {
-                (0..SERVERS).for_each(|at| set_faults(at, r#"{"disk":{"sync_delay_ms":300}}"#))
-            }
+            ServerFault::SlowDisks => (0..self.servers())
+                .for_each(|at| set_faults(at, r#"{"disk":{"sync_delay_ms":300}}"#)),
             ServerFault::KillAll => self.nodes.kill_all(),
         }
         let has_majority = !matches!(fault, ServerFault::KillAll);
@@ -261,13 +265,13 @@ impl Run {
             }
         }
         signal(&self.nodes, Signal::CONT).unwrap();
-        for at in 0..SERVERS {
+        for at in 0..self.servers() {
             let port = self.nodes.http_port(at);
             until("the faults end", || {
                 http(port, "DELETE", "/v1/faults", "").is_ok_and(|response| response.status < 300)
             });
         }
-        (0..SERVERS).for_each(|at| self.nodes.wait_ready(at));
+        (0..self.servers()).for_each(|at| self.nodes.wait_ready(at));
     }
 
     /// Returns an endless sequence of random permutations of the faults.
