@@ -137,6 +137,22 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
+    /// Executes one command that restores an entry. In `ap`, a name then needs no reservation.
+    pub(crate) fn restore(
+        mode: Mode,
+        action: &'a Action,
+    ) -> Call<'a, Reply<Outcome>, CommandError> {
+        let request = move |options: &CallOptions| {
+            let mut prepared = request::command(mode, action, options);
+            if mode == Mode::Ap && matches!(action, Action::Register { .. }) {
+                prepared.path.push_str("&reserve=false");
+            }
+            Ok(prepared)
+        };
+
+        Call { request: Box::new(request), ..Call::execute(mode, action) }
+    }
+
     /// Executes up to 1,000 commands in order, and returns the outcome of each. Lease commands are
     /// not allowed. A rejected command does not stop the others. `cp` applies either the whole
     /// batch or none of it.

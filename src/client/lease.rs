@@ -15,7 +15,7 @@ use super::client::Client;
 use super::ending;
 use super::entries::{GrantedEntry, IntoIdent, RegisterRequest};
 use super::error::{Cause, Causes, Error};
-use super::renewer::{LeaseRenewer, lacks_lease};
+use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
 use super::validity::LeaseLoss;
 
 impl Client {
@@ -323,7 +323,7 @@ impl Lease {
             let lease = ids.borrow_and_update().clone();
             let client =
                 renewer.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
-            match renewer.send(&client, &action, &lease).await {
+            match renewer.send(&client, &action, &lease, Purpose::Bind).await {
                 Ok(granted) => {
                     let state = renewer.bindings().bind(&granted.entry, action, &lease);
                     return Ok(BoundEntry { granted, state });

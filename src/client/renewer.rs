@@ -64,6 +64,16 @@ pub(super) struct LeaseRenewer {
     unsure_server: watch::Sender<Option<(Position, Standing)>>,
 }
 
+/// Why an entry is written.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose {
+    /// The application asks for the entry.
+    Bind,
+    /// The client holds the entry already. It must not wait for a reservation of each name, because
+    /// all names have to be back before the servers are sure (protocol H4).
+    Restore,
+}
+
 /// A lease that a server has just created or confirmed.
 struct NewLease {
     id: LeaseId,
@@ -194,27 +204,32 @@ impl LeaseRenewer {
         client: &Client,
         action: &Action,
         to: &LeaseId,
+        purpose: Purpose,
     ) -> Result<GrantedEntry, Error> {
         let begun = client.env().now();
         let mut action = action.clone();
         if let Action::Register { lease, .. } | Action::Join { lease, .. } = &mut action {
             *lease = Some(to.clone());
         }
-        let result = client.execute(&action).await.and_then(granted);
-        match result.as_ref().err().and_then(Error::rejection) {
-            Some(Rejection::NameTaken { current })
-                if current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) =>
-            {
-                let client = client.with_timeout(
-                    client.options().timeout.saturating_sub(client.env().now().since(begun)),
-                );
-                client
-                    .execute(&action.with_condition(Condition::Token(current.token)))
-                    .await
-                    .and_then(granted)
-            }
-            _ => result,
+
+        let call = match purpose {
+            Purpose::Bind => Call::execute(client.mode(), &action),
+            Purpose::Restore => Call::restore(client.mode(), &action),
+        };
+        let result = client.call(call).await.and_then(granted);
+
+        let Some(Rejection::NameTaken { current }) =
+            result.as_ref().err().and_then(Error::rejection)
+        else {
+            return result;
+        };
+        if !current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) {
+            return result;
         }
+
+        let left = client.options().timeout.saturating_sub(client.env().now().since(begun));
+        let handover = action.with_condition(Condition::Token(current.token));
+        client.with_timeout(left).execute(&handover).await.and_then(granted)
     }
 
     pub async fn end(&self, holder: &Holder, token: Token) -> Result<DeleteOutcome, Error> {

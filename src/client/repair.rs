@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::entry_locks::EntryGuard;
 use super::error::{Cause, Error};
-use super::renewer::{LeaseRenewer, lacks_lease};
+use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
 
 /// How long deleting an abandoned grant may delay notifying the owner that its name is lost.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -98,7 +98,7 @@ impl LeaseRenewer {
         }
         let Some(action) = self.bindings().action_if_held(entry.token) else { return Ok(()) };
         let action = action.with_condition(Condition::Token(entry.token));
-        match self.send(&self.client, &action, lease).await {
+        match self.send(&self.client, &action, lease, Purpose::Restore).await {
             Ok(granted) => {
                 self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
             }
@@ -124,7 +124,7 @@ impl LeaseRenewer {
         if self.bindings().is_former(lease) {
             return Ok(());
         }
-        match self.send(&self.client, &action, lease).await {
+        match self.send(&self.client, &action, lease, Purpose::Restore).await {
             Ok(granted) => {
                 self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
             }

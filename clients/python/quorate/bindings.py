@@ -128,10 +128,8 @@ class Bindings:
         return True
 
     def absent(self) -> list[Binding]:
-        """Returns the bindings whose entry is missing or has outdated metadata. Missing names come
-        first, because the validity of the lease waits for them."""
-        absent = [one for one in self.by_path.values() if one.is_pending]
-        return sorted(absent, key=lambda one: not one.is_missing_name)
+        """Returns the bindings whose entry is missing or has outdated metadata."""
+        return [one for one in self.by_path.values() if one.is_pending]
 
 
 def digest(token: Token | None) -> int:

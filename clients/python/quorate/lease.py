@@ -429,21 +429,25 @@ class Lease:
                 self._changed.wait(min(deadline - time.monotonic(), WAIT_MAX))
         raise self.lost or expired()
 
-    def _put(self, path: str, body: Mapping[str, Any], lease: str, timeout: float) -> Entry:
+    def _put(
+        self, path: str, body: Mapping[str, Any], lease: str, timeout: float, reserves: bool = True
+    ) -> Entry:
         """Binds an entry to a lease. Takes a name over only from one of our former leases."""
         deadline = time.monotonic() + timeout
-        condition = ""
+        if_free = "" if reserves else "?reserve=false"
+        query = if_free
+
         while True:
-            request = Request("PUT", path + condition, {**body, "lease": lease})
+            request = Request("PUT", path + query, {**body, "lease": lease})
             try:
                 return self._client.call(request, Entry.read, deadline - time.monotonic())
             except Refused as error:
                 current = error.current
                 if error.code == "token_stale":
                     # The former lease has expired meanwhile.
-                    condition = ""
+                    query = if_free
                 elif current and current.lease in self._former and lease == self.id:
-                    condition = f"?token={current.token}"
+                    query = f"?token={current.token}"
                 else:
                     raise
 

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
-from . import release
+from . import background, release
 from .background import log
 from .bindings import Binding, digest
 from .connection import Request, segment
@@ -23,27 +23,69 @@ if TYPE_CHECKING:
 
 #: Maximum time for which deleting former grants may delay a loss notification, in seconds.
 WITHDRAW_TIMEOUT = 1.0
+#: Maximum number of entries of one lease that are restored concurrently. One at a time, 300 names
+#: would take 21 s at a server that is 70 ms away.
+RESTORES_MAX = 16
 
 
 def restore_all(lease: Lease, lease_id: str, absent: list[Binding]) -> None:
     """Writes entries again. Stops if `lease_id` is lost, is replaced or expires."""
-    last_name = sum(binding.is_missing_name for binding in absent) - 1
-    for at, binding in enumerate(absent):
+    names = [binding for binding in absent if binding.is_missing_name]
+    others = [binding for binding in absent if not binding.is_missing_name]
+
+    # The validity of the lease waits only for its names.
+    if names:
+        _restore_each(lease, lease_id, names)
+        lease._extend()
+    _restore_each(lease, lease_id, others)
+
+
+def _restore_each(lease: Lease, lease_id: str, bindings: list[Binding]) -> None:
+    for first in range(0, len(bindings), RESTORES_MAX):
         if lease._lost or lease_id != lease.id or not lease._validity.remaining(now()):
             return
-        try:
-            restore(lease, binding, lease_id)
-        except Error as error:
+
+        errors = _restore_concurrently(lease, lease_id, bindings[first : first + RESTORES_MAX])
+        for binding, error in errors.items():
             if error.current and lease_id == lease.id and lease._bound.has(binding):
-                also_lost = absent[at + 1 : last_name + 1] if binding.is_required else []
-                _withdraw(lease, [binding, *also_lost], error.current)
-                lease._lose_entry(binding, f"was taken by {error.current.owner!r}")
+                _give_up(lease, binding, error.current, bindings)
             else:
                 level = logging.INFO if lease._client.is_transient(error) else logging.WARNING
                 log(level, f"{unquote(binding.path)} could not be restored yet: {error}")
                 lease._keep_alive_in(lease._retry_pause())
-        if at == last_name:
-            lease._extend()
+
+
+def _restore_concurrently(
+    lease: Lease, lease_id: str, bindings: list[Binding]
+) -> dict[Binding, Error]:
+    """Returns the errors of the entries that could not be restored."""
+    errors: dict[Binding, Error] = {}
+
+    def attempt(binding: Binding) -> None:
+        try:
+            restore(lease, binding, lease_id)
+        except Error as error:
+            errors[binding] = error
+
+    # Most leases have one entry, which needs no further thread.
+    threads = []
+    for binding in bindings[1:]:
+        try:
+            threads.append(background.start("restore", functools.partial(attempt, binding)))
+        except RuntimeError:
+            attempt(binding)
+    attempt(bindings[0])
+
+    for thread in threads:
+        thread.join()
+    return errors
+
+
+def _give_up(lease: Lease, name: Binding, winner: Entry, bindings: list[Binding]) -> None:
+    """Gives up a name that has a new owner. If it is required, no other name will be restored."""
+    missing = [other for other in bindings if other.is_missing_name and other is not name]
+    _withdraw(lease, [name, *missing] if name.is_required else [name], winner)
+    lease._lose_entry(name, f"was taken by {winner.owner!r}")
 
 
 def find_outdated(lease: Lease, lease_id: str) -> list[Binding]:
@@ -135,7 +177,9 @@ def restore(lease: Lease, binding: Binding, lease_id: str) -> None:
     elif token is not None and binding.is_required and not listed:
         return
     else:
-        entry = lease._put(binding.path, body, lease_id, deadline - time.monotonic())
+        # All names have to be back before the servers are sure, so none waits for a reservation.
+        reserves = lease._client.mode == "cp" or not binding.entry.name
+        entry = lease._put(binding.path, body, lease_id, deadline - time.monotonic(), reserves)
         if token is None:
             log(logging.INFO, f"{unquote(binding.path)} was restored")
         elif binding.is_required and entry.token != token:

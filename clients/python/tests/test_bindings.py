@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 import unittest
 from unittest import mock
 
@@ -181,6 +182,24 @@ class ReplacedLeaseTest(ClusterTest):
             self.assertTrue(lease.release(before[0]))
             self.assertTrue(self.own.leave(self.name, "a", before[1].token))
             self.assertEqual(self.held(), [])
+
+    def test_names_are_restored_concurrently_and_without_a_reservation(self):
+        lease = self.closing(self.own.lease(600))
+        for at in range(2):
+            lease.register(f"{self.name}/{at}", "a")
+        together, queries, call = threading.Barrier(2), set(), self.own.call
+
+        def send_together(request, *arguments):
+            if request.method == "PUT":
+                queries.add(request.path.partition("?")[2])
+                together.wait(SOON)
+            return call(request, *arguments)
+
+        with mock.patch.object(self.own, "call", send_together):
+            self.revoke(lease)
+            lease._keep_alive_in(0)
+            self.until("both are back", lambda: len(self.held()) == 2)
+        self.assertEqual(queries, {"reserve=false"})
 
     def test_outdated_metadata_is_written_again_without_reviving_a_deleted_name(self):
         lease = self.closing(self.own.lease(600))

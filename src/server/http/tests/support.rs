@@ -48,6 +48,8 @@ pub struct Scripted {
     /// The messages of each of the next watches. Any further watch fails.
     pub watches: Mutex<VecDeque<Result<WatchScript, WatchFailure>>>,
     pub asked: Mutex<Option<Asked>>,
+    /// For each registration so far, whether it has asked for a reservation.
+    pub reserves: Mutex<Vec<bool>>,
 }
 
 pub type CommandResult = Result<Reply<Outcome>, CommandFailure>;
@@ -89,6 +91,7 @@ impl Scripted {
             kept: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             watches: Mutex::default(),
             asked: Mutex::new(None),
+            reserves: Mutex::default(),
         })
     }
 }
@@ -102,8 +105,12 @@ impl Registry for Scripted {
     async fn execute(
         &self,
         action: Action,
-        _: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
+        if matches!(action, Action::Register { .. }) {
+            self.reserves.lock().unwrap().push(options.reserves);
+        }
+
         *self.asked.lock().unwrap() = Some(Asked::Command(action));
         let first = self.first_outcomes.lock().unwrap().pop_front();
         match first {

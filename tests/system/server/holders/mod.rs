@@ -28,7 +28,7 @@ use self::driver::Schedule::{Alone, LargeCluster, Mixed, SharedCluster};
 use self::elections::HolderFault;
 use self::programs::Program::{self, Agent, Asyncio, Cli, Elixir, OldPython, Python, Rust};
 use self::programs::Role::{
-    Crowd, Election, Lister, Member, Reader, Semaphore, Shards, Updater, Writer,
+    Crowd, Election, Lister, Member, Owner, Reader, Semaphore, Shards, Updater, Writer,
 };
 use self::recipes::WorkerFault;
 
@@ -98,6 +98,9 @@ fn holders_work_again_after_outages() {
             rows.push(row.in_mode(mode).on(SharedCluster));
         }
     }
+
+    let names = Row::new(Owner, "300 names, regions restart", LIBRARIES, outages::restore_names);
+    rows.push(names.in_mode(Ap).on(Alone));
     driver::run(rows);
 }
 

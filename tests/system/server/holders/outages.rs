@@ -4,6 +4,8 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::Mode;
+use serde_json::{Map, Value, json};
+use test_support::nodes::http;
 
 use super::driver::Cell;
 use super::groups::member;
@@ -12,6 +14,12 @@ use super::run::{Run, SERVERS, SLACK};
 use super::work::served;
 
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
+
+const NAMES: usize = 300;
+/// Half of the round trip between two regions.
+const LINK_DELAY_MS: u64 = 35;
+/// How long a restarted server stays unsure (protocol A15).
+const UNSURE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
 pub struct Outage {
@@ -65,4 +73,38 @@ fn works(run: &Run, number: usize, from: usize) -> bool {
         // A leader in `ap` may keep working while its name is missing.
         (_, Mode::Ap) => served == 1 && run.get(last_server, &format!("names/{name}")).is_object(),
     }
+}
+
+/// All servers restart in different regions, and lose the names of a live process. The time counts
+/// from the restart until every server lists all names, and no server may be sure before that.
+pub fn restore_names(run: &mut Run) {
+    let has_all_names = |run: &Run| {
+        let count = |at| run.get(at, "names?limit=1000")["names"].as_array().map(Vec::len);
+        (0..SERVERS).all(|at| count(at) == Some(NAMES))
+    };
+    run.launch_columns(Settings { ttl: DEFAULT_TTL, count: NAMES, ..USUAL });
+    run.wait_for_each("has its names", |run, _| has_all_names(run));
+
+    // A restart clears the delays, and the program must not begin before they are back.
+    run.workers[0].network.set_partitioned(true);
+    run.nodes.kill_all();
+    let restarted_at = Instant::now();
+    (0..SERVERS).for_each(|at| run.restart_server(at));
+    (0..SERVERS).for_each(|at| run.nodes.wait_ready(at));
+    (0..SERVERS).for_each(|at| delay_links(run, at));
+    run.workers[0].network.set_partitioned(false);
+
+    run.wait_for_each("has its names again", |run, _| has_all_names(run));
+    run.report(run.columns[0], restarted_at.elapsed(), UNSURE_TIME);
+    assert_eq!(run.workers[0].restarts, 0, "the program has lost a name");
+}
+
+fn delay_links(run: &Run, at: usize) {
+    let delay = json!({ "outgoing": { "delay_ms": LINK_DELAY_MS } });
+    let peers = (0..SERVERS).filter(|peer| *peer != at);
+    let peers: Map<String, Value> =
+        peers.map(|peer| ((peer + 1).to_string(), delay.clone())).collect();
+
+    let faults = json!({ "peers": peers }).to_string();
+    assert_eq!(http(run.nodes.http_port(at), "PUT", "/v1/faults", &faults).unwrap().status, 200);
 }

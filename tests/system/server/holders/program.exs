@@ -37,6 +37,15 @@ defmodule Program do
     Process.sleep(:infinity)
   end
 
+  defp run("Owner") do
+    for index <- 1..number("COUNT") do
+      owner = spawn_link(fn -> Process.sleep(:infinity) end)
+      :yes = Quorate.register_name("#{name()}/#{index}", owner)
+    end
+
+    Process.sleep(:infinity)
+  end
+
   defp run("Reader") do
     slow? = setting("BEHAVIOUR") == "Slow"
     {:ok, watch} = Quorate.watch(:members, name(), active: if(slow?, do: :once, else: true))

@@ -126,6 +126,23 @@ async def join_and_leave_async():
     signal.pause()
 
 
+def register_names(lease):
+    for index in range(count):
+        lease.register(f"{name}/{index}", worker)
+
+
+def own_names():
+    with client.lease(ttl) as lease:
+        register_names(lease)
+        signal.pause()
+
+
+async def own_names_async():
+    async with client.lease(ttl) as lease:
+        await asyncio.to_thread(register_names, lease)
+        await asyncio.Event().wait()
+
+
 def read():
     for members in group.watch():
         record("members", len(members))
@@ -177,6 +194,7 @@ THREADS = {
     "Shards": own_shards,
     "Member": stay_member,
     "Crowd": join_and_leave,
+    "Owner": own_names,
     "Reader": read,
     "Lister": list_members,
     "Writer": write_name,
@@ -188,6 +206,7 @@ TASKS = {
     "Semaphore": hold_async,
     "Shards": own_shards_async,
     "Crowd": join_and_leave_async,
+    "Owner": own_names_async,
     "Writer": lambda: asyncio.to_thread(write_name),
     "Updater": update_async,
 }

@@ -28,6 +28,7 @@ pub fn run_if_asked() {
             "Shards" => own_shards(&client, name).await,
             "Member" => stay_member(&group).await,
             "Crowd" => join_and_leave(&group).await,
+            "Owner" => own_names(&client, name).await,
             "Reader" => read(&group).await,
             "Lister" => list(&group).await,
             "Writer" => repeat(|| client.register(name, "rust").send()).await,
@@ -109,6 +110,14 @@ async fn join_and_leave(group: &Group) {
     let members: Vec<_> = stream::iter(joins).buffered(16).map(Result::unwrap).collect().await;
     stdin().lines().next();
     let _leaves = JoinSet::from_iter(members.into_iter().map(|member| member.leave()));
+    std::future::pending().await
+}
+
+async fn own_names(client: &Client, prefix: &str) {
+    let lease = client.lease(ttl()).await.unwrap();
+    for index in 0..number("COUNT") {
+        lease.register(format!("{prefix}/{index}"), "rust", "{}").await.unwrap();
+    }
     std::future::pending().await
 }
 

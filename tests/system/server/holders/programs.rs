@@ -55,6 +55,8 @@ pub enum Role {
     Member,
     /// Joins with many members, which all leave at the first line of its input.
     Crowd,
+    /// Holds many names, which begin with its own name and a slash.
+    Owner,
     /// Watches a group, and records the length of each list.
     Reader,
     /// Lists a group for each line of its input, and records `sure` or `unsure` and the length.
@@ -88,7 +90,7 @@ pub struct Settings {
     pub limit: usize,
     /// The number of steps after which a permit is released.
     pub steps: usize,
-    /// The number of shards, or of a crowd's members.
+    /// The number of shards, of a crowd's members, or of an owner's names.
     pub count: usize,
     pub behaviour: Behaviour,
 }

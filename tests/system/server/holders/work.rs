@@ -119,7 +119,7 @@ impl Run {
                     self.assert_one_count_at_a_time(work);
                 }
                 Role::Member | Role::Crowd | Role::Reader | Role::Lister | Role::Service => {}
-                Role::Writer | Role::Updater => {}
+                Role::Owner | Role::Writer | Role::Updater => {}
             }
         }
     }

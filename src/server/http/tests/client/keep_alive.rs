@@ -172,6 +172,10 @@ async fn an_unconfirmed_name_is_registered_again_and_lost_if_somebody_else_has_i
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     let loss = timeout(SOON, lease.next_loss()).await.unwrap();
     assert_eq!(loss, NameLoss::Taken { was: entry("a").holder, current: entry("b") });
+
+    // Only the first registration waits for a reservation.
+    let reserves = registry.reserves.lock().unwrap();
+    assert!(reserves[0] && !reserves[1..].contains(&true), "{reserves:?}");
 }
 
 #[tokio::test]
