@@ -75,7 +75,8 @@ class Election(LeaseBlock[Leader]):
 
     def campaign(self, timeout: float | None = None) -> Leader:
         """Waits until the name is free, and acquires it. Keeps retrying while no server is
-        available. Raises `TimeoutError` after `timeout` seconds.
+        available. Raises `TimeoutError` after `timeout` seconds. In `ap`, a registration that has
+        begun by then may still take the client's whole timeout.
         """
         return self._attach_on_lost(self._campaign(Stop(), timeout))
 
@@ -85,7 +86,8 @@ class Election(LeaseBlock[Leader]):
     def _try(self, deadline: float) -> Leader:
         leader = Leader(self._client, self._ttl, deadline - time.monotonic())
         try:
-            timeout = deadline - time.monotonic()
+            # In `ap`, a short timeout would make the server skip the reservation (protocol A16).
+            timeout = math.inf if self._client.mode == "ap" else deadline - time.monotonic()
             leader.register(self.name, self.owner, meta=self._meta, required=True, timeout=timeout)
             leader._binding = leader._bound.by_path[name_path(self.name)]
             leader.check()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import threading
 import time
 import unittest
@@ -75,6 +76,15 @@ class FailoverTest(unittest.TestCase):
         while "/v1/ap/leases/old/keepalive" not in paths_since_loss():
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.02)
+
+    def test_a_short_campaign_leaves_the_server_enough_time_for_a_reservation(self):
+        body = {**ENTRY, "lease": "a", "expires_in_ms": 600_000}
+        client = self.client(responds(200, json.dumps(body)), timeout=30)
+        client.mode = "ap"
+        self.addCleanup(client.election("x", "a", ttl=600).campaign(10).close, 0)
+
+        registration = next(text for text in self.servers[0].requests if text.startswith("PUT"))
+        self.assertGreater(int(re.search(r"timeout_ms=(\d+)", registration)[1]), 10_000)
 
     def test_a_lease_is_kept_while_each_server_needs_more_than_the_timeout(self):
         body = json.dumps({"lease": "slow", "expires_in_ms": 60_000, "digest": "0"})
