@@ -75,6 +75,8 @@ class Stop:
         self._loop = loop
         self._event = threading.Event()
         self._watch: Closable | None = None
+        #: The lease that the thread is acquiring. It is recorded before its keep-alives begin.
+        self.lease: Releasable | None = None
 
     def set(self) -> None:
         self._event.set()
@@ -91,6 +93,13 @@ class Stop:
         if self.wait():
             watch.close()
         return watch
+
+    def release(self) -> None:
+        """Releases what an interrupted acquisition has left behind, without waiting."""
+        if self.lease:
+            self.lease._close_later(lambda: None)
+        if self._watch:
+            self._watch.close()
 
 
 class Block(Generic[Held]):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Callable, Generic, TypeVar
 
 from .aio import Block, Stop
 from .errors import LeaseLost
+from .interruptions import ExitGuard, guarded
 from .losses import closed
 
 if TYPE_CHECKING:
@@ -38,14 +39,26 @@ class LeaseBlock(Generic[AnyLease]):
         self._acquire = acquire
         self._on_lost = on_lost
         self._is_in_use = False
+        self._exit_guard = ExitGuard()
         self._lease: AnyLease
         self._block: Block[AnyLease]
 
     def __enter__(self) -> AnyLease:
+        stop = Stop()
+
+        def release() -> None:
+            self._is_in_use = False
+            stop.release()
+
+        # A nested attempt to enter must not release the lease of the block that is running.
+        if not self._is_in_use:
+            self._exit_guard.arm(release)
+
         with self._entering():
-            self._lease = self._attach_on_lost(self._acquire(Stop()))
+            self._lease = acquire_or_release(self._acquire, stop, self._on_lost)
             return self._lease.__enter__()
 
+    @guarded
     def __exit__(
         self,
         kind: type[BaseException] | None,
@@ -54,7 +67,14 @@ class LeaseBlock(Generic[AnyLease]):
     ) -> None:
         lease = self._lease
         self._is_in_use = False
-        lease.__exit__(kind, error, trace)
+
+        try:
+            lease.__exit__(kind, error, trace)
+        except LeaseLost:
+            # The lease raises this error only after it has closed.
+            self._exit_guard.disarm()
+            raise
+        self._exit_guard.disarm()
 
     async def __aenter__(self) -> AnyLease:
         with self._entering():
@@ -66,7 +86,7 @@ class LeaseBlock(Generic[AnyLease]):
                     # The lease may have been acquired and lost while the loop was blocked.
                     if self._lease.valid:
                         _supervise_body(block, self._lease)
-                        return self._attach_on_lost(self._lease)
+                        return _attach(self._lease, self._on_lost)
                 except BaseException:
                     block.release()
                     raise
@@ -103,10 +123,25 @@ class LeaseBlock(Generic[AnyLease]):
             self._is_in_use = False
             raise
 
-    def _attach_on_lost(self, lease: AnyLease) -> AnyLease:
-        if self._on_lost:
-            lease.when_lost(self._on_lost)
-        return lease
+
+def acquire_or_release(
+    acquire: Callable[[Stop], AnyLease],
+    stop: Stop,
+    on_lost: Callable[[LeaseLost], object] | None = None,
+) -> AnyLease:
+    """Calls `acquire` in this thread. Wherever a signal interrupts it, its lease is released."""
+    try:
+        lease = stop.lease = acquire(stop)
+        return _attach(lease, on_lost)
+    except BaseException:
+        stop.release()
+        raise
+
+
+def _attach(lease: AnyLease, on_lost: Callable[[LeaseLost], object] | None) -> AnyLease:
+    if on_lost:
+        lease.when_lost(on_lost)
+    return lease
 
 
 def _has_abandoned_thread(error: BaseException | None) -> bool:

@@ -13,7 +13,7 @@ from typing import Any, Callable, TypeVar
 from . import aio, release
 from .access import TlsFiles, token_source
 from .attempts import Attempts
-from .block import GRACE
+from .block import GRACE, acquire_or_release
 from .config import Config
 from .connection import Endpoint, Health, Origin, Request, TransportError, segment
 from .election import Election
@@ -211,7 +211,9 @@ class Client:
         This method does not block a running event loop. In that case, the lease is created by
         `async with`, or else by its first use, which blocks.
         """
-        return DeferredLease(self, ttl) if aio.running_loop() else Lease(self, ttl)
+        if aio.running_loop():
+            return DeferredLease(self, ttl)
+        return acquire_or_release(lambda stop: Lease(self, ttl, stop=stop), aio.Stop())
 
     def election(
         self,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Callable
 
 from .aio import Block, Stop
 from .background import log
-from .block import LeaseBlock
+from .block import LeaseBlock, acquire_or_release
 from .entry import Entry, Meta, Token, copy_meta, name_path
 from .errors import Error, LeaseLost, Refused
 from .lease import Lease
@@ -71,20 +71,20 @@ class Election(LeaseBlock[Leader]):
 
     def try_now(self) -> Leader:
         """Acquires the name without waiting, or raises `Refused` with the `current` entry."""
-        return self._attach_on_lost(self._try(math.inf))
+        return acquire_or_release(lambda stop: self._try(stop, math.inf), Stop(), self._on_lost)
 
     def campaign(self, timeout: float | None = None) -> Leader:
         """Waits until the name is free, and acquires it. Keeps retrying while no server is
         available. Raises `TimeoutError` after `timeout` seconds. In `ap`, a registration that has
         begun by then may still take the client's whole timeout.
         """
-        return self._attach_on_lost(self._campaign(Stop(), timeout))
+        return acquire_or_release(lambda stop: self._campaign(stop, timeout), Stop(), self._on_lost)
 
     async def _start_acquiring(self, block: Block[Leader]) -> None:
         block.start(self._campaign, self._client._resources.get().acquisitions)
 
-    def _try(self, deadline: float) -> Leader:
-        leader = Leader(self._client, self._ttl, deadline - time.monotonic())
+    def _try(self, stop: Stop, deadline: float) -> Leader:
+        leader = Leader(self._client, self._ttl, deadline - time.monotonic(), stop)
         try:
             # In `ap`, a short timeout would make the server skip the reservation (protocol A16).
             timeout = math.inf if self._client.mode == "ap" else deadline - time.monotonic()
@@ -94,6 +94,7 @@ class Election(LeaseBlock[Leader]):
         except BaseException:
             # The name may have been granted despite the error, so revoke the lease.
             leader.close(timeout=0)
+            stop.lease = None
             raise
         return leader
 
@@ -104,7 +105,7 @@ class Election(LeaseBlock[Leader]):
         while not stop.wait():
             try:
                 # A timeout of 0 still allows one attempt.
-                return self._try(deadline if timeout else math.inf)
+                return self._try(stop, deadline if timeout else math.inf)
             except Error as raised:
                 error = raised
             self._client._check_open()

@@ -15,6 +15,7 @@ from .bindings import Binding
 from .connection import segment
 from .entry import Entry, Meta, copy_meta, entry_path
 from .errors import Error, NotApplied
+from .interruptions import ExitGuard, guarded
 from .lease import RETRY_MAX, Lease
 from .listing import Listing, Pages
 from .losses import closed
@@ -87,6 +88,8 @@ class Membership:
         #: Ensures that metadata which is set during the first join is not dropped.
         self._lock = threading.Lock()
         self._block: aio.Block[Membership] | None = None
+        self._exit_guard = ExitGuard()
+
         loop = aio.running_loop()
         if loop:
             loop.call_later(UNUSED_MAX, self._warn_if_unused)
@@ -136,10 +139,13 @@ class Membership:
             self._lease.close()
 
     def __enter__(self) -> Membership:
+        self._exit_guard.arm(lambda: self._close_later(lambda: None))
         return self._start()
 
+    @guarded
     def __exit__(self, *_: object) -> None:
         self.close()
+        self._exit_guard.disarm()
 
     async def __aenter__(self) -> Membership:
         if self._block:
@@ -250,7 +256,7 @@ class _MemberLease(Lease):
     def set_meta(self, entry: Entry, meta: Meta) -> None:
         """Writes metadata by rejoining, so that a later twin's entry is not overwritten."""
         body = {"meta": copy_meta(meta)}
-        with self._changed:
+        with self._lock:
             if self.lost:
                 raise self.lost
             binding = self._bound.by_path[entry_path(entry)]
@@ -260,7 +266,7 @@ class _MemberLease(Lease):
             recovery.restore(self, binding, self.id)
         except Error as error:
             if error.outcome != "unknown" and not self._client.is_transient(error):
-                with self._changed:
+                with self._lock:
                     if binding.body is body:
                         binding.body = previous
                 raise

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Callable
 from urllib.parse import unquote
 
 from . import background, recovery, release
+from .aio import Stop
 from .background import log
 from .bindings import Binding, Bindings
 from .block import AnyLease, LeaseBlock
@@ -25,6 +26,7 @@ from .connection import Health, Request, segment
 from .endpoints import SEARCH_WAIT_MAX
 from .entry import Entry, Meta, Token, copy_meta, entry_path, member_path, name_path
 from .errors import Error, LeaseLost, Refused
+from .interruptions import ExitGuard, guarded
 from .keeper import WAIT_MAX
 from .losses import client_closed, closed, end_process, entry_lost, expired
 from .responses import LEASE_GONE, KeepAliveResult, Reply
@@ -62,13 +64,16 @@ class Lease:
     not revoked until `close`, because it may keep the entries visible on the other side of a
     partition.
 
-    Requests, callbacks and log handlers can block, so they never run while the lock is held.
+    Requests, callbacks and log handlers can block, so they never run while the lock is held. Write
+    `with self._lock`, because a signal can interrupt `with self._changed` and leave it locked.
     """
 
     #: True if the lease holds only one member, so that it may be replaced in `cp`, too.
     _is_membership = False
 
-    def __init__(self, client: Client, ttl: float, timeout: float | None = None) -> None:
+    def __init__(
+        self, client: Client, ttl: float, timeout: float | None = None, stop: Stop | None = None
+    ) -> None:
         client._check_open()
         self.ttl = ttl
         self._client = client
@@ -78,7 +83,9 @@ class Lease:
         self._is_replaceable = client.mode == "ap" or self._is_membership
         # A forked process has no keep-alive thread, and must not revoke its parent's lease.
         self._process = os.getpid()
-        self._changed = threading.Condition()
+
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._lost: LeaseLost | None = None
         self._logs_loss = True
         self._is_expiry_logged = False
@@ -88,6 +95,7 @@ class Lease:
         self._stop_signal: Callable[[], object] | None = None
         #: Makes the lease appear lost to its user, while it is still kept alive.
         self._interruption: LeaseLost | None = None
+
         self._bound = Bindings()
         self._former: deque[str] = deque(maxlen=FORMER_MAX)
         #: The server's and the client's digest at the last check that found nothing missing.
@@ -96,16 +104,22 @@ class Lease:
         self._seen: list[str] = []
         #: The ids of the leases under which missing entries are being restored.
         self._restoring: set[str] = set()
+
         self._was_valid_at_last_check = True
         self._block: LeaseBlock[Lease] | None = None
-        self._open(timeout)
+        self._exit_guard = ExitGuard()
+        self._open(timeout, stop)
 
-    def _open(self, timeout: float | None) -> None:
+    def _open(self, timeout: float | None, stop: Stop | None) -> None:
         #: The current lease and its validity, regardless of which entries are bound to it.
         self.id, self._validity = self._create(timeout)
         #: The deadline of `valid`. It is extended only while the lease holds all its names.
         self._valid_until = self._validity.until
+
+        if stop:
+            stop.lease = self
         self._keeper.add(self, self._next_due())
+
         if self._client._is_closed:
             # The client was closed during the request, and may have missed this lease.
             self.close(timeout=0)
@@ -148,7 +162,7 @@ class Lease:
         """Returns true while a keep-alive has confirmed in time that the lease holds this entry."""
         if self.lost:
             return False
-        with self._changed:
+        with self._lock:
             binding = self._bound.find(entry_path(entry), entry.token)
             return bool(binding and binding.token is not None and self._validity.remaining(now()))
 
@@ -166,7 +180,7 @@ class Lease:
         the reason, or None after `timeout` seconds."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         while not self._loss(entry) and time.monotonic() < deadline:
-            with self._changed:
+            with self._lock:
                 if not self._loss(entry):
                     wait = WAIT_MAX if self._is_replaceable else min(self.remaining, WAIT_MAX)
                     self._changed.wait(min(deadline - time.monotonic(), wait))
@@ -233,17 +247,24 @@ class Lease:
         `close` or until the lease expires, which gives the work under the lease time to stop."""
         if self._process != os.getpid():
             return
-        with self._changed:
-            if self._lost:
-                return
-            self._lost = reason
+
+        # A second call repeats these steps, because a signal may have interrupted the first call.
+        with self._lock:
+            is_first = not self._lost
+            reason = self._lost = self._lost or reason
             self._changed.notify_all()
         self._keeper.remove(self)
-        if reason.code != "lease_closed" and self._logs_loss:
+
+        if is_first and reason.code != "lease_closed" and self._logs_loss:
             subject = "" if reason.code in ("name_lost", "member_lost") else f"{self._subject()}: "
             log(logging.WARNING, f"{subject}{reason}")
-        while self._listeners:
-            self._listeners.pop()(reason)
+
+        while listener := self._take_listener():
+            listener(reason)
+
+    def _take_listener(self) -> Callable[[LeaseLost], object] | None:
+        with self._lock:
+            return self._listeners.pop() if self._listeners else None
 
     def close(self, timeout: float | None = None) -> None:
         """Revokes the lease and all its entries. If that takes longer than `timeout` seconds or
@@ -279,9 +300,11 @@ class Lease:
         self._resources.releases.submit(close, is_urgent=not self._is_membership)
 
     def __enter__(self: AnyLease) -> AnyLease:
+        self._exit_guard.arm(lambda: self._close_later(lambda: None))
         self._begin_work(self._interrupt)
         return self
 
+    @guarded
     def __exit__(
         self,
         kind: type[BaseException] | None,
@@ -290,6 +313,8 @@ class Lease:
     ) -> None:
         lost = self._error_at_exit()
         self.close()
+        self._exit_guard.disarm()
+
         if lost and error is None:
             raise lost
 
@@ -324,20 +349,20 @@ class Lease:
         return stop_signal is not None
 
     def _interrupt(self, reason: LeaseLost | None = None) -> None:
-        with self._changed:
+        with self._lock:
             self._interruption = reason or client_closed()
             self._changed.notify_all()
 
     def _listen(self, listener: Callable[[LeaseLost], object]) -> None:
         """Calls `listener`, which must not block, when the lease is lost or closed."""
         if self._process == os.getpid():
-            with self._changed:
+            with self._lock:
                 if not self._lost:
                     return self._listeners.append(listener)
         listener(self.lost or closed())
 
     def _notice_expiry(self) -> None:
-        with self._changed:
+        with self._lock:
             is_expired = not self._is_replaceable and not self._validity.remaining(now())
         if is_expired:
             self.abandon(expired())
@@ -359,12 +384,12 @@ class Lease:
     def _loss(self, entry: Entry | None) -> LeaseLost | None:
         if self.lost or not entry:
             return self.lost
-        with self._changed:
+        with self._lock:
             return self._bound.loss(entry)
 
     def _lose_entry(self, binding: Binding, how: str) -> None:
         reason = entry_lost(binding.entry, how)
-        with self._changed:
+        with self._lock:
             if self._lost or not self._bound.has(binding):
                 return
             if binding.is_required:
@@ -394,7 +419,7 @@ class Lease:
                 if not self._is_replaceable or error.code not in LEASE_GONE:
                     raise
                 self._invalidate(lease)
-        with self._changed:
+        with self._lock:
             known = self._bound.by_path.get(path)
             if known and known.token is not None and lease == self.id:
                 self._check_repeated_bind(known, entry)
@@ -421,7 +446,7 @@ class Lease:
     def _wait_until_alive(self, deadline: float) -> str:
         """Waits for a live lease and returns its id, or raises `LeaseLost`."""
         while not self.lost:
-            with self._changed:
+            with self._lock:
                 if self._validity.remaining(now()):
                     return self.id
                 if time.monotonic() >= deadline:
@@ -455,7 +480,7 @@ class Lease:
         """Removes the binding of an entry that is being released, so that it is not restored."""
         if self._process != os.getpid():
             return None
-        with self._changed:
+        with self._lock:
             binding = self._bound.find(path, token)
             if not binding:
                 return None
@@ -471,11 +496,11 @@ class Lease:
 
     def _leases(self) -> list[str]:
         """Returns the ids of the current and former leases, newest first."""
-        with self._changed:
+        with self._lock:
             return [self.id, *reversed(self._former)]
 
     def _is_own(self, entry: Entry) -> bool:
-        with self._changed:
+        with self._lock:
             return entry.lease == self.id or entry.lease in self._former
 
     def _create(self, timeout: float | None = None) -> tuple[str, Validity]:
@@ -515,7 +540,7 @@ class Lease:
 
     def _invalidate(self, lease: str) -> None:
         """Tells the keeper to replace a lease, unless it was already replaced."""
-        with self._changed:
+        with self._lock:
             if lease == self.id:
                 self._validity.end()
                 self._keep_alive_in(0)
@@ -532,7 +557,7 @@ class Lease:
                 # until there is room (protocol H2). The client no longer relies on it.
                 self._client.call(Request("POST", f"leases/{segment(self.id)}/keepalive"), dict)
             raise
-        with self._changed:
+        with self._lock:
             # A concurrent `close` has revoked the previous lease. The new one expires unused.
             if self._lost:
                 return
@@ -558,7 +583,7 @@ class Lease:
             self._send_keep_alive([])
 
     def _renewed(self, kept: KeepAliveResult, sent: float) -> None:
-        with self._changed:
+        with self._lock:
             if not self._validity.remaining(now()):
                 return self._keep_alive_in(0)
             self._validity.renew(sent, kept.expires_in)
@@ -582,7 +607,7 @@ class Lease:
     def _after_renewal(self, is_replaced: bool = False, checks_meta: bool = False) -> None:
         """Schedules the next keep-alive, and restores missing entries and outdated metadata."""
         self._keeper.schedule(self, self._next_due())
-        with self._changed:
+        with self._lock:
             lease, absent = self.id, self._bound.absent()
             if lease in self._restoring or not (absent or checks_meta):
                 return
@@ -601,7 +626,7 @@ class Lease:
 
     def _extend(self) -> None:
         """Extends the deadline of `valid`, unless a name still has to be restored."""
-        with self._changed:
+        with self._lock:
             if not any(binding.is_missing_name for binding in self._bound.by_path.values()):
                 self._valid_until = self._validity.until
 
@@ -623,7 +648,7 @@ class Lease:
 
     def _check_tokens(self, shown: int) -> None:
         """Finds and handles the fencing tokens that the server lacks. `shown` is its digest."""
-        with self._changed:
+        with self._lock:
             digest, by_token = self._bound.digest, self._bound.by_token()
         tokens = [*by_token]
         is_complete = True
@@ -641,7 +666,7 @@ class Lease:
 
     def _recover(self, binding: Binding, token: str, has_ended: bool) -> None:
         """Marks an entry that the server does not list as either lost or due to be restored."""
-        with self._changed:
+        with self._lock:
             if self._lost or not self._bound.has(binding) or str(binding.token) != token:
                 return
             if has_ended and binding.entry.name:
@@ -655,7 +680,7 @@ class Lease:
 class DeferredLease(Lease):
     """A lease that is created only when it is needed, so that `async with` can use a thread."""
 
-    def _open(self, timeout: float | None) -> None:
+    def _open(self, timeout: float | None, stop: Stop | None) -> None:
         # Until the lease is created, `close` has nothing to revoke.
         self._is_revoked = True
 
@@ -678,13 +703,13 @@ class DeferredLease(Lease):
 
     def _create_once(self) -> None:
         # This request may hold the lock, because the keeper does not know the lease yet.
-        with self._changed:
+        with self._lock:
             if "id" in vars(self):
                 return
             if self._lost:
                 self.id, self._validity, self._valid_until = "", Validity(0, 0), 0
                 return
-            super()._open(None)
+            super()._open(None, None)
             self._is_revoked = False
 
 

@@ -102,7 +102,7 @@ def find_outdated(lease: Lease, lease_id: str) -> list[Binding]:
         shown ^= digest(entry.revision)
 
     outdated = []
-    with lease._changed:
+    with lease._lock:
         by_token = lease._bound.by_token()
         for entry in listed:
             binding = by_token.get(str(entry.token))
@@ -158,7 +158,7 @@ def restore(lease: Lease, binding: Binding, lease_id: str) -> None:
         if not is_older(listed.token, binding.entry.token):
             return
 
-    with lease._changed:
+    with lease._lock:
         # The user may have released the entry in the meantime, or bound it again.
         if not lease._bound.has(binding) or not binding.is_pending or lease_id != lease.id:
             return
@@ -185,7 +185,7 @@ def restore(lease: Lease, binding: Binding, lease_id: str) -> None:
         elif binding.is_required and entry.token != token:
             lease._lose_entry(binding, "was removed")
 
-    with lease._changed:
+    with lease._lock:
         # This request may have overwritten metadata that another thread set in the meantime.
         binding.is_outdated = binding.body is not body
         binding.tokens[entry.token] = lease_id

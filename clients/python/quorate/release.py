@@ -31,7 +31,7 @@ def revoke(lease: Lease, queued_at: float = math.inf) -> None:
     if time.monotonic() >= until:
         return
 
-    with lease._changed:
+    with lease._lock:
         attempt = functools.partial(_revoke, lease, lease._leases(), lease._bound.copy(), queued_at)
 
     breaker = lease._resources.release_breaker
@@ -111,11 +111,11 @@ def delete_later(lease: Lease, entry: Entry, attempt: Callable[[float], object])
 
     def retry() -> None:
         orphan.delete(time.monotonic() + lease._client.timeout)
-        with lease._changed:
+        with lease._lock:
             del lease._bound.orphans[orphan]
 
     orphan = Orphan(unless_bound_again)
-    with lease._changed:
+    with lease._lock:
         lease._bound.orphans[orphan] = path
     lease._resources.cleanup.add(retry, is_urgent=bool(entry.name))
 

@@ -112,13 +112,14 @@ class CircuitBreaker:
 
 class _Timers:
     def __init__(self) -> None:
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._heap: list[tuple[float, int, Job]] = []
         self._order = itertools.count()
         self._thread: threading.Thread | None = None
 
     def add(self, delay: float, job: Job) -> None:
-        with self._changed:
+        with self._lock:
             self._thread = self._thread or background.start("timers", self._work)
             heapq.heappush(self._heap, (time.monotonic() + delay, next(self._order), job))
             self._changed.notify()
@@ -128,7 +129,7 @@ class _Timers:
             _run(job)
 
     def _wait_for_job(self) -> Job | None:
-        with self._changed:
+        with self._lock:
             while self._heap:
                 left = self._heap[0][0] - time.monotonic()
                 if left <= 0:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Callable
 from .admission import Slot
 from .aio import Block, Signal, Stop
 from .background import log
-from .block import LeaseBlock
+from .block import LeaseBlock, acquire_or_release
 from .entry import Entry, check_recipe_name
 from .errors import Error, Incompatible, LeaseLost
 from .lease import Lease
@@ -68,7 +68,7 @@ class Semaphore:
     def acquire(self, timeout: float | None = None) -> Permit:
         """Waits for a permit. Raises `TimeoutError` after `timeout` seconds, where 0 means one
         attempt, and `Incompatible` if the name is in use as a plain lock."""
-        return _Waiter(self, Stop(), timeout).acquire()
+        return acquire_or_release(lambda stop: _Waiter(self, stop, timeout).acquire(), Stop())
 
     def permit(
         self, timeout: float | None = None, *, on_lost: Callable[[LeaseLost], object] | None = None
@@ -84,7 +84,7 @@ class _PermitBlock(LeaseBlock[Permit]):
         timeout: float | None,
         on_lost: Callable[[LeaseLost], object] | None,
     ) -> None:
-        super().__init__(lambda _: semaphore.acquire(timeout), on_lost)
+        super().__init__(lambda stop: _Waiter(semaphore, stop, timeout).acquire(), on_lost)
         self._semaphore = semaphore
         self._timeout = timeout
 
@@ -148,7 +148,7 @@ class _Waiter:
         self._has_logged_limit = False
 
     def acquire(self) -> Permit:
-        with contextlib.closing(self._slot):
+        with contextlib.closing(self._stop.closes(self._slot)):
             self._slot.enter()
             self._wait_for_slot()
             return self._queue_with_retries()
@@ -201,7 +201,7 @@ class _Waiter:
         semaphore = self._semaphore
         group = f"{semaphore.name}/waiters"
         member = f"{semaphore.owner}/{secrets.token_hex(8)}"
-        permit = Permit(self._client, semaphore.ttl, self._time_left())
+        permit = Permit(self._client, semaphore.ttl, self._time_left(), self._stop)
         try:
             view = _views.get().open(semaphore, permit)
             meta = {"limit": semaphore.limit}
@@ -211,6 +211,7 @@ class _Waiter:
             permit.check()
         except BaseException:
             permit.close(min(self._time_left(), LEAVE_TIMEOUT))
+            self._stop.lease = None
             raise
         return permit
 

@@ -142,7 +142,8 @@ class Replica:
         self.listeners: set[Callable[[], None]] = set()
         self._watch = watch
         self._process = os.getpid()
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
         self.error: Exception | None = None
         self._entries: dict[Key, Entry] = {}
@@ -159,7 +160,7 @@ class Replica:
 
     def wait_for_change(self, known: list[Entry] | None, timeout: float | None) -> Listing | None:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        with self._changed:
+        with self._lock:
             while not self.is_closed:
                 self._thread = self._thread or background.start("view", self._follow)
                 if self.error:
@@ -189,7 +190,7 @@ class Replica:
                 self.listeners.discard(changed.set)
 
     def find(self, *, group: str = "", member: str = "", name: str = "") -> Entry | None:
-        with self._changed:
+        with self._lock:
             return self._entries.get((group, member, name))
 
     def close(self) -> None:
@@ -202,7 +203,7 @@ class Replica:
     def _follow(self) -> None:
         try:
             for event in self._watch:
-                with self._changed:
+                with self._lock:
                     self._apply(event)
                     self._sorted = None
                 self._notify()
@@ -212,7 +213,7 @@ class Replica:
             self._notify()
 
     def _notify(self) -> None:
-        with self._changed:
+        with self._lock:
             self._changed.notify_all()
         for listener in self.listeners.copy():
             listener()

@@ -34,11 +34,11 @@ class WaitingTest(unittest.TestCase):
         self.addCleanup(held.close)
         return held
 
-    def until(self, what, condition):
+    def until(self, what, condition, period=0.02):
         deadline = time.monotonic() + SOON
         while not condition():
             self.assertLess(time.monotonic(), deadline, what)
-            time.sleep(0.02)
+            time.sleep(period)
 
 
 class ClusterTest(WaitingTest):

@@ -1,7 +1,9 @@
 """Ordinary Python is correct: several readers, cancellation, `close`, forks and dictionary keys."""
 
 import asyncio
+import contextlib
 import os
+import sys
 import threading
 from unittest import mock
 
@@ -195,3 +197,23 @@ class IdiomsTest(ClusterTest):
                 os._exit(1)
         status = os.waitpid(child, 0)[1]
         self.assertEqual((self.held(), status), ([entry], 0))
+
+    def test_a_signal_at_the_end_of_a_block_does_not_leak_its_name(self):
+        def interrupt_next_call(*_):
+            raise KeyboardInterrupt
+
+        with self.assertRaises(KeyboardInterrupt):
+            with self.client().election(self.name, "a", ttl=600):
+                sys.settrace(interrupt_next_call)
+        self.until("the release", lambda: not self.held())
+
+    def test_only_the_end_of_its_own_with_statement_releases_a_block(self):
+        election = self.client().election(self.name, "a", ttl=600)
+        with election as leader:
+            self.assertTrue(hasattr(election, "__exit__") and hasattr(leader, "__exit__"))
+            with self.assertRaisesRegex(RuntimeError, "in use"), election:
+                pass
+            self.assertTrue(leader.valid)
+
+        with contextlib.ExitStack() as stack:
+            self.assertTrue(stack.enter_context(election).valid)

@@ -13,6 +13,7 @@ use crate::security::{SingleNode, new_credential};
 
 /// The tests that start their own cluster. They mostly wait, so they run in parallel with the rest.
 const AVAILABILITY: [&str; 2] = ["tests/test_availability.py", "tests/test_stopping.py"];
+const SIGNALS: &str = "tests/test_signals.py";
 
 /// Returns the command that runs the Python client's tests, or none if Python is missing.
 fn python(endpoints: &str) -> Option<Command> {
@@ -46,11 +47,9 @@ fn the_python_client_passes_its_tests() {
     let Some(mut tests) = python(&urls.join(",")) else { return };
     let files = fs::read_dir(tests.get_current_dir().unwrap().join("tests")).unwrap();
     let files = files.map(|file| format!("tests/{}", file.unwrap().file_name().display()));
-    tests.args(
-        files.filter(|file| {
-            file.starts_with("tests/test_") && !AVAILABILITY.contains(&file.as_str())
-        }),
-    );
+    tests.args(files.filter(|file| {
+        file.starts_with("tests/test_") && !AVAILABILITY.contains(&file.as_str()) && file != SIGNALS
+    }));
     passes(tests);
 }
 
@@ -58,6 +57,17 @@ fn the_python_client_passes_its_tests() {
 fn the_python_client_is_as_available_as_the_ap_servers() {
     let Some(mut tests) = python("") else { return };
     tests.args(AVAILABILITY);
+    passes(tests);
+}
+
+#[test]
+#[ignore = "long: hundreds of interruptions"]
+fn no_signal_makes_the_python_client_leak_a_lock() {
+    let nodes = Nodes::start(1, &[]);
+    let Some(mut tests) = python(&format!("http://127.0.0.1:{}", nodes.http_port(0))) else {
+        return;
+    };
+    tests.arg(SIGNALS);
     passes(tests);
 }
 
