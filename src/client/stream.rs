@@ -16,7 +16,7 @@ use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
 use super::error::{Cause, Causes, IoError};
 use super::event::MoveReason;
-use super::failover::{Position, SEARCH_PAUSE};
+use super::failover::{Position, SEARCH_PAUSE, is_timeout};
 use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;
@@ -176,6 +176,8 @@ pub(super) struct FailoverStream {
     /// a sure server but the stream to an unsure one.
     next_search: Instant,
     backoff: Backoff,
+    /// True if the next attempt to open the stream follows a timeout (protocol H10).
+    needs_probes: bool,
     stream: Option<EventStream>,
     /// When the next server may be asked.
     not_before: Instant,
@@ -204,6 +206,7 @@ impl FailoverStream {
             found: None,
             next_search: Instant::now(),
             backoff: Backoff::default(),
+            needs_probes: false,
             stream: None,
             not_before: Instant::now(),
             reported: false,
@@ -225,12 +228,16 @@ impl FailoverStream {
     /// Opens the stream at the current server. Cancel-safe.
     pub async fn open(&mut self, prepared: PreparedRequest) -> Result<(), Cause> {
         sleep_until(self.not_before).await;
+
         let mode = self.client.mode();
         if self.agreement.is_pending() {
             let limit = self.client.options().timeout.min(CONFIRM_TIMEOUT);
             let caller = self.client.servers().caller(self.server, Instant::now() + limit).await?;
             caller.get("/livez", limit).await?;
+        } else if self.needs_probes {
+            self.skip_silent_servers().await;
         }
+
         let deadline = Instant::now() + self.client.options().timeout;
         let caller = self.client.servers().caller(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
@@ -243,8 +250,17 @@ impl FailoverStream {
         Ok(())
     }
 
+    async fn skip_silent_servers(&mut self) {
+        let timeout = self.client.options().timeout;
+        self.server =
+            self.client.servers().skip_silent(self.server, &mut self.backoff, timeout).await;
+        self.needs_probes = false;
+    }
+
     /// Records why the stream could not be opened. Fails if trying further servers cannot help.
     pub fn check_rejection(&mut self, cause: &Cause) -> Result<(), Causes> {
+        self.needs_probes = is_timeout(cause);
+
         let servers = self.client.servers();
         if let Cause::Rejected { code, .. } = cause
             && matches!(code.row().kind, CodeKind::RequestError | CodeKind::Rejection)
@@ -272,6 +288,7 @@ impl FailoverStream {
                 if let (Err(_), Some(caller)) = (&event, &stream.probed) {
                     caller.close_idle();
                 }
+                self.needs_probes = event.as_ref().is_err_and(is_timeout);
                 event
             }
             Some(Ok(sure)) = self.search.join_next() => {

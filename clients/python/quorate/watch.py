@@ -63,9 +63,12 @@ class Watch:
         self._wanted = wanted
         self._initial = initial
         self._has_state = not initial
+
         self._endpoint: Endpoint
         self._tries: Counter[Endpoint] = Counter()
         self._agreement = Agreement(client.endpoints)
+        #: True if the next attempt to open the stream follows a timeout (protocol H10).
+        self._needs_probes = False
         #: How long all servers may reject a watch that has been open. A holder's watch keeps trying
         #: for as long as its lease could (protocol H9).
         self._grace = grace
@@ -181,6 +184,7 @@ class Watch:
 
             if time.monotonic() < deadline:
                 self._endpoint.close_idle()
+                self._needs_probes = broken.code == "timed_out"
                 self._handle_error(failure(Request("GET", ""), broken, self._endpoint.name))
                 return
 
@@ -211,6 +215,10 @@ class Watch:
 
     def _open(self, deadline: float) -> None:
         """Opens the stream at the preferred server, resuming from `position` if possible."""
+        if self._needs_probes and not self._agreement.is_pending():
+            self._client.endpoints.skip_silent(self._tries, deadline, lambda: self._is_closed)
+        self._needs_probes = False
+
         endpoint = self._endpoint = self._client.endpoints.pick(self._tries, deadline)
         self._agreement.probe(endpoint, deadline)
         # Once all servers have failed, an attempt gets all the time, because they may just be slow.

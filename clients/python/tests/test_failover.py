@@ -129,6 +129,16 @@ class FailoverTest(unittest.TestCase):
         self.assertEqual(self.requests_except_probes()[1:], [0, 0, 2])
         self.assertEqual(len(self.servers[3].requests), 3, "only the first write needs a probe")
 
+    @mock.patch("quorate.probes.PROBE_TIMEOUT", 30)
+    def test_after_a_timeout_a_watch_skips_the_other_silent_servers(self):
+        stream = responds(200, "event: progress\nid: 6-9f\ndata: {}\n\n")
+        client = self.client(is_silent, is_silent, is_silent, stream, timeout=30)
+        first = client.endpoints.known()[0]
+        client.endpoints.attempt_deadline = lambda end: end if first.rank else time.monotonic()
+        with client.watch() as watch:
+            self.assertEqual(watch.next(30).kind, "progress")
+        self.assertEqual(self.requests_except_probes()[1:], [0, 0, 1])
+
     def test_a_command_that_may_have_been_applied_is_not_sent_again(self):
         client = self.client(hangs_up, GOOD)
         with self.assertRaises(quorate.OutcomeUnknown) as caught:
