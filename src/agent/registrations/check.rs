@@ -94,6 +94,11 @@ impl LocalCheck {
         self.definition.kind == CheckKind::Maintenance
     }
 
+    /// Returns when a TTL check was last registered or updated. A probe has no heartbeats.
+    pub(super) fn last_heartbeat(&self) -> Option<SystemTime> {
+        matches!(self.definition.kind, CheckKind::Ttl(_)).then_some(self.reported_at)
+    }
+
     pub fn summary(&self, is_of_node: bool) -> CheckSummary {
         let CheckDefinition { id, name, notes, kind, .. } = &*self.definition;
         let kind = match kind {

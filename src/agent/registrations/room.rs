@@ -4,9 +4,9 @@
 //! A program that chooses a random id at each start leaves one id behind with every crash. Without
 //! eviction, these ids would fill a limit, and then keep the running program from registering.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::check::DefinitionSource;
+use super::check::{DefinitionSource, LocalCheck};
 use super::permissions::RegistrationError;
 use super::registration::{InstanceKey, LocalRegistration, group_by_member, member_meta};
 use crate::budget::AgentBudget;
@@ -52,22 +52,46 @@ impl<'a> EvictionPlan<'a> {
         Ok(self)
     }
 
-    /// Evicts ids of the registration's service, until its access token is within its limits.
+    /// Evicts ids until the registration's access token is within its limits.
     pub fn fit_quota(mut self) -> Result<Self, RegistrationError> {
-        // An id with another address or port is a separate instance, which stays unless it fails.
-        let is_expendable = |other: &_| shares_member(self.row, other) || is_failing(other);
         while let Err(error) = self.check_quota() {
+            // An id with another address or port is a separate instance, which stays unless it
+            // fails. A crash loop must not keep the other services of its access token out.
+            let services = [Some(self.row.scope()), self.crash_looping_service()];
+            let is_expendable = |other: &LocalRegistration| {
+                shares_member(self.row, other)
+                    || (is_failing(other) && services.contains(&Some(other.scope())))
+            };
             self.evict_one(is_expendable).ok_or(error)?;
         }
         Ok(self)
     }
 
-    /// Evicts the oldest failing candidate, or else the oldest. Returns None if there is none.
+    /// Returns the service with the most failing ids that may be evicted, if it has several. A
+    /// service's only failing id may recover, and would not know that it has to register again.
+    fn crash_looping_service(&self) -> Option<&'a str> {
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for (_, other) in self.others() {
+            if may_evict(self.row, other) && is_failing(other) {
+                *counts.entry(other.scope()).or_default() += 1;
+            }
+        }
+
+        let (service, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        (count > 1).then_some(service)
+    }
+
+    /// Evicts a failing candidate if there is one. Among equals, it evicts the one with the oldest
+    /// heartbeat, and then the oldest. Returns None if there is no candidate.
     fn evict_one(&mut self, is_candidate: impl Fn(&LocalRegistration) -> bool) -> Option<()> {
+        let last_heartbeat = |row: &LocalRegistration| {
+            row.checks.iter().filter_map(LocalCheck::last_heartbeat).max()
+        };
+
         let (index, _) = self
             .others()
             .filter(|(_, other)| may_evict(self.row, other) && is_candidate(other))
-            .min_by_key(|(index, other)| (!is_failing(other), *index))?;
+            .min_by_key(|(index, other)| (!is_failing(other), last_heartbeat(other), *index))?;
         self.evicted.insert(index);
         Some(())
     }
@@ -129,7 +153,7 @@ impl<'a> EvictionPlan<'a> {
     }
 }
 
-/// Returns whether `other` may be an id that an earlier start of the same program has left behind.
+/// Returns whether a registration has the right to evict another one.
 fn may_evict(row: &LocalRegistration, other: &LocalRegistration) -> bool {
     // Only a reload would bring a service or a check from a file back.
     let is_requested = |source: &DefinitionSource| *source == DefinitionSource::Request;
@@ -137,10 +161,7 @@ fn may_evict(row: &LocalRegistration, other: &LocalRegistration) -> bool {
         && other.checks.iter().all(|check| is_requested(&check.definition.source));
 
     // A provisional registration must not displace an authorised one (protocol G7).
-    is_requested_service
-        && other.token == row.token
-        && other.scope() == row.scope()
-        && other.is_provisional == row.is_provisional
+    is_requested_service && other.token == row.token && other.is_provisional == row.is_provisional
 }
 
 fn shares_member(row: &LocalRegistration, other: &LocalRegistration) -> bool {

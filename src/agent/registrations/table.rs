@@ -578,18 +578,16 @@ impl RegistrationTable {
 
     /// Removes the rows that have to make room for a registration. Returns its index afterwards.
     fn evict_for(&mut self, index: usize, evicted: &BTreeSet<usize>) -> usize {
-        if evicted.is_empty() {
-            return index;
+        let reason = format!("to make room for {:?}", self.rows[index].label());
+        for other in evicted.iter().rev() {
+            tracing::warn!(
+                service = self.rows[*other].scope(),
+                "a service has too many ids, so the agent evicts old ones: give each instance a \
+                 fixed id, or deregister it when it stops"
+            );
+            self.remove(*other, &reason);
         }
 
-        let row = &self.rows[index];
-        tracing::warn!(
-            service = row.scope(),
-            "a service has too many ids, so the agent evicts old ones: give each instance a fixed \
-             id, or deregister it when it stops"
-        );
-        let reason = format!("to make room for {:?}", row.label());
-        evicted.iter().rev().for_each(|other| self.remove(*other, &reason));
         index - evicted.range(..index).count()
     }
 

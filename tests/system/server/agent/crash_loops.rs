@@ -63,7 +63,7 @@ fn a_full_member_evicts_failing_ids_and_then_the_oldest_but_only_its_own() {
 }
 
 #[test]
-fn a_full_quota_evicts_only_failing_ids_of_the_same_service() {
+fn a_full_quota_evicts_only_the_failing_ids_of_a_crash_loop() {
     let (_nodes, agent) = node_and_agent(&["--memory", "64MiB"]);
     agent.put("service/register", &json!({ "Name": "db", "Check": { "TTL": "1h" } }));
     agent.put("service/register", &padded("healthy", 80, "passing", 0));
@@ -74,6 +74,25 @@ fn a_full_quota_evicts_only_failing_ids_of_the_same_service() {
     }
     let kept = ids(&agent, "");
     assert!(kept[0] != "100" && kept.ends_with(&["114", "db", "healthy"].map(String::from)));
+
+    // The crash loop does not keep another service out.
+    let mut mail = padded("mail", 25, "passing", 15_000);
+    mail["Name"] = "mail".into();
+    agent.put("service/register", &mail);
+    assert!(ids(&agent, "").ends_with(&["114", "db", "healthy", "mail"].map(String::from)));
+}
+
+#[test]
+fn an_old_id_that_sends_heartbeats_outlasts_newer_ones_that_do_not() {
+    let (_nodes, agent) = node_and_agent(&[]);
+
+    // The member has room for three of these.
+    for id in ["alive", "b", "c"] {
+        agent.put("service/register", &padded(id, 80, "passing", 4_500));
+    }
+    agent.put("check/pass/service:alive", &Value::Null);
+    agent.put("service/register", &padded("d", 80, "passing", 4_500));
+    assert_eq!(ids(&agent, ""), ["alive", "c", "d"]);
 }
 
 #[test]
