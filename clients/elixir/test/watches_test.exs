@@ -84,6 +84,19 @@ defmodule WatchesTest do
     refute Process.alive?(feed)
   end
 
+  test "a new watch does not inherit the stream of a silent server", %{name: name} do
+    [silent, _] = wires = for server <- 1..2, do: Wire.start_link(Cluster.port(server))
+    group = {client(:cp, endpoints: Enum.map(wires, &elem(&1, 0))), name}
+    Quorate.watch(:members, group, active: :once)
+    assert_receive {:quorate, :members, _, []}, 30_000
+
+    Wire.cut(silent)
+    Quorate.join(group, member: "a")
+    Quorate.watch(:members, group)
+    assert_receive {:quorate, :members, _, first_list}, 30_000
+    assert first_list == [{"a", %{}}]
+  end
+
   test "a watch outlasts its client, and can start without it", %{name: name} do
     {client, _} = group = {client(:cp), name}
     Quorate.watch(:members, group)

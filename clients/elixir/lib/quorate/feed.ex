@@ -25,6 +25,8 @@ defmodule Quorate.Feed do
     :topic,
     :key,
     server: nil,
+    # The server that the client preferred when `server` was last found to work.
+    confirmed_at: nil,
     stream: nil,
     buffer: "",
     # When the stream counts as dead.
@@ -73,13 +75,20 @@ defmodule Quorate.Feed do
   @impl true
   def handle_cast({:subscribe, watcher}, state), do: wait(add_watcher(state, watcher))
 
-  def handle_cast({:request, watcher, known}, state) do
+  def handle_cast({:request, watcher, nil}, state) do
     # A new watcher does not begin with the view of a broken stream, which may be very old.
-    is_due = if known, do: known < state.version, else: state.view.synced
+    with true <- state.view.synced, {:ok, state} <- confirm_server(state) do
+      wait(serve_now(state, watcher))
+    else
+      false -> wait(serve_later(state, watcher))
+      {:error, why} -> fail_over(serve_later(state, watcher), why)
+    end
+  end
 
-    if is_due,
-      do: wait(deliver(%{state | due: MapSet.put(state.due, watcher)})),
-      else: wait(%{state | waiting: MapSet.put(state.waiting, watcher)})
+  def handle_cast({:request, watcher, known}, state) do
+    if known < state.version,
+      do: wait(serve_now(state, watcher)),
+      else: wait(serve_later(state, watcher))
   end
 
   @impl true
@@ -118,11 +127,30 @@ defmodule Quorate.Feed do
     %{state | watcher_count: state.watcher_count + 1}
   end
 
+  defp serve_now(state, watcher), do: deliver(%{state | due: MapSet.put(state.due, watcher)})
+  defp serve_later(state, watcher), do: %{state | waiting: MapSet.put(state.waiting, watcher)}
+
+  # If the client has failed over, the stream's server may be silent, and a new watcher must not
+  # wait for `@quiet_max`. A stream that works is kept, because there may be no room for another.
+  defp confirm_server(%{config: config} = state) do
+    preferred = List.first(Servers.list(config))
+
+    if preferred in [state.server, state.confirmed_at] do
+      {:ok, state}
+    else
+      path = "/leases?limit=1"
+      response = HTTP.request(config, state.server, "GET", path, "", div(config.timeout, 2))
+
+      with {:ok, _, _, _} <- Client.classify(response),
+           do: {:ok, %{state | confirmed_at: preferred}}
+    end
+  end
+
   ## Opening a stream
 
   defp open(%{config: config} = state) do
     case Limiter.run(config, fn -> probe(config, state.topic.filters) end) do
-      {:ok, server} -> open_at(%{state | server: server})
+      {:ok, server} -> open_at(%{state | server: server, confirmed_at: server})
       {:error, {:refused, why}} -> rejected(state, why)
       {:error, {:unavailable, why}} -> reopen(warn(state, why))
     end
