@@ -13,7 +13,7 @@ use super::lock_recipes::{block, machine};
 const PRELUDE: &str = r#"exec > $MACHINE 2>&1
 sleep() { command sleep 0.02; }
 curl() {
-  case "$*" in *DELETE*) echo paused; until [ -e $MACHINE.go ]; do sleep; done ;; esac
+  case "$*" in *DELETE*) echo paused >&2; until [ -e $MACHINE.go ]; do sleep; done ;; esac
   command curl "$@"
 }
 "#;
@@ -92,8 +92,7 @@ fn a_leader_that_finishes_during_an_outage_frees_its_name_afterwards() {
     until("the revocation fails", || terminals.output("a").contains("curl: (7)"));
 
     terminals.nodes.restart(0);
-    leader.ended();
-    assert!(terminals.output("a").contains(r#"{"ended":"#), "{}", terminals.output("a"));
+    assert!(leader.ended().success(), "{}", terminals.output("a"));
     assert!(!terminals.exists("/v1/cp/names/scheduler"));
 }
 
