@@ -84,11 +84,12 @@ async fn a_name_gets_two_owners_during_a_partition_and_the_loser_is_notified() {
     browser.wait_until(&format!("{width} > {}", browser.eval(width).await)).await;
     assert_eq!(browser.eval("document.querySelector('#cp-owners .two-owners')").await, json!(null));
 
-    // On a phone, the circle, the buttons and the band are on one screen.
+    // On a phone, the circle, the buttons and the band are on one screen. A warning, such as one
+    // about a slow disk, can appear at any time, and must not push the band down.
     browser.set_viewport(390, 700).await;
-    let band = browser
-        .eval("document.querySelector('.two-owners').getBoundingClientRect().bottom + scrollY")
-        .await;
+    let warn = "document.getElementById('warnings').append('A long warning. '.repeat(10))";
+    let bottom = "document.querySelector('.two-owners').getBoundingClientRect().bottom + scrollY";
+    let band = browser.eval(&format!("({warn}, {bottom})")).await;
     assert!(band.as_f64() < Some(700.0), "{band}");
     browser.click("#heal").await;
     wait_for_text(&browser, "ap-answers", "bob lost the name to alice").await;
