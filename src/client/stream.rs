@@ -251,9 +251,9 @@ impl FailoverStream {
     }
 
     async fn skip_silent_servers(&mut self) {
-        let timeout = self.client.options().timeout;
+        let limit = self.client.options().timeout / 2;
         self.server =
-            self.client.servers().skip_silent(self.server, &mut self.backoff, timeout).await;
+            self.client.servers().skip_silent(self.server, &mut self.backoff, limit).await;
         self.needs_probes = false;
     }
 

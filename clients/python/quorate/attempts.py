@@ -33,7 +33,10 @@ class Attempts:
         """Returns the server to ask. A late result of a hedged attempt cuts the probes short."""
         # A rejection becomes final only after every server was asked, so none may be skipped.
         if self._needs_probes and not self.agreement.is_pending():
-            self._endpoints.skip_silent(self._tries, self._deadline, has_late_result)
+            # If all servers are slow, the first attempt needs most of the request's time.
+            left = self._deadline - time.monotonic()
+            limit = left / 2 if self._errors else left / 6
+            self._endpoints.skip_silent(self._tries, limit, has_late_result)
             if self._begins_with_probes:
                 self._endpoints.needs_probes = False
 

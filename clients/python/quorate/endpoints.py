@@ -146,7 +146,7 @@ class Endpoints:
         return min(host.endpoints, key=order)
 
     def skip_silent(
-        self, tries: Counter[Endpoint], deadline: float, is_obsolete: Callable[[], bool]
+        self, tries: Counter[Endpoint], limit: float, is_obsolete: Callable[[], bool]
     ) -> None:
         """Makes `pick` return the first server of this round that responds to a probe, if any."""
         known = sorted(self.known(), key=lambda endpoint: endpoint.rank)
@@ -154,7 +154,7 @@ class Endpoints:
         # The last server is the one that has just timed out.
         candidates = [endpoint for endpoint in known[:-1] if tries[endpoint] == rounds]
 
-        responsive = find_responsive(candidates, deadline - time.monotonic(), is_obsolete)
+        responsive = find_responsive(candidates, limit, is_obsolete)
         if not responsive:
             return
 

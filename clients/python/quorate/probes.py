@@ -19,14 +19,14 @@ PROBE_TIMEOUT = 1.0
 
 
 def find_responsive(
-    candidates: list[Endpoint], left: float, is_obsolete: Callable[[], bool]
+    candidates: list[Endpoint], limit: float, is_obsolete: Callable[[], bool]
 ) -> Endpoint | None:
-    """Returns the first server that responds to a probe within half of the time that is `left`."""
+    """Returns the first server that responds to a probe within `limit` seconds."""
     # Without a choice, a probe would only take time away from the request.
     if len(candidates) < 2:
         return None
 
-    deadline = time.monotonic() + min(left / 2, PROBE_TIMEOUT)
+    deadline = time.monotonic() + min(limit, PROBE_TIMEOUT)
     responsive: queue.SimpleQueue[Endpoint] = queue.SimpleQueue()
     unprobed = iter(candidates)
     pending = set(candidates)

@@ -216,7 +216,8 @@ class Watch:
     def _open(self, deadline: float) -> None:
         """Opens the stream at the preferred server, resuming from `position` if possible."""
         if self._needs_probes and not self._agreement.is_pending():
-            self._client.endpoints.skip_silent(self._tries, deadline, lambda: self._is_closed)
+            limit = (deadline - time.monotonic()) / 2
+            self._client.endpoints.skip_silent(self._tries, limit, lambda: self._is_closed)
         self._needs_probes = False
 
         endpoint = self._endpoint = self._client.endpoints.pick(self._tries, deadline)

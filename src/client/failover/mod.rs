@@ -378,8 +378,10 @@ impl Attempts<'_> {
 
     /// Advances to the first server of this round that responds to a probe, if there is one.
     async fn skip_silent_servers(&mut self) {
-        let left = self.left();
-        self.at = self.servers.skip_silent(self.at, &mut self.backoff, left).await;
+        // If all servers are slow, the first attempt needs most of the request's time.
+        let is_first_attempt = self.failures.is_empty();
+        let limit = if is_first_attempt { self.left() / 6 } else { self.left() / 2 };
+        self.at = self.servers.skip_silent(self.at, &mut self.backoff, limit).await;
 
         // Other requests must not stop probing before they would begin at the responsive server.
         if self.begins_with_probes {

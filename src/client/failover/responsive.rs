@@ -16,14 +16,14 @@ const PROBE_DELAY: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Servers {
-    /// Probes the rest of a round of attempts, which continues at `next`, for at most half of the
-    /// time that is `left`. Returns the first server that responds, or else `next`. The servers
-    /// that precede it count as tried.
+    /// Probes the rest of a round of attempts, which continues at `next`, for at most `limit`.
+    /// Returns the first server that responds, or else `next`. The servers that precede it count as
+    /// tried.
     pub async fn skip_silent(
         &self,
         next: Position,
         backoff: &mut Backoff,
-        left: Duration,
+        limit: Duration,
     ) -> Position {
         // In a new round, the last server is the one that has just timed out.
         let count = self.count() - (backoff.attempts % self.count()).max(1);
@@ -33,7 +33,7 @@ impl Servers {
             return next;
         }
 
-        let deadline = Instant::now() + PROBE_TIMEOUT.min(left / 2);
+        let deadline = Instant::now() + PROBE_TIMEOUT.min(limit);
         let candidates = successors(Some(next), |at| Some(self.following(*at))).take(count);
         let mut probes = FuturesUnordered::new();
         for (index, at) in candidates.enumerate() {

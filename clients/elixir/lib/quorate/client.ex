@@ -281,7 +281,8 @@ defmodule Quorate.Client do
   # timed out. The last server is the one at which that happened.
   defp leave_silent_servers(%{config: config} = call) do
     candidates = Enum.drop(Servers.list(config), -1)
-    silent = isolated(fn -> Probes.silent(config, candidates, time_left(call)) end)
+    # If all servers are slow, the first attempt needs most of the request's time.
+    silent = isolated(fn -> Probes.silent(config, candidates, div(time_left(call), 6)) end)
 
     Enum.each(silent, &Servers.avoid(config, &1))
     Servers.set_needs_probes(config, false)
@@ -454,10 +455,8 @@ defmodule Quorate.Client do
     candidates = untried_servers(call)
 
     spawn_helper(:link, fn ->
-      send(
-        parent,
-        {:silent, isolated(fn -> Probes.silent(config, candidates, time_left(call)) end)}
-      )
+      silent = isolated(fn -> Probes.silent(config, candidates, div(time_left(call), 2)) end)
+      send(parent, {:silent, silent})
     end)
 
     await(%{call | probes: :running}, time_left(call))

@@ -11,15 +11,15 @@ defmodule Quorate.Probes do
   @timeout 1_000
 
   @doc """
-  Returns the candidates that precede the first one that responds within half of `time_left`, or
-  `[]` if none responds. Call this in a temporary process, whose exit cancels the other probes.
+  Returns the candidates that precede the first one that responds within `limit` ms, or `[]`
+  if none responds. Call this in a temporary process, whose exit cancels the other probes.
   """
   # Without a choice, a probe would only take time away from the request.
-  def silent(_config, candidates, _time_left) when length(candidates) < 2, do: []
+  def silent(_config, candidates, _limit) when length(candidates) < 2, do: []
 
-  def silent(config, candidates, time_left) do
+  def silent(config, candidates, limit) do
     parent = self()
-    deadline = now() + min(div(time_left, 2), @timeout)
+    deadline = now() + min(limit, @timeout)
 
     for {server, index} <- Enum.with_index(candidates) do
       probe = fn ->
