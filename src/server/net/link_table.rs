@@ -115,11 +115,6 @@ impl LinkTable {
         [self.link(one, other), self.link(other, one)] == [Measurement::Works; 2]
     }
 
-    /// Returns whether the link from one node to another works, whatever the opposite one does.
-    pub fn delivers(&self, from: NodeId, to: NodeId) -> bool {
-        self.link(from, to) >= Measurement::EchoLost
-    }
-
     /// Returns whether this node receives at least small messages from a member.
     pub fn hears(&self, node: NodeId) -> bool {
         node == self.me || self.heard(node).is_some()

@@ -260,6 +260,11 @@ impl Cluster {
         self.nodes[&self.leader()?].insight()?.leads
     }
 
+    /// Returns the members that have led so far, in the order of their terms.
+    pub fn leaders(&self) -> Vec<NodeId> {
+        lock(&self.safety).leaders.values().copied().collect()
+    }
+
     /// Waits for something that a node does, without delay. Returns false if it does not happen
     /// within a few seconds.
     pub async fn wait_for_event(&self, mut has_happened: impl FnMut() -> bool) -> bool {

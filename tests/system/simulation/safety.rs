@@ -12,7 +12,7 @@ pub struct RaftSafety {
     /// Turns the checks off, for tests in which an id does not identify one node.
     pub is_disabled: bool,
     /// The leader of each term.
-    leaders: BTreeMap<u64, NodeId>,
+    pub leaders: BTreeMap<u64, NodeId>,
     /// For each observed applied index: the first node that was seen there, and its state.
     applied: BTreeMap<u64, (NodeId, RaftInsight)>,
     /// The same tables by their revision.

@@ -1,4 +1,4 @@
-//! Measures whether the leader's disk holds the cluster back (protocol C15).
+//! Measures how far a voter's disk is behind those of the other voters (protocol C15).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,16 +8,21 @@ use tokio::time::Instant;
 /// Maximum number of entries that are timed on their way to the disk.
 const SAMPLES_MAX: usize = 64;
 
-/// How far the leader's disk lags behind a majority that consists only of followers.
+/// The time by which one voter stores entries after the others have committed them.
 ///
-/// - Only committed entries count. If the followers cannot form a majority alone, any other leader
-///   would need this disk too, and reads and keep-alives still work under this leader.
-/// - The time that the followers took is subtracted. If all disks are slow, any disk may be one
+/// - Only committed entries count. A disk that every quorum needs therefore has no lag, because any
+///   leader would have to wait for it.
+/// - The time that the other voters took is subtracted. If all disks are slow, any disk may be one
 ///   sync behind another, and the leadership would keep moving from node to node.
+/// - The lag of an entry counts until a later entry is stored. Otherwise a slow disk would look
+///   good in an idle cluster, until it got the leadership and had to write.
 #[derive(Debug, Default)]
 pub struct DiskLag {
-    /// Some entries that are not on this node's disk, oldest first.
-    samples: VecDeque<EntrySample>,
+    /// Some entries that are not on the disk yet, oldest first.
+    pending: VecDeque<EntrySample>,
+    last_sampled: Option<u64>,
+    /// The lag of the last sample that has reached the disk.
+    last_stored_lag: Duration,
 }
 
 #[derive(Debug)]
@@ -25,30 +30,44 @@ struct EntrySample {
     index: u64,
     appended: Instant,
     committed: Option<Instant>,
+    /// The lag when the entry was last seen to be missing. A pause of this process before the entry
+    /// is seen on the disk therefore adds nothing.
+    lag: Duration,
 }
 
 impl DiskLag {
-    /// Returns the lag, given the last log index, the commit index, and the first index that is not
-    /// on disk. Call this at short intervals.
-    pub fn measure(
+    /// Records the leader's last log index, its commit index, and the first index that is not on
+    /// the voter's disk. Call this at short intervals.
+    pub fn observe(
         &mut self,
         last: Option<u64>,
         committed: Option<u64>,
-        durable: u64,
+        stored_end: u64,
         now: Instant,
-    ) -> Duration {
-        let is_new = last > self.samples.back().map(|sample| sample.index)
-            && self.samples.len() < SAMPLES_MAX;
-        if is_new && let Some(index) = last {
-            self.samples.push_back(EntrySample { index, appended: now, committed: None });
+    ) {
+        let wants_sample = last > self.last_sampled && self.pending.len() < SAMPLES_MAX;
+        if wants_sample && let Some(index) = last {
+            let sample = EntrySample { index, appended: now, committed: None, lag: Duration::ZERO };
+            self.pending.push_back(sample);
+            self.last_sampled = last;
         }
-        self.samples.retain(|sample| sample.index >= durable);
-        let committed = self.samples.iter_mut().filter(|sample| Some(sample.index) <= committed);
-        let lags = committed.map(|sample| {
-            let at = *sample.committed.get_or_insert(now);
-            (now - at).saturating_sub(at - sample.appended)
-        });
-        lags.max().unwrap_or_default()
+
+        while let Some(oldest) = self.pending.front()
+            && oldest.index < stored_end
+        {
+            self.last_stored_lag = oldest.lag;
+            self.pending.pop_front();
+        }
+
+        for sample in self.pending.iter_mut().filter(|sample| Some(sample.index) <= committed) {
+            let committed_at = *sample.committed.get_or_insert(now);
+            let others_took = committed_at - sample.appended;
+            sample.lag = (now - committed_at).saturating_sub(others_took);
+        }
+    }
+
+    pub fn lag(&self) -> Duration {
+        self.pending.iter().map(|sample| sample.lag).fold(self.last_stored_lag, Duration::max)
     }
 }
 
@@ -67,13 +86,9 @@ mod tests {
                 (0..=last).rfind(|at| 100 * at + took(*at) <= 100 * last)
             };
             let durable = stored(&own).map_or(0, |index| index + 1);
-            lag.measure(
-                Some(last),
-                stored(&others),
-                durable,
-                began + Duration::from_millis(100 * last),
-            )
-            .as_millis()
+            let now = began + Duration::from_millis(100 * last);
+            lag.observe(Some(last), stored(&others), durable, now);
+            lag.lag().as_millis()
         });
         lags.max().unwrap()
     }
@@ -90,5 +105,20 @@ mod tests {
             assert_eq!(greatest_lag(syncs(3_000, phase), syncs(3_000, 0)), 0);
         }
         assert_eq!(greatest_lag(|_| NEVER, |_| NEVER), 0);
+    }
+
+    #[test]
+    fn a_lag_lasts_until_a_later_entry_is_stored_promptly() {
+        let began = Instant::now();
+        let mut lag = DiskLag::default();
+        let mut observe = |ms, last, stored_end| {
+            lag.observe(Some(last), Some(last), stored_end, began + Duration::from_millis(ms));
+            lag.lag().as_millis()
+        };
+        assert_eq!(observe(0, 7, 7), 0);
+        assert_eq!(observe(900, 7, 7), 900);
+        assert_eq!(observe(1_000, 7, 8), 900);
+        assert_eq!(observe(60_000, 7, 8), 900);
+        assert_eq!(observe(60_100, 8, 9), 0);
     }
 }

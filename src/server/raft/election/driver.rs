@@ -11,10 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
-use quorate_api::{NodeId, injected, quorum_of};
+use quorate_api::{NodeId, injected};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -106,14 +105,15 @@ impl Elector {
         loop {
             self.registry.refresh_quorum_capacity();
             leadership.observe_replication();
-            let view = observe(&self.registry);
-            // A dead predecessor's links stay proven for a moment, and could make a voter look fit.
-            let is_new_leader = view.leading.is_some() && !was_leading;
-            if is_new_leader && view.voters.iter().any(|id| self.registry.is_cut_off(*id)) {
-                self.registry.links.begin_round();
+            let is_leading = leadership.leader() == KnownLeader::ThisNode;
+            if is_leading {
+                self.measure_voters(!was_leading);
+            } else {
+                leadership.forget_disk_lags();
             }
-            was_leading = view.leading.is_some();
+            was_leading = is_leading;
 
+            let view = observe(&self.registry);
             let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);
 
@@ -145,6 +145,17 @@ impl Elector {
                 () = sleep_until(next_tick) => ElectionInput::Tick,
             };
         }
+    }
+
+    /// Takes the measurements that a leader needs for its ranking of the voters.
+    fn measure_voters(&self, is_new_leader: bool) {
+        let voters = self.registry.latest_voters();
+
+        // A dead predecessor's links stay proven for a moment, and could make a voter look fit.
+        if is_new_leader && voters.iter().any(|id| self.registry.is_cut_off(*id)) {
+            self.registry.links.begin_round();
+        }
+        self.registry.measure_disk_lags(&voters);
     }
 
     async fn probe(&self, leader: NodeId) -> ProbeResult {
@@ -188,12 +199,10 @@ pub async fn campaign(
 
 /// Collects the facts about a node. None of them waits for the disk or for openraft's task.
 fn observe(registry: &RaftRegistry) -> ElectionView {
-    let RaftRegistry { node, raft, log, leadership, contacts, bugs, .. } = registry;
-    let membership = raft.server_metrics().borrow_watched().membership_config.clone();
+    let RaftRegistry { node, log, leadership, contacts, bugs, .. } = registry;
     let leads = leadership.leader() == KnownLeader::ThisNode;
-    let voters = membership.membership().voter_ids().collect();
+    let voters = registry.latest_voters();
     ElectionView {
-        preferred: registry.preferred_candidates(&voters),
         leading: leads.then(|| observe_leader(registry, &voters)),
         voters,
         last_leader: contacts.leader(),
@@ -212,33 +221,10 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
 }
 
 fn observe_leader(registry: &RaftRegistry, voters: &BTreeSet<NodeId>) -> LeaderView {
-    let RaftRegistry { node, raft, log, leadership, bugs, .. } = registry;
-    let committed = raft.metrics().borrow_watched().cluster_committed;
-    let durable_end = *log.durable().borrow();
-
-    let quorum = quorum_of(voters.len());
-    let mut reaches = registry.reaches(voters);
-    let better_leader = registry.better_leader(&reaches, quorum);
-    // An unfit successor would hand the leadership straight back.
-    reaches.retain(|_, reach| reach.possible >= quorum);
-
-    let others = reaches.keys().copied().filter(|id| id != node);
-    let mut followers = others.map(|id| (id, leadership.follower_capacity(id))).collect::<Vec<_>>();
-    // The key is cached because a lag can change during the sort.
-    followers.sort_by_cached_key(|(id, _)| registry.lag(*id));
-
+    let ranking = registry.ranking(voters);
     LeaderView {
-        has_quorum: leadership.has_majority(),
-        committed_index: committed.map(|committed| committed.index()),
-        durable_end,
-        sync_stall: match log.sync_times().stall() {
-            _ if injected!(bugs, ResignOnlyAfterCommit) => Duration::ZERO,
-            stall => stall,
-        },
-        own_capacity: registry.disk.state().capacity,
-        others_capacity: leadership.quorum_capacity(None),
-        followers,
-        best_successor: registry.best_successor(&reaches),
-        better_leader,
+        has_quorum: registry.leadership.has_majority(),
+        better_leader: ranking.better_leader(),
+        may_have_better_leader: ranking.may_have_better_leader(),
     }
 }

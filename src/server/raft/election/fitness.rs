@@ -1,35 +1,17 @@
-//! Which members work, and which voter should lead, by the table of links (protocol C18).
+//! Which members work, and the facts by which a leader ranks the voters (protocol C15 and C18).
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use quorate_api::{NodeId, quorum_of};
+use quorate_api::{NodeId, injected, quorum_of};
 
 use super::leadership::DISK_TIMEOUT;
-use super::machine::BetterLeader;
+use super::ranking::{DiskGrade, Ranking, Voter};
 use crate::net::link_monitor::LinkMonitor;
-use crate::net::link_table::LinkTable;
 use crate::raft::registry::RaftRegistry;
-
-/// The number of voters with which a voter can work, including itself. It is *fit to lead* if
-/// `proven` is a quorum, and *unfit* if not even `possible` is. More is better.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Reach {
-    /// Counts all links that are not known to be broken.
-    pub possible: usize,
-    pub proven: usize,
-}
-
-impl Reach {
-    fn of(node: NodeId, voters: &BTreeSet<NodeId>, table: &LinkTable) -> Self {
-        Self {
-            possible: voters.iter().filter(|voter| !table.is_broken(node, **voter)).count(),
-            proven: voters.iter().filter(|voter| table.is_proven(node, **voter)).count(),
-        }
-    }
-}
+use crate::raft::storage::disk_budget::DiskCapacity;
 
 impl RaftRegistry {
     /// Measures the links to the members in this node's log, until Raft stops.
@@ -44,12 +26,20 @@ impl RaftRegistry {
         }
     }
 
+    /// Returns the voters of the last membership in this node's log, committed or not.
+    pub(crate) fn latest_voters(&self) -> BTreeSet<NodeId> {
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        membership.membership().voter_ids().collect()
+    }
+
     /// Returns whether this leader can count on a member: it responds, its disk does not hang, and
     /// no link between the two is broken.
     pub(crate) fn is_working(&self, node: NodeId) -> bool {
+        self.responds(node) && self.disk_stall(node) < Some(DISK_TIMEOUT) && !self.is_cut_off(node)
+    }
+
+    fn responds(&self, node: NodeId) -> bool {
         self.silence(node) < self.timing.election_max * 2
-            && self.disk_stall(node) < Some(DISK_TIMEOUT)
-            && !self.is_cut_off(node)
     }
 
     /// Returns whether a link between this node and another is broken.
@@ -57,62 +47,86 @@ impl RaftRegistry {
         self.links.table().is_broken(self.node, node)
     }
 
-    /// Returns the reach of the voters, without those that no leader could count on.
-    pub(crate) fn reaches(&self, voters: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Reach> {
-        let may_work = |id: &NodeId| match self.is_cut_off(*id) {
-            true => self.disk_stall(*id) < Some(DISK_TIMEOUT),
-            false => self.is_working(*id),
-        };
-        let voters = BTreeSet::from_iter(voters.iter().copied().filter(may_work));
-        let table = self.links.table();
-        voters.iter().map(|id| (*id, Reach::of(*id, &voters, &table))).collect()
+    /// Times how the voters store this leader's entries. Call this at short intervals.
+    pub(super) fn measure_disk_lags(&self, voters: &BTreeSet<NodeId>) {
+        // A follower that is down or cut off lacks entries through no fault of its disk.
+        let followers =
+            voters.iter().copied().filter(|id| *id != self.node && self.is_working(*id));
+        let mut stored_ends = BTreeMap::from_iter(followers.map(|id| (id, self.next_of(id))));
+        stored_ends.insert(self.node, *self.log.durable().borrow());
+
+        let last = self.log.last().map(|last| last.index());
+        self.leadership.observe_disks(last, &stored_ends);
     }
 
-    /// Returns the voter that would be the best next leader, among those that have caught up.
-    pub(crate) fn best_successor(&self, reaches: &BTreeMap<NodeId, Reach>) -> Option<NodeId> {
-        let others =
-            reaches.keys().copied().filter(|id| *id != self.node && self.is_caught_up(*id));
-        others.min_by_key(|id| (Reverse(reaches[id]), self.lag(*id), self.disk_stall(*id)))
+    /// Returns this leader's ranking of the voters.
+    pub(crate) fn ranking(&self, voters: &BTreeSet<NodeId>) -> Ranking {
+        // A voter that is cut off from this leader may still work with the others.
+        let may_run = |id: &NodeId| self.responds(*id) || self.is_cut_off(*id);
+        let mut running = BTreeSet::from_iter(voters.iter().copied().filter(may_run));
+        // A leader that is being removed is no voter, but it is still compared with the voters.
+        running.insert(self.node);
+
+        let described = running.iter().map(|id| (*id, self.describe_voter(*id, &running, voters)));
+        Ranking { leader: self.node, quorum: quorum_of(voters.len()), voters: described.collect() }
     }
 
-    /// Returns the best voter among those whose links are better than this leader's.
-    pub(super) fn better_leader(
+    fn describe_voter(
         &self,
-        reaches: &BTreeMap<NodeId, Reach>,
-        quorum: usize,
-    ) -> Option<BetterLeader> {
-        let own = reaches.get(&self.node)?.possible;
-        let is_needed = own < quorum;
-        let mut better = reaches.clone();
-        better.retain(|_, reach| reach.proven >= quorum && reach.proven > own);
-        if better.is_empty() && is_needed && self.leadership.replication_stall(self.node).is_some()
-        {
-            // Nobody is fit, but a voter that can send to a quorum would commit its own clients'
-            // writes. This leader does not count, because it will not vote for a shorter log.
-            let table = self.links.table();
-            let others = || reaches.iter().filter(|(id, _)| **id != self.node);
-            let receivers = |from| others().filter(|(to, _)| table.delivers(from, **to)).count();
-            better.extend(others().filter(|(id, _)| receivers(**id) >= quorum));
-        }
+        id: NodeId,
+        running: &BTreeSet<NodeId>,
+        voters: &BTreeSet<NodeId>,
+    ) -> Voter {
+        let table = self.links.table();
+        let peers = running.intersection(voters).copied();
+        let proven_peers = peers.clone().filter(|peer| table.is_proven(id, *peer)).collect();
+        let possible_peers = peers.filter(|peer| !table.is_broken(id, *peer)).collect();
+        drop(table);
 
-        let node = match self.best_successor(&better) {
-            Some(node) => node,
-            // The fit voters may be just those that this leader's entries do not reach.
-            None if is_needed => better.into_keys().min_by_key(|id| self.lag(*id))?,
-            None => return None,
-        };
-        Some(BetterLeader { node, is_needed })
+        Voter {
+            disk: self.disk_grade(id),
+            proven_peers,
+            possible_peers,
+            is_caught_up: id == self.node || self.is_caught_up(id),
+            missing_entries: self.lag(id),
+        }
     }
 
-    /// Returns the fit voters if the last leader is alive but unfit, and otherwise none.
-    pub(super) fn preferred_candidates(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let quorum = quorum_of(voters.len());
-        let leader = self.contacts.leader();
-        let table = self.links.table();
-        let reach = |node| Reach::of(node, voters, &table);
-        if !leader.is_some_and(|it| table.hears(it.node) && reach(it.node).possible < quorum) {
-            return BTreeSet::new();
+    fn disk_grade(&self, id: NodeId) -> DiskGrade {
+        let (hangs, capacity) = if id == self.node {
+            (self.own_disk_hangs(), self.disk.state().capacity)
+        } else {
+            (self.contacts.has_hanging_disk(id), self.contacts.capacity(id))
+        };
+
+        if hangs || capacity == DiskCapacity::Full {
+            DiskGrade::Stalled
+        } else if !capacity.fits_snapshot() {
+            DiskGrade::ShortOfSpace
+        } else if self.leadership.disk_lag(id) >= self.disk_lag_max(id) {
+            DiskGrade::Slow
+        } else {
+            DiskGrade::Good
         }
-        voters.iter().copied().filter(|id| reach(*id).proven >= quorum).collect()
+    }
+
+    /// Returns whether this node's disk hangs. The lag does not always show that, because it counts
+    /// only committed entries, and a follower may need entries that only this disk has.
+    fn own_disk_hangs(&self) -> bool {
+        if injected!(self.bugs, ResignOnlyAfterCommit) {
+            return false;
+        }
+        self.log.sync_times().stall() >= DISK_TIMEOUT
+    }
+
+    /// Returns the lag at which a disk counts as slow.
+    ///
+    /// The limit for a follower is half of the leader's. A disk that is close to the leader's limit
+    /// would otherwise lose the leadership, look good under the successor, and win it back.
+    fn disk_lag_max(&self, id: NodeId) -> Duration {
+        if id == self.node {
+            return self.timing.election_min * 2;
+        }
+        self.timing.election_min + self.pool.round_trip(id)
     }
 }

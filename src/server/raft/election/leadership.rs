@@ -14,6 +14,7 @@ use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::disk_lag::DiskLag;
 use crate::raft::replication::message::LeaderReport;
 use crate::raft::replication::progress::ReplicationProgress;
 use crate::raft::replication::staleness::Freshness;
@@ -110,6 +111,8 @@ pub struct Leadership {
     /// True if Raft has stopped while the node keeps running. Raft's last metrics do not show that.
     has_stopped: AtomicBool,
     replication: std::sync::Mutex<ReplicationProgress>,
+    /// The lags of the voters' disks in the present leadership of this node.
+    disk_lags: std::sync::Mutex<BTreeMap<NodeId, DiskLag>>,
     /// Held by the one waiter that polls for changes on behalf of all others.
     looking: Mutex<()>,
     changed: Notify,
@@ -139,6 +142,7 @@ impl Leadership {
             timing,
             has_stopped,
             replication: Default::default(),
+            disk_lags: Default::default(),
             looking,
             changed,
         }
@@ -250,8 +254,7 @@ impl Leadership {
     /// Returns the capacity of a follower's disk. Returns `None` if the follower is silent, or if
     /// its disk hangs although it is not full.
     pub fn follower_capacity(&self, peer: NodeId) -> Option<DiskCapacity> {
-        let capacity =
-            self.contacts.state().capacities.get(&peer).copied().unwrap_or(DiskCapacity::UNLIMITED);
+        let capacity = self.contacts.capacity(peer);
         let responds = self.contacts.follower_silence(peer) < self.timing.election_max;
         (responds && (capacity == DiskCapacity::Full || !self.contacts.has_hanging_disk(peer)))
             .then_some(capacity)
@@ -259,8 +262,8 @@ impl Leadership {
 
     /// Returns the disk capacity that a quorum of voters has, given this node's capacity `own`.
     /// Returns `None` if too few voters have a working disk.
-    pub fn quorum_capacity(&self, own: Option<DiskCapacity>) -> Option<DiskCapacity> {
-        self.quorum_value(|id| if id == self.node { own } else { self.follower_capacity(id) })
+    pub fn quorum_capacity(&self, own: DiskCapacity) -> Option<DiskCapacity> {
+        self.quorum_value(|id| if id == self.node { Some(own) } else { self.follower_capacity(id) })
             .flatten()
     }
 
@@ -292,6 +295,26 @@ impl Leadership {
         let stall = self.replication.lock().expect("no panic while held").stall(node);
         let leads = self.leader() == KnownLeader::ThisNode;
         (leads && stall >= self.timing.election_limit()).then_some(stall)
+    }
+
+    /// Samples the disks of exactly these voters, given the last log index and the first index that
+    /// each disk lacks. The lags of all other nodes are forgotten.
+    pub(super) fn observe_disks(&self, last: Option<u64>, stored_ends: &BTreeMap<NodeId, u64>) {
+        let committed = self.progress.borrow_watched().cluster_committed.map(|id| id.index());
+        let mut lags = self.disk_lags.lock().expect("no panic while held");
+        lags.retain(|node, _| stored_ends.contains_key(node));
+        for (node, stored_end) in stored_ends {
+            lags.entry(*node).or_default().observe(last, committed, *stored_end, Instant::now());
+        }
+    }
+
+    pub(super) fn forget_disk_lags(&self) {
+        self.disk_lags.lock().expect("no panic while held").clear();
+    }
+
+    pub(super) fn disk_lag(&self, node: NodeId) -> Duration {
+        let lags = self.disk_lags.lock().expect("no panic while held");
+        lags.get(&node).map_or(Duration::ZERO, DiskLag::lag)
     }
 
     /// Writes the report for the next heartbeats, if this node leads.
@@ -484,6 +507,11 @@ impl Contacts {
         self.state().capacities.insert(peer, capacity);
     }
 
+    /// Returns the capacity that a follower has last reported.
+    pub fn capacity(&self, peer: NodeId) -> DiskCapacity {
+        self.state().capacities.get(&peer).copied().unwrap_or(DiskCapacity::UNLIMITED)
+    }
+
     pub fn forget_capacities(&self) {
         self.state().capacities.clear();
     }
@@ -492,7 +520,7 @@ impl Contacts {
         self.state().stalls.get(&follower).copied().unwrap_or_default()
     }
 
-    fn has_hanging_disk(&self, follower: NodeId) -> bool {
+    pub fn has_hanging_disk(&self, follower: NodeId) -> bool {
         self.disk_stall(follower) >= FOLLOWER_DISK_TIMEOUT
     }
 

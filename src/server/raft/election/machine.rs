@@ -27,8 +27,8 @@
 //! 4. The winner sends a heartbeat immediately, and then every 100 ms. A leader that loses its
 //!    quorum rejects writes, but does not step down, so it can resume without an election. Its
 //!    heartbeats report the loss, and a follower treats such heartbeats as silence.
-//! 5. A leader whose disk or links hold the cluster back transfers the leadership. Its heartbeats
-//!    end there, so an ordinary election follows if the transfer fails.
+//! 5. A leader transfers the leadership if another voter ranks above it (see `ranking.rs`). Its
+//!    heartbeats end there, so an ordinary election follows if the transfer fails.
 //!
 //! The state machine has no clock, socket or disk. Each call gets an [`ElectionView`] of the node.
 
@@ -38,9 +38,8 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::Instant;
 
-use super::disk_lag::DiskLag;
-use super::leadership::{DISK_TIMEOUT, ElectedLeader, Timing};
-use crate::raft::storage::disk_budget::DiskCapacity;
+use super::leadership::{ElectedLeader, Timing};
+use super::ranking::{Advantage, BetterLeader};
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
@@ -55,8 +54,6 @@ const TRANSFER_SPACING: Duration = Duration::from_secs(60);
 pub struct ElectionView {
     pub now: Instant,
     pub voters: BTreeSet<NodeId>,
-    /// The voters that are fit to lead, if the last leader is alive but unfit (protocol C18).
-    pub preferred: BTreeSet<NodeId>,
     /// The leader with the highest term so far, which may be this node.
     pub last_leader: Option<ElectedLeader>,
     /// The time since the last contact with a leader, or since this node started.
@@ -76,30 +73,9 @@ pub struct ElectionView {
 pub struct LeaderView {
     /// True if a quorum has responded to this leader within `election_max`.
     pub has_quorum: bool,
-    pub committed_index: Option<u64>,
-    /// The first index that is not on this node's disk.
-    pub durable_end: u64,
-    /// The time for which this node's disk has been busy with one write.
-    pub sync_stall: Duration,
-    /// The *capacity* of a disk says which commands its free space allows. More is better.
-    pub own_capacity: DiskCapacity,
-    /// The greatest capacity that enough followers have to form a quorum. None if too few disks
-    /// work.
-    pub others_capacity: Option<DiskCapacity>,
-    /// The other voters that are not unfit, longest log first, with their capacity if they respond
-    /// and their disk works.
-    pub followers: Vec<(NodeId, Option<DiskCapacity>)>,
-    /// The best voter among those that are reachable and nearly up to date.
-    pub best_successor: Option<NodeId>,
     pub better_leader: Option<BetterLeader>,
-}
-
-/// A voter whose links are better than the leader's.
-#[derive(Clone, Copy, Debug)]
-pub struct BetterLeader {
-    pub node: NodeId,
-    /// True if the leader is unfit.
-    pub is_needed: bool,
+    /// True if there is a better leader, or will be one once the links in doubt are proven.
+    pub may_have_better_leader: bool,
 }
 
 /// One process of a peer. Each restart has a new incarnation number.
@@ -194,9 +170,9 @@ struct Suspicion {
 #[derive(Debug)]
 struct LeaderTimers {
     heartbeat_due: Instant,
-    disk_check_due: Instant,
-    disk_lag: DiskLag,
-    /// The last time at which there was no [`BetterLeader`].
+    /// The earliest time at which this leader may resign.
+    resign_not_before: Instant,
+    /// The last time at which no voter could have ranked above this leader.
     was_best_at: Instant,
 }
 
@@ -224,8 +200,6 @@ pub struct ElectionMachine {
     /// which at worst causes a needless election.
     dead_leader: Option<ElectedLeader>,
     leader_timers: Option<LeaderTimers>,
-    /// A transfer gets until this time to produce another leader, before the node tries again.
-    resign_not_before: Instant,
     last_transfer: Option<Instant>,
 }
 
@@ -242,7 +216,6 @@ impl ElectionMachine {
             suspicion: None,
             dead_leader: None,
             leader_timers: None,
-            resign_not_before: view.now,
             last_transfer: None,
         }
     }
@@ -270,9 +243,6 @@ impl ElectionMachine {
             return self.lead(input, view, leading);
         }
         self.leader_timers = None;
-        if let Phase::Following(_) = self.phase(view) {
-            self.resign_not_before = view.now;
-        }
 
         // The campaign comes first. Otherwise a faulty leader could postpone it forever, by closing
         // a connection during each probe.
@@ -288,7 +258,7 @@ impl ElectionMachine {
     /// Returns the time of the next [`ElectionInput::Tick`], given the view of the last step.
     pub fn next_tick(&self, view: &ElectionView) -> Instant {
         if let Some(timers) = &self.leader_timers {
-            return timers.heartbeat_due.min(timers.disk_check_due);
+            return timers.heartbeat_due;
         }
         let until_probe = self.probe_after().checked_sub(view.leader_silence);
         let timers = [until_probe.filter(|left| !left.is_zero()), self.time_until_campaign(view)];
@@ -420,10 +390,7 @@ impl ElectionMachine {
     fn time_until_campaign(&self, view: &ElectionView) -> Option<Duration> {
         let Timing { election_min, election_max, .. } = self.timing;
         // With a stalled disk, the voters would wait for a candidate that cannot store its vote.
-        if self.probe.is_some()
-            || view.disk_stall >= election_max
-            || self.is_passed_over(self.node, view)
-        {
+        if self.probe.is_some() || view.disk_stall >= election_max {
             return None;
         }
 
@@ -444,14 +411,6 @@ impl ElectionMachine {
             }
         };
         Some(wait.max(self.campaign_not_before.saturating_duration_since(view.now)))
-    }
-
-    /// Returns whether a candidate has to let the fit voters go first. They get a limited time,
-    /// because their logs may be too short to win.
-    fn is_passed_over(&self, candidate: NodeId, view: &ElectionView) -> bool {
-        !view.preferred.is_empty()
-            && !view.preferred.contains(&candidate)
-            && view.leader_silence < self.timing.election_limit()
     }
 
     /// Sets the earliest time of the next campaign. The first retries are quick, because a rejected
@@ -479,8 +438,7 @@ impl ElectionMachine {
             Phase::Starting | Phase::Following(_) | Phase::Leading { .. } => false,
         };
         let could_win = last_log_id >= view.last_log_id && vote >= view.stored_vote;
-        let is_passed_over = self.is_passed_over(vote.leader_id().voted_for, view);
-        if !could_win || awaits_result || is_passed_over || self.has_live_leader(view) {
+        if !could_win || awaits_result || self.has_live_leader(view) {
             return PreVoteDecision::Reject;
         }
 
@@ -505,89 +463,57 @@ impl ElectionMachine {
         leading: &LeaderView,
     ) -> Vec<ElectionEffect> {
         let next_due = view.now + self.timing.heartbeat;
-        let timers = self.leader_timers.get_or_insert_with(|| LeaderTimers {
+        let timers = self.leader_timers.get_or_insert(LeaderTimers {
             // A new leader must not wait, or its voters would elect another one.
             heartbeat_due: view.now,
             // The followers describe their disks in their responses to the first heartbeat.
-            disk_check_due: next_due,
-            disk_lag: DiskLag::default(),
+            resign_not_before: next_due,
             was_best_at: view.now,
         });
-        if leading.better_leader.is_none() {
+        if !leading.may_have_better_leader {
             timers.was_best_at = view.now;
         }
-        let outdone_for = view.now - timers.was_best_at;
 
         let mut effects = Vec::new();
         if view.now >= timers.heartbeat_due || matches!(input, ElectionInput::RaftChanged) {
             timers.heartbeat_due = next_due;
             effects.push(ElectionEffect::SendHeartbeats);
         }
-        if view.now >= timers.disk_check_due {
-            timers.disk_check_due = next_due;
-            let last_index = view.last_log_id.map(|last| last.index());
-            let lag = timers.disk_lag.measure(
-                last_index,
-                leading.committed_index,
-                leading.durable_end,
-                view.now,
-            );
-            effects.extend(self.resign_if_needed(lag, outdone_for, view.now, leading));
-        }
+        effects.extend(self.resign_if_due(view.now, leading).map(ElectionEffect::ResignTo));
         effects
     }
 
-    /// Resigns if the followers would do better without this node. A leader applies only what its
-    /// own disk has, so a bad disk there delays every write.
-    fn resign_if_needed(
-        &mut self,
-        disk_lag: Duration,
-        outdone_for: Duration,
-        now: Instant,
-        leading: &LeaderView,
-    ) -> Option<ElectionEffect> {
-        if now < self.resign_not_before {
+    /// Returns the successor, if this leader has to resign now.
+    fn resign_if_due(&mut self, now: Instant, leading: &LeaderView) -> Option<NodeId> {
+        let timers = self.leader_timers.as_mut()?;
+        let better = leading.better_leader?;
+
+        // The followers of a leader without a quorum are already holding an election.
+        if !leading.has_quorum || now < timers.resign_not_before {
             return None;
         }
-        let may_improve = outdone_for >= BETTER_FOR
-            && self.last_transfer.is_none_or(|at| now >= at + TRANSFER_SPACING);
-        // The followers of a leader without a quorum are already holding an election.
-        let (successor, problem) = if let Some(better) = leading.better_leader
-            && leading.has_quorum
-            && (better.is_needed || may_improve)
-        {
-            (Some(better.node), "links reach fewer voters than another's (see `quorate cluster`)")
-        } else if disk_lag >= self.timing.election_min * 2 {
-            (leading.best_successor, "disk is far behind the other servers' disks")
-        } else {
-            (Some(successor_with_better_disk(leading)?), "disk hangs or is short of space")
+
+        // A handover pauses all writes, so a leader that works does not follow every flapping link.
+        if better.advantage == Advantage::Reach {
+            let has_lasted = now >= timers.was_best_at + BETTER_FOR;
+            let has_rested = self.last_transfer.is_none_or(|at| now >= at + TRANSFER_SPACING);
+            if !has_lasted || !has_rested {
+                return None;
+            }
+        }
+
+        let problem = match better.advantage {
+            Advantage::Disk => "disk is slow, hangs or is short of space",
+            Advantage::Quorum | Advantage::Reach => {
+                "links reach fewer voters than another's (see `quorate cluster`)"
+            }
         };
         tracing::warn!("this server's {problem}: it tries to transfer the leadership of cp");
+        debug_assert_ne!(better.node, self.node);
 
-        let successor = successor?;
-        assert_ne!(successor, self.node);
-        self.resign_not_before = now + self.timing.election_limit();
+        // The transfer gets as long as any election to produce another leader.
+        timers.resign_not_before = now + self.timing.election_limit();
         self.note_transfer(now);
-        Some(ElectionEffect::ResignTo(successor))
+        Some(better.node)
     }
-}
-
-/// Returns the voter that should lead, if this node's disk hangs or has no room for a snapshot,
-/// and the followers are a quorum with better disks.
-///
-/// The lag does not always show a hanging disk, because it counts only committed entries. Nothing
-/// is committed if a follower needs entries that only this node's disk has.
-fn successor_with_better_disk(leading: &LeaderView) -> Option<NodeId> {
-    // A full disk also blocks writes, but is ranked by its capacity. Any other hanging disk gets
-    // `None`, which is less than every capacity.
-    let hangs = leading.sync_stall >= DISK_TIMEOUT && leading.own_capacity != DiskCapacity::Full;
-    let own_capacity = if hangs { None } else { Some(leading.own_capacity) };
-    if own_capacity.is_some_and(DiskCapacity::fits_snapshot)
-        || leading.others_capacity <= own_capacity
-    {
-        return None;
-    }
-    // The successor need not be up to date. If it cannot win, the followers hold an election,
-    // because openraft sends no more heartbeats once a transfer has begun.
-    leading.followers.iter().find(|(_, capacity)| *capacity > own_capacity).map(|(id, _)| *id)
 }

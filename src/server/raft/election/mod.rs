@@ -2,8 +2,9 @@
 //!
 //! - [`machine`]: all decisions, as a state machine without I/O. Read this file first.
 //! - `tests/scripts/`: golden scripts that show those decisions over time
-//! - [`disk_lag`]: how far the leader's disk is behind those of its followers
-//! - [`fitness`]: which members work, and which voter should lead
+//! - [`ranking`]: which voter should lead, also without I/O
+//! - [`fitness`]: which members work, and the other facts for that ranking
+//! - [`disk_lag`]: how far one voter's disk is behind those of the others
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
 //! - [`leadership`]: who leads, and whether this node is in contact with a majority
 //! - [`status`]: the same, as watchers see it
@@ -15,6 +16,7 @@ pub mod driver;
 mod fitness;
 pub mod leadership;
 pub mod machine;
+pub mod ranking;
 pub mod status;
 
 #[cfg(test)]

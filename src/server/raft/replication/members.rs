@@ -340,7 +340,7 @@ impl RaftRegistry {
     }
 
     /// Returns the index of the first entry that a node lacks, as far as this leader knows.
-    fn next_of(&self, node: NodeId) -> u64 {
+    pub(crate) fn next_of(&self, node: NodeId) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched =
@@ -375,7 +375,7 @@ impl RaftRegistry {
     }
 
     fn choose_successor(&self, membership: &Membership) -> Option<NodeId> {
-        self.best_successor(&self.reaches(&membership.voters()))
+        self.ranking(&membership.voters()).successor()
     }
 }
 

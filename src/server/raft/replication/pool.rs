@@ -54,6 +54,12 @@ impl PeerPool {
         shared
     }
 
+    /// Returns the round-trip time to a peer, or zero if this node has sent it no heartbeat.
+    pub fn round_trip(&self, peer: NodeId) -> Duration {
+        let peers = self.peers.lock().expect("no panic while held");
+        peers.get(&peer).map_or(Duration::ZERO, |shared| shared.round_trip().estimate())
+    }
+
     /// Drops all connections. Their closing tells the followers that this node no longer leads.
     pub fn clear(&self) {
         self.peers.lock().expect("no panic while held").clear();

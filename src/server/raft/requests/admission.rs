@@ -57,7 +57,7 @@ impl RaftRegistry {
 
     /// Caches the disk capacity of a quorum, so that it is not computed for each command.
     pub(crate) fn refresh_quorum_capacity(&self) {
-        let capacity = self.leadership.quorum_capacity(Some(self.disk.state().capacity));
+        let capacity = self.leadership.quorum_capacity(self.disk.state().capacity);
         *self.quorum_capacity.lock().expect("no panic while held") = capacity;
         if self.leadership.leader() != KnownLeader::ThisNode {
             // The followers' reports would be out of date when this node leads again.

@@ -18,6 +18,8 @@ pub struct MatrixCell {
     pub place: Place,
     pub lost: Lost,
     pub flow: Flow,
+    /// True if the disk of the *centre*, which is the voter with the last rank, is slow.
+    pub has_slow_centre: bool,
 }
 
 /// The direction of the lost traffic, as seen from the [`Place`].
@@ -44,7 +46,9 @@ pub enum Place {
     MinorityWithoutLeader,
     /// The links between two data centres, which both reach a tie-breaker.
     DataCentres,
-    /// All links but those of one follower: the paper's quorum-loss scenario.
+    /// All links of one follower, except for its link to the centre.
+    Outpost,
+    /// All links but those of the centre: the paper's quorum-loss scenario.
     Star,
     /// A star without the leader, whose centre has an outdated log: the paper's constrained
     /// election. Raft cannot elect the centre, and no other server reaches a quorum.
@@ -77,6 +81,7 @@ impl Place {
             Self::MinorityWithLeader => leaves(&[0, 1]),
             Self::MinorityWithoutLeader => leaves(&[2, 3]),
             Self::DataCentres => leaves(&[0, 1]) && outside != centre,
+            Self::Outpost => leaves(&[1]) && outside != centre,
             Self::Star => inside < outside && outside != centre,
             Self::OutdatedStar => leaves(&[0]) || Self::Star.includes(inside, outside, voters),
         }
@@ -91,7 +96,8 @@ impl MatrixCell {
                 for lost in Lost::ALL {
                     for flow in [Flow::Inbound, Flow::Outbound, Flow::Both] {
                         for round_trip_ms in [LOCAL_MS, REGIONS_MS] {
-                            cells.push(Self { voters, round_trip_ms, place, lost, flow });
+                            let cell = Self::local(voters, place, lost, flow);
+                            cells.push(Self { round_trip_ms, ..cell });
                         }
                     }
                 }
@@ -100,11 +106,29 @@ impl MatrixCell {
         // Ports that are blocked in both directions let nothing pass.
         cells.retain(|cell| (cell.lost, cell.flow) != (Lost::Ports, Flow::Both));
         cells.push(Self::local(5, Place::OutdatedStar, Lost::Everything, Flow::Both));
+        cells.push(Self::local(5, Place::Outpost, Lost::Everything, Flow::Both));
+
+        // In these places, the centre's links speak for it as the leader, and its disk against it.
+        let centred = [
+            (3, Place::LeadersLink),
+            (5, Place::DataCentres),
+            (5, Place::Star),
+            (5, Place::Outpost),
+        ];
+        for (voters, place) in centred {
+            for round_trip_ms in [LOCAL_MS, REGIONS_MS] {
+                cells.push(Self { round_trip_ms, ..Self::with_slow_centre(voters, place) });
+            }
+        }
         cells
     }
 
     pub fn local(voters: usize, place: Place, lost: Lost, flow: Flow) -> Self {
-        Self { voters, round_trip_ms: LOCAL_MS, place, lost, flow }
+        Self { voters, round_trip_ms: LOCAL_MS, place, lost, flow, has_slow_centre: false }
+    }
+
+    pub fn with_slow_centre(voters: usize, place: Place) -> Self {
+        Self { has_slow_centre: true, ..Self::local(voters, place, Lost::Everything, Flow::Both) }
     }
 
     /// Returns the delay between two ranks. A region has two of five voters, or one of three.
@@ -137,7 +161,8 @@ impl MatrixCell {
 
 impl fmt::Display for MatrixCell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { voters, round_trip_ms, place, lost, flow } = self;
-        write!(f, "{voters}-{place:?}-{lost:?}-{flow:?}-{round_trip_ms}ms")
+        let Self { voters, round_trip_ms, place, lost, flow, has_slow_centre } = self;
+        let disk = if *has_slow_centre { "-SlowCentre" } else { "" };
+        write!(f, "{voters}-{place:?}-{lost:?}-{flow:?}-{round_trip_ms}ms{disk}")
     }
 }

@@ -8,7 +8,6 @@ use quorate_client::{Call, CallOptions, ServerClient};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::REQUEST_TIMEOUT;
 use crate::gray::clients::{LARGE_LEN, TTL, registration};
 use crate::machines::lock;
 
@@ -45,12 +44,14 @@ impl Served {
 }
 
 impl PinnedClient {
-    pub fn start(server: &Arc<ServerClient>, name: String) -> Self {
+    pub fn start(server: &Arc<ServerClient>, name: String, timeout: Duration) -> Self {
+        let options = CallOptions::with_timeout(timeout);
+        let lease = name.parse().unwrap();
         let writes = Arc::default();
         let keep_alives = Arc::default();
         let mut tasks = JoinSet::new();
-        tasks.spawn(renew(server.clone(), name.parse().unwrap(), Arc::clone(&keep_alives)));
-        tasks.spawn(write(server.clone(), name, Arc::clone(&writes)));
+        tasks.spawn(renew(server.clone(), options.clone(), lease, Arc::clone(&keep_alives)));
+        tasks.spawn(write(server.clone(), options, name, Arc::clone(&writes)));
         Self { writes, keep_alives, _tasks: tasks }
     }
 
@@ -85,8 +86,12 @@ where
     }
 }
 
-async fn write(server: Arc<ServerClient>, name: String, waits: Arc<Mutex<Waits>>) {
-    let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
+async fn write(
+    server: Arc<ServerClient>,
+    options: CallOptions,
+    name: String,
+    waits: Arc<Mutex<Waits>>,
+) {
     let action = registration(&name, LARGE_LEN);
     loop {
         retry(&waits, || server.call(Call::execute(Mode::Cp, &action), &options)).await;
@@ -94,8 +99,12 @@ async fn write(server: Arc<ServerClient>, name: String, waits: Arc<Mutex<Waits>>
     }
 }
 
-async fn renew(server: Arc<ServerClient>, lease: LeaseId, waits: Arc<Mutex<Waits>>) {
-    let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
+async fn renew(
+    server: Arc<ServerClient>,
+    options: CallOptions,
+    lease: LeaseId,
+    waits: Arc<Mutex<Waits>>,
+) {
     let ttl_ms = TTL.as_millis() as u64;
     let create = Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential: None };
     retry(&waits, || server.call(Call::execute(Mode::Cp, &create), &options)).await;

@@ -2,7 +2,10 @@
 //!
 //! - If a quorum has working links among itself, a quorum resumes writes and keep-alives within
 //!   10 s, and keeps its leases.
-//! - If one voter reaches all others, every server serves within 20 s.
+//! - If one voter reaches all others, every server serves within 20 s. A voter with a slow disk
+//!   counts only if every quorum needs it.
+//! - The leadership never returns to a former leader. Beside a slow disk, it moves at most once in
+//!   five minutes, and no lock is lost after that.
 //! - A newcomer with faulty links gets no vote, and the servers report exactly the faulty links.
 //! - The failure tolerance and a yes from `can-stop` are true. Each run then acts on one of them.
 //!
@@ -11,6 +14,7 @@
 mod cells;
 mod clients;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,7 +26,7 @@ use tokio::time::sleep;
 
 use self::cells::{Flow, MatrixCell, Place, REGIONS_MS};
 use self::clients::{PinnedClient, Served};
-use crate::cluster::client_of;
+use crate::cluster::{REQUEST_TIMEOUT, client_of};
 use crate::gray::clients::hold;
 use crate::link_fault::{FaultyRoutes, Lost};
 use crate::machines::{Process, Random, Simulation, lock, simulate};
@@ -34,6 +38,10 @@ const ANY_OUTAGE_MAX: Duration = Duration::from_secs(20);
 /// The time within which the servers have to notice the fault of a link that no request uses.
 const NOTICED_AFTER: Duration = Duration::from_secs(36);
 const AFTER_STOP: Duration = Duration::from_secs(14);
+/// The time that a sync of a slow disk takes, which is just within the documented limit.
+const SLOW_SYNC_MS: u64 = 900;
+/// The duration of a fault beside a slow disk. It spans several of the leader's waits (C18).
+const LONG_FAULT: Duration = Duration::from_secs(300);
 
 #[test]
 fn a_leader_whose_ports_are_blocked_is_replaced() {
@@ -43,6 +51,11 @@ fn a_leader_whose_ports_are_blocked_is_replaced() {
 #[test]
 fn a_tie_breaker_serves_two_data_centres_that_have_lost_their_link() {
     check(&[MatrixCell::local(5, Place::DataCentres, Lost::Everything, Flow::Both)]);
+}
+
+#[test]
+fn a_slow_tie_breaker_keeps_the_leadership() {
+    check(&[MatrixCell::with_slow_centre(3, Place::LeadersLink)]);
 }
 
 #[test]
@@ -140,7 +153,12 @@ impl CellRun {
     }
 
     fn start_clients(&self, servers: &[NodeId], phase: &str) -> Vec<PinnedClient> {
-        let start = |id| PinnedClient::start(&self.nodes.nodes[id].caller, format!("{phase}-{id}"));
+        // A write may wait for two syncs, so the runbook advises longer timeouts.
+        let syncs_ms = if self.cell.has_slow_centre { 2 * SLOW_SYNC_MS } else { 0 };
+        let timeout = REQUEST_TIMEOUT + Duration::from_millis(syncs_ms);
+        let start = |id| {
+            PinnedClient::start(&self.nodes.nodes[id].caller, format!("{phase}-{id}"), timeout)
+        };
         servers.iter().map(start).collect()
     }
 
@@ -150,13 +168,15 @@ impl CellRun {
         match self.cell.place {
             Place::Newcomer => self.add_newcomer().await,
             Place::OutdatedStar => {
-                let routes = [(self.voters[0], self.voters[self.cell.voters - 1])].into();
+                let routes = [(self.voters[0], self.centre())].into();
                 FaultyRoutes { lost: Lost::Everything, routes }.set(&self.nodes, true);
                 sleep(Duration::from_secs(2)).await;
             }
             _ => {}
         }
         let token = *lock(&self.held);
+        let earlier_elections = self.nodes.coverage().elections as usize;
+        self.set_slow_disk(true);
         self.fault.set(&self.nodes, true);
         sleep(NOTICED_AFTER).await;
 
@@ -164,21 +184,71 @@ impl CellRun {
         if self.fault.largest_clique(&self.voters) >= self.quorum() {
             self.require_quorum(&served, "during the fault");
         }
-        if self.voters.iter().any(|id| self.fault.reaches_all(*id, &self.voters)) {
+        if self.voters.iter().any(|id| self.could_serve_all(*id)) {
             let all_serve = served.iter().all(|server| server.outage() <= ANY_OUTAGE_MAX);
             self.require(all_serve, "a voter reaches all others, but not every server serves");
         }
+
+        if self.cell.has_slow_centre {
+            self.prolong_fault().await;
+            self.set_slow_disk(false);
+        }
+        let leaders = self.nodes.leaders().split_off(earlier_elections);
+        self.require_settled(&leaders);
 
         let seconds = |outage: fn(&Served) -> Duration| {
             Vec::from_iter(served.iter().map(|server| outage(server).as_secs_f32()))
         };
         format!(
-            "no writes for {:.1?} s, no keep-alives for {:.1?} s, {} elections, the holder {}",
+            "no writes for {:.1?} s, no keep-alives for {:.1?} s, the leaders {leaders:?}, the \
+             holder {}",
             seconds(|server| server.write_outage),
             seconds(|server| server.keep_alive_outage),
-            self.nodes.coverage().elections,
             if *lock(&self.held) == token { "continues" } else { "stops" }
         )
+    }
+
+    fn centre(&self) -> NodeId {
+        self.voters[self.cell.voters - 1]
+    }
+
+    fn set_slow_disk(&self, is_active: bool) {
+        let delay_ms = if is_active && self.cell.has_slow_centre { SLOW_SYNC_MS } else { 0 };
+        self.nodes.machine(self.centre()).change_disk(|disk| disk.sync_delay_ms = delay_ms);
+    }
+
+    /// Returns whether a voter reaches all others, and its disk is no reason against it.
+    fn could_serve_all(&self, voter: NodeId) -> bool {
+        let others = Vec::from_iter(self.voters.iter().copied().filter(|id| *id != voter));
+        let is_slow = self.cell.has_slow_centre && voter == self.centre();
+        let is_needed = self.fault.largest_clique(&others) < self.quorum();
+        self.fault.reaches_all(voter, &others) && (is_needed || !is_slow)
+    }
+
+    /// Keeps the fault for the rest of [`LONG_FAULT`], first with writers and then without. A slow
+    /// disk does not show in an idle cluster.
+    async fn prolong_fault(&mut self) {
+        let token = *lock(&self.held);
+        let half = (LONG_FAULT - NOTICED_AFTER) / 2;
+
+        let clients = self.start_clients(&self.voters, "prolonged");
+        sleep(half).await;
+        drop(clients);
+        sleep(half).await;
+
+        let is_kept = token.is_some() && *lock(&self.held) == token;
+        self.require(is_kept, "the lock is lost after the leadership should have settled");
+    }
+
+    /// Checks the leaders during the fault, beginning with the one that led before it.
+    fn require_settled(&mut self, leaders: &[NodeId]) {
+        // A leader may win the next term too, which moves nothing.
+        let mut leaders = leaders.to_vec();
+        leaders.dedup();
+
+        let has_returned = BTreeSet::from_iter(&leaders).len() < leaders.len();
+        let has_moved_again = self.cell.has_slow_centre && leaders.len() > 2;
+        self.require(!has_returned && !has_moved_again, "the leadership keeps moving");
     }
 
     async fn add_newcomer(&mut self) {

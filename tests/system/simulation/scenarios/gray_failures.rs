@@ -89,6 +89,29 @@ fn c18_a_new_leader_does_not_hand_over_to_a_voter_that_reaches_only_the_dead_one
 }
 
 #[test]
+fn c18_a_learner_that_comes_and_goes_does_not_keep_the_tie_breaker_from_leading() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.is_learner = config.name.as_deref() == Some("node-4");
+        });
+        nodes.start_and_wait().await;
+        let learner = nodes.join();
+        nodes.wait_ready(learner).await;
+        let [leader, cut_off, tie_breaker] = roles(&nodes).await;
+
+        let routes = [(leader, cut_off), (cut_off, leader)].into();
+        FaultyRoutes { lost: Lost::Everything, routes }.set(&nodes, true);
+        for _ in 0..3 {
+            nodes.machine(learner).set_paused(true);
+            sleep(Duration::from_secs(4)).await;
+            nodes.machine(learner).set_paused(false);
+            sleep(Duration::from_secs(2)).await;
+        }
+        assert_eq!(nodes.leader(), Some(tie_breaker));
+    });
+}
+
+#[test]
 fn t13_a_voter_is_removed_only_when_nobody_hears_it() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {

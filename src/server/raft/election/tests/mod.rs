@@ -1,3 +1,4 @@
 //! Tests of the state machine.
 
+mod ranking;
 mod script;

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use crate::raft::election::leadership::{ElectedLeader, Timing};
 use crate::raft::election::machine::{
-    BetterLeader, ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView,
-    PeerProcess, ProbeResult,
+    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
+    ProbeResult,
 };
-use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::election::ranking::{Advantage, BetterLeader};
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
@@ -76,16 +76,14 @@ enum ScriptCommand {
         #[arg(key)]
         index: Option<u64>,
     },
-    /// Wins an election. Node 2 is the follower with the longest log.
+    /// Wins an election.
     Win,
     /// Loses contact with all followers.
     Isolate,
-    /// Sets the state of this node's disk: ok, hanging, full or lagging.
+    /// Sets the state of this node's disk: ok or hanging.
     Disk(String),
-    /// Lets node 4 reach more voters than this leader, which is fit or unfit.
+    /// Gives node 4 an advantage over this leader: quorum, disk, reach, or one that is unproven.
     Outdone(String),
-    /// Makes the leader unfit, and this the only fit voter.
-    Prefer(NodeId),
 }
 
 struct Script {
@@ -123,7 +121,6 @@ impl Script {
         let view = ElectionView {
             now,
             voters: (1..=4).collect(),
-            preferred: [].into(),
             last_leader: None,
             leader_silence: Duration::ZERO,
             stored_vote: Vote::new_committed(1, 1),
@@ -183,16 +180,14 @@ impl Script {
                 self.view.leading = Some(healthy_leader());
                 self.step(ElectionInput::RaftChanged);
             }
-            ScriptCommand::Isolate => {
-                self.leading().has_quorum = false;
-                self.leading().others_capacity = None;
-            }
+            ScriptCommand::Isolate => self.leading().has_quorum = false,
             ScriptCommand::Disk(state) => self.set_disk(&state),
-            ScriptCommand::Outdone(state) => {
-                let is_needed = state == "unfit";
-                self.leading().better_leader = Some(BetterLeader { node: 4, is_needed });
+            ScriptCommand::Outdone(word) => {
+                let better_leader =
+                    advantage(&word).map(|advantage| BetterLeader { node: 4, advantage });
+                self.leading().better_leader = better_leader;
+                self.leading().may_have_better_leader = true;
             }
-            ScriptCommand::Prefer(node) => self.view.preferred = [node].into(),
         }
         None
     }
@@ -205,12 +200,7 @@ impl Script {
         match state {
             "ok" => self.view.disk_stall = Duration::ZERO,
             "hanging" => self.view.disk_stall = Duration::from_secs(5),
-            "full" => self.leading().own_capacity = DiskCapacity::Full,
-            "lagging" => self.leading().durable_end = LAST_INDEX,
             other => panic!("unknown state of a disk: {other}"),
-        }
-        if let Some(leading) = &mut self.view.leading {
-            leading.sync_stall = self.view.disk_stall;
         }
     }
 
@@ -247,16 +237,16 @@ fn probe_result(word: &str) -> ProbeResult {
     }
 }
 
-fn healthy_leader() -> LeaderView {
-    LeaderView {
-        has_quorum: true,
-        committed_index: Some(LAST_INDEX),
-        durable_end: LAST_INDEX + 1,
-        sync_stall: Duration::ZERO,
-        own_capacity: DiskCapacity::UNLIMITED,
-        others_capacity: Some(DiskCapacity::UNLIMITED),
-        followers: [2, 1, 4].map(|id| (id, Some(DiskCapacity::UNLIMITED))).to_vec(),
-        best_successor: Some(2),
-        better_leader: None,
+fn advantage(word: &str) -> Option<Advantage> {
+    match word {
+        "quorum" => Some(Advantage::Quorum),
+        "disk" => Some(Advantage::Disk),
+        "reach" => Some(Advantage::Reach),
+        "unproven" => None,
+        other => panic!("unknown advantage: {other}"),
     }
+}
+
+fn healthy_leader() -> LeaderView {
+    LeaderView { has_quorum: true, better_leader: None, may_have_better_leader: false }
 }
