@@ -134,10 +134,11 @@ const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(2);
 /// lost power, which TCP would otherwise keep for a quarter of an hour.
 #[cfg(target_os = "linux")]
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The idle time before the first TCP keep-alive probe, and the interval between probes. During a
-/// partition, the peer may have dropped the connection without this node noticing.
-const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
-const KEEPALIVE_PERIOD: Duration = Duration::from_secs(5);
+/// The idle time before the first TCP keep-alive probe, and the interval between probes. The peer
+/// or a firewall may drop a connection silently, and the next election relies on the idle ones
+/// (protocol C19).
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(5);
+const KEEPALIVE_PERIOD: Duration = Duration::from_secs(2);
 /// The time after which another connection attempt starts. TCP retransmits a lost SYN only after
 /// one second, and then after two more.
 const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);

@@ -397,7 +397,8 @@ impl Shared {
         writer: WriteHalf,
     ) -> Link {
         let AdmittedPeer { id: peer, incarnation, name, memory, version, evidence } = peer;
-        let mut guard = self.open.guard(peer, self.removed.for_purpose(purpose));
+        let mut guard =
+            self.open.guard(peer, self.removed.for_purpose(purpose), reader.stop_signal());
         if let (Some(security), Some(evidence)) = (&self.security, evidence) {
             guard.is_withdrawn = Some(security.watch(evidence, reader.stop_signal()));
         }

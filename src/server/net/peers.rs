@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::time::Duration;
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::identity::{NO_ID, NodeInfo, Purpose};
@@ -258,21 +258,41 @@ impl LinkGuard {
 
 /// The open connections of each peer, which can be closed together.
 #[derive(Default)]
-pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>);
+pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, PeersLinks>>);
+
+#[derive(Default)]
+struct PeersLinks {
+    is_ended: Arc<AtomicBool>,
+    /// The signals that make the readers stop.
+    readers: Vec<Weak<Notify>>,
+}
 
 impl OpenLinks {
-    /// Returns the guard for a new connection.
-    pub(super) fn guard(&self, peer: NodeId, removed: RemovedNodes) -> LinkGuard {
+    /// Returns the guard for a new connection, given the signal that makes its reader stop.
+    pub(super) fn guard(
+        &self,
+        peer: NodeId,
+        removed: RemovedNodes,
+        stop_reader: Weak<Notify>,
+    ) -> LinkGuard {
         let mut peers = self.0.lock().expect("no panic while held");
         // Anybody can claim any id, so only ids with a connection are kept.
-        peers.retain(|_, is_ended| Arc::strong_count(is_ended) > 1);
-        LinkGuard { removed, is_ended: peers.entry(peer).or_default().clone(), is_withdrawn: None }
+        peers.retain(|_, links| Arc::strong_count(&links.is_ended) > 1);
+
+        let links = peers.entry(peer).or_default();
+        links.readers.retain(|reader| reader.strong_count() > 0);
+        links.readers.push(stop_reader);
+        LinkGuard { removed, is_ended: links.is_ended.clone(), is_withdrawn: None }
     }
 
     /// Closes the peer's currently open connections.
     pub(super) fn end(&self, peer: NodeId) {
-        if let Some(is_ended) = self.0.lock().expect("no panic while held").remove(&peer) {
-            is_ended.store(true, Ordering::Relaxed);
+        let Some(links) = self.0.lock().expect("no panic while held").remove(&peer) else { return };
+        links.is_ended.store(true, Ordering::Relaxed);
+
+        // A peer that loses power does not close its connections, so no frame would wake a reader.
+        for reader in links.readers.iter().filter_map(Weak::upgrade) {
+            reader.notify_one();
         }
     }
 }

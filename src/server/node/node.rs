@@ -23,8 +23,7 @@ use crate::service::RejectedClients;
 
 /// How long a stopping node waits for requests in progress.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stopping leader waits for its successor to be elected. Between distant regions, the
-/// dials before the transfer take up to two thirds of this (protocol C19).
+/// How long a stopping leader waits for its successor to be elected (protocol C19).
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node that serves its clients.

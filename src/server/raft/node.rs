@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -171,6 +172,8 @@ pub struct RaftInsight {
     pub membership_index: Option<u64>,
     /// The number of snapshots that this process has sent to followers.
     pub snapshots_sent: u64,
+    /// The number of handovers that this process has begun.
+    pub handovers: u64,
     /// The bytes of the log entries in memory.
     pub log_bytes: usize,
 }
@@ -314,6 +317,7 @@ impl RaftNode {
             term: metrics.vote.leader_id().term,
             membership_index: metrics.membership_config.log_id().map(|id| id.index()),
             snapshots_sent: self.slow_followers.snapshots(),
+            handovers: self.registry.handovers.load(Ordering::Relaxed),
             log_bytes: self.registry.log.cached_bytes(),
         }
     }

@@ -5,6 +5,7 @@
 //! would have to allocate and copy that much.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -87,6 +88,8 @@ pub struct RaftRegistry {
     pub(super) timing: Timing,
     /// Held while this node, as the leader, changes the cluster.
     pub(super) change: tokio::sync::Mutex<()>,
+    /// The number of handovers that this process has begun.
+    pub(super) handovers: AtomicU64,
 }
 
 impl RaftRegistry {

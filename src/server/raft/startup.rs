@@ -54,7 +54,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     // Register the acceptors first, so that a peer that connects during recovery waits instead of
     // being rejected.
     let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
-    let incoming = purposes.map(|purpose| (purpose, links.accept(purpose)));
+    let incoming = purposes.map(|purpose| links.accept(purpose));
     let forwarded = links.accept(Purpose::Forward);
 
     let disk_fault = DiskFaultSwitch::default();
@@ -254,6 +254,7 @@ fn build_registry(
         contacts,
         timing: config.timing,
         change: tokio::sync::Mutex::default(),
+        handovers: Default::default(),
     }
 }
 
@@ -261,7 +262,7 @@ fn build_registry(
 fn serve_peers(
     registry: &Arc<RaftRegistry>,
     snapshots: &Arc<SnapshotStore>,
-    incoming: [(Purpose, mpsc::Receiver<Link>); 4],
+    incoming: [mpsc::Receiver<Link>; 4],
     forwarded: mpsc::Receiver<Link>,
 ) -> Vec<AbortHandle> {
     let elector = Arc::new(Elector::new(registry.clone()));
@@ -281,12 +282,7 @@ fn serve_peers(
         async move { registry.respond_to_peer(request, deadline).await }
     };
 
-    let serve = |(purpose, links)| {
-        let registry = registry.clone();
-        spawn(server.clone().serve(links, move |peer| registry.clone().dial_ahead(peer, purpose)))
-    };
-
-    let mut tasks = incoming.map(serve).to_vec();
+    let mut tasks = incoming.map(|links| spawn(server.clone().serve(links))).to_vec();
     tasks.push(spawn(elector.run()));
     tasks.push(spawn(forward::serve(forwarded, registry.contacts.clone(), respond)));
     tasks
@@ -315,6 +311,7 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         spawn(stop_on_failure(raft.clone(), view.clone(), leadership.clone())),
         spawn(leases.run()),
         spawn(registry.clone().measure_links()),
+        spawn(registry.clone().keep_connections_open()),
         spawn(registry.clone().finish_changes()),
         spawn(registry.clone().note_addresses()),
         spawn(registry.clone().run_autopilot(config.dead_members)),

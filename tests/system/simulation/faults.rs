@@ -74,6 +74,7 @@ pub enum Trigger {
     Leadership,
     Vote,
     Membership,
+    Handover,
     /// The server has synced this many different files and directories. Counting each only once
     /// gives the rare kinds of durable write the same chance as the log.
     Syncs(u64),
@@ -123,6 +124,7 @@ impl Trigger {
             Self::Leadership => Some(node.insight()?.leads.unwrap_or(0)),
             Self::Vote => Some(node.insight()?.term),
             Self::Membership => node.insight()?.membership_index,
+            Self::Handover => Some(node.insight()?.handovers),
             Self::Syncs(files) => Some(node.machine.synced_files() / files),
         }
     }

@@ -127,7 +127,7 @@ impl Elector {
                     }
                     ElectionEffect::ResignTo(_) if injected!(bugs, NeverResign) => {}
                     ElectionEffect::ResignTo(successor) => {
-                        raft.trigger().transfer_leader(successor).await?
+                        self.registry.begin_handover(successor).await?
                     }
                 }
             }

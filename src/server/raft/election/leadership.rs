@@ -393,8 +393,6 @@ pub struct Contacts {
     /// The leader with the highest term so far, perhaps this node.
     leader: watch::Sender<Option<ElectedLeader>>,
     leader_heard_ms: AtomicU64,
-    /// The incarnation of each peer, as of the last connection that this node has opened to it.
-    incarnations: watch::Sender<BTreeMap<NodeId, u64>>,
     state: std::sync::Mutex<ContactState>,
 }
 
@@ -420,7 +418,6 @@ impl Default for Contacts {
             peers: Default::default(),
             leader: Default::default(),
             leader_heard_ms: Default::default(),
-            incarnations: Default::default(),
             state: Default::default(),
         }
     }
@@ -429,20 +426,6 @@ impl Default for Contacts {
 impl Contacts {
     fn state(&self) -> MutexGuard<'_, ContactState> {
         self.state.lock().expect("no panic while held")
-    }
-
-    /// Records the incarnation of a peer that has accepted a connection.
-    pub fn note_incarnation(&self, peer: NodeId, incarnation: u64) {
-        self.incarnations.send_modify(|known| _ = known.insert(peer, incarnation));
-    }
-
-    /// Waits until another incarnation of a peer has accepted a connection.
-    pub async fn restarted(&self, peer: NodeId, incarnation: u64) {
-        let _ = self
-            .incarnations
-            .subscribe()
-            .wait_for(|known| known.get(&peer) != Some(&incarnation))
-            .await;
     }
 
     /// Records a frame from this peer.

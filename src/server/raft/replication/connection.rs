@@ -153,15 +153,7 @@ impl PeerConnection {
             return Err(failed("the connection is gone"));
         };
         loop {
-            let bytes = tokio::select! {
-                biased;
-                received = link.reader.recv() => received.map_err(failed)?,
-                // A peer that loses power does not close its connections, and the timeouts are
-                // long.
-                () = self.contacts.restarted(self.peer, link.peer_incarnation) => {
-                    return Err(failed("the peer has restarted"));
-                }
-            };
+            let bytes = link.reader.recv().await.map_err(failed)?;
             self.contacts.heard(self.peer);
             let Some(outstanding) = self.outstanding.checked_sub(1) else {
                 return Err(unexpected());
@@ -187,23 +179,19 @@ impl PeerConnection {
         }
         if self.is_closed() {
             let links = self.links.clone();
-            let contacts = self.contacts.clone();
             let peer = self.peer;
             let addr = self.addr.clone();
             let purpose = self.purpose;
             self.dialling.spawn(async move {
                 let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
-                let link = dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-                // A link that was dialled ahead may first be used after the peer's next restart.
-                contacts.note_incarnation(peer, link.peer_incarnation);
-                Ok(link)
+                dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
             });
         }
     }
 
     /// Starts a dial, unless the connection still works. Nobody reads an idle connection, so it may
     /// have been closed long ago.
-    pub fn dial_ahead(&mut self) {
+    pub fn keep_open(&mut self) {
         self.begin_dial();
         // The first call may only consume the response to an abandoned request.
         while let Some(Ok(_)) = self.response(0).now_or_never() {}

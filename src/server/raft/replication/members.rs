@@ -8,11 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 use openraft::{ChangeMembers, EntryPayload, Precondition};
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
 use tokio::time::{Instant, timeout_at};
@@ -195,6 +196,13 @@ impl RaftRegistry {
         }
     }
 
+    /// Tells the voters that a successor should campaign. This cannot be undone, because openraft
+    /// sends no more heartbeats in this term.
+    pub(crate) async fn begin_handover(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
+        self.handovers.fetch_add(1, Ordering::Relaxed);
+        self.raft.trigger().transfer_leader(to).await
+    }
+
     /// Transfers the leadership to another node. This is also the first half of removing the
     /// leader: the next leader then performs the removal.
     async fn transfer_lead(
@@ -203,10 +211,7 @@ impl RaftRegistry {
         change: &MembershipChange,
         deadline: Instant,
     ) -> Result<Decision, CommandFailure> {
-        // The announcement must leave time for the transfer itself.
-        let left = deadline.saturating_duration_since(Instant::now());
-        let _ = tokio::time::timeout(left * 2 / 3, self.announce_transfer(to)).await;
-        if let Err(error) = self.raft.trigger().transfer_leader(to).await {
+        if let Err(error) = self.begin_handover(to).await {
             return Err(CommandFailure::NotApplied(FailureReason::Internal(error.to_string())));
         }
         loop {

@@ -7,13 +7,12 @@
 //! - [`inbox`], [`rpc`]: the receiving side
 //! - [`progress`]: how long the leader's entries have been pending
 //! - [`staleness`]: how old this node's state may be
-//! - [`handover`]: dials ahead of a change of leader
+//! - [`standby`]: keeps the connections open that the next leader will need
 //! - [`members`]: adds and removes nodes
 //! - [`autopilot`]: promotes new nodes and removes dead ones, without an operator
 
 pub mod autopilot;
 pub mod connection;
-pub mod handover;
 pub mod inbox;
 pub mod members;
 pub mod message;
@@ -22,5 +21,6 @@ pub mod pool;
 pub mod progress;
 pub mod rpc;
 pub mod staleness;
+pub mod standby;
 pub mod validate;
 pub mod window;

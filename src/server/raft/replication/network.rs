@@ -139,6 +139,14 @@ pub struct PeerClient {
     election_timeout: Duration,
 }
 
+impl Drop for PeerClient {
+    fn drop(&mut self) {
+        if self.connection.purpose == Purpose::Replication {
+            self.shared.return_replication(&mut self.connection);
+        }
+    }
+}
+
 impl PeerClient {
     /// Sends an election message, whose response waits for the peer's disk.
     async fn elect(
@@ -385,7 +393,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
-        self.shared.prepare_to_lead();
         match self.elect(&SmallRequest::Vote(rpc.into()), &vote, option).await? {
             RaftResponse::Vote(response) => {
                 if response.vote_granted {
@@ -403,7 +410,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
-        self.shared.prepare_to_lead();
         // Do not queue pre-votes. They are retried anyway, and would delay the real vote request.
         let busy = |_| {
             RPCError::Unreachable(Unreachable::from_string(

@@ -1,4 +1,4 @@
-//! The connections that outlive an election, and that are opened ahead of one (protocol C19).
+//! The connections that outlive an election and a leadership (protocol C19).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
@@ -60,6 +60,11 @@ impl PeerPool {
         peers.get(&peer).map_or(Duration::ZERO, |shared| shared.round_trip().estimate())
     }
 
+    /// Drops the connections to the peers that are no longer members.
+    pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
+        self.peers.lock().expect("no panic while held").retain(|peer, _| is_member(*peer));
+    }
+
     /// Drops all connections. Their closing tells the followers that this node no longer leads.
     pub fn clear(&self) {
         self.peers.lock().expect("no panic while held").clear();
@@ -72,8 +77,8 @@ pub struct SharedConnections {
     addr: String,
     pub election: Mutex<PeerConnection>,
     pub heartbeat: Mutex<PeerConnection>,
-    /// The connection that the next term takes over. Terms do not share one, because a term would
-    /// then wait for the last request of its predecessor.
+    /// The connection that the next term takes over, and returns when it ends. Terms do not share
+    /// one, because a term would then wait for the last request of its predecessor.
     next_replication: Mutex<PeerConnection>,
     round_trip: std::sync::Mutex<RoundTrip>,
 }
@@ -83,40 +88,40 @@ impl SharedConnections {
         self.round_trip.lock().expect("no panic while held")
     }
 
-    /// Begins to open every connection that a candidate and a leader need. A dial takes several
-    /// round trips, and if the voters did not hear from the winner for that long, they would elect
-    /// another leader.
-    pub fn prepare_to_lead(&self) {
-        self.unused().for_each(|mut connection| connection.dial_ahead());
+    pub fn open_for_votes_and_heartbeats(&self) {
+        keep_open(&self.election);
+        keep_open(&self.heartbeat);
     }
 
-    /// Replaces those connections even if they look open, for when there is time to spare. A peer
-    /// or a firewall may have dropped them silently.
-    pub fn redial(&self) {
-        self.unused().for_each(|mut connection| connection.close());
-        self.prepare_to_lead();
+    /// Opens the connection for the next term. This closes that of the present term, if any.
+    pub fn open_for_replication(&self) {
+        keep_open(&self.next_replication);
     }
 
-    fn unused(&self) -> impl Iterator<Item = tokio::sync::MutexGuard<'_, PeerConnection>> {
-        let all = [&self.election, &self.heartbeat, &self.next_replication];
-        all.into_iter().filter_map(|connection| connection.try_lock().ok())
-    }
-
-    /// Replaces a closed replication connection with the one that was dialled ahead.
+    /// Replaces a closed replication connection with the one that was kept open.
     pub fn take_replication(&self, own: &mut PeerConnection) {
         if own.is_closed()
             && let Ok(mut next) = self.next_replication.try_lock()
         {
             std::mem::swap(own, &mut next);
+            own.keep_open();
         }
     }
 
-    /// Opens a new election connection, and returns how long that took, unless it failed.
-    pub async fn reopen_election(self: Arc<Self>) -> Option<Duration> {
-        let began = Instant::now();
-        let mut election = self.election.lock().await;
-        election.close();
-        election.open().await.is_ok().then(|| began.elapsed())
+    /// Keeps the replication connection of a term that has ended, for the next one.
+    pub fn return_replication(&self, own: &mut PeerConnection) {
+        if !own.is_closed()
+            && let Ok(mut next) = self.next_replication.try_lock()
+        {
+            std::mem::swap(own, &mut next);
+        }
+    }
+}
+
+/// Keeps a connection open. If a request is using the connection, that request does so.
+fn keep_open(connection: &Mutex<PeerConnection>) {
+    if let Ok(mut connection) = connection.try_lock() {
+        connection.keep_open();
     }
 }
 

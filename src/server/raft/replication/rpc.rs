@@ -55,14 +55,10 @@ pub struct RpcServer {
 }
 
 impl RpcServer {
-    /// Serves every connection of one purpose until the node stops, and runs `on_accept` for each.
-    pub async fn serve<F>(self, mut links: mpsc::Receiver<Link>, on_accept: impl Fn(NodeId) -> F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
+    /// Serves every connection of one purpose until the node stops.
+    pub async fn serve(self, mut links: mpsc::Receiver<Link>) {
         let mut open = tokio::task::JoinSet::new();
         while let Some(link) = links.recv().await {
-            open.spawn(contained(on_accept(link.peer)));
             open.spawn(contained(self.clone().serve_until_closed(link)));
             while open.try_join_next().is_some() {}
         }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Rejection, committed};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batcher::{BatchLimits, Batcher};
@@ -141,8 +141,15 @@ type RequestBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardR
 struct Connections {
     links: Links,
     contacts: Arc<Contacts>,
-    clients: RwLock<BTreeMap<NodeId, RpcClient>>,
+    clients: RwLock<BTreeMap<NodeId, PeerForwarder>>,
     address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
+}
+
+/// The handle of the task that owns the connection to one peer.
+struct PeerForwarder {
+    client: RpcClient,
+    /// Makes the task dial without waiting for a request.
+    wanted: Arc<Notify>,
 }
 
 impl Forwarder {
@@ -177,9 +184,9 @@ impl Forwarder {
         }
     }
 
-    /// Opens the connection to a peer that may soon lead, by sending an RPC without requests.
-    pub async fn dial_ahead(&self, peer: NodeId) {
-        let _ = self.connections.ask(peer, &[], Instant::now() + DIAL_TIMEOUT).await;
+    /// Opens the connection to a peer in the background, unless it is open.
+    pub fn open(&self, peer: NodeId) {
+        self.connections.with_peer(peer, |forwarder| forwarder.wanted.notify_one());
     }
 
     /// Sends a request to this peer, and returns its response.
@@ -247,7 +254,7 @@ impl Connections {
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-        let client = self.client(peer);
+        let client = self.with_peer(peer, |forwarder| forwarder.client.clone());
         let asking = client.ask(encode_requests(budget_ms, requests), deadline);
         let response = self.links.observe(peer, asking).await?;
         decode_results(&response).filter(|results| results.len() == requests.len()).ok_or_else(
@@ -258,27 +265,41 @@ impl Connections {
         )
     }
 
-    fn client(self: &Arc<Self>, peer: NodeId) -> RpcClient {
-        let open = |clients: &BTreeMap<NodeId, RpcClient>| {
-            clients.get(&peer).filter(|client| client.is_open()).cloned()
-        };
-        if let Some(client) = open(&self.clients.read().expect("no panic while held")) {
-            return client;
+    /// Uses the handle for a peer, after starting its task if there is none.
+    fn with_peer<T>(self: &Arc<Self>, peer: NodeId, use_it: impl FnOnce(&PeerForwarder) -> T) -> T {
+        let is_running = |forwarder: &&PeerForwarder| forwarder.client.is_open();
+        let clients = self.clients.read().expect("no panic while held");
+        if let Some(forwarder) = clients.get(&peer).filter(is_running) {
+            return use_it(forwarder);
         }
+        drop(clients);
+
+        // Another thread may have started the task between the two locks.
         let mut clients = self.clients.write().expect("no panic while held");
-        open(&clients).unwrap_or_else(|| {
+        if clients.get(&peer).filter(is_running).is_none() {
             let (client, requests) = rpc::client(QUEUE_LEN_MAX);
-            tokio::spawn(run_connection(Arc::downgrade(self), peer, requests));
-            clients.insert(peer, client.clone());
-            client
-        })
+            let wanted = Arc::new(Notify::new());
+            tokio::spawn(run_connection(Arc::downgrade(self), peer, requests, wanted.clone()));
+            clients.insert(peer, PeerForwarder { client, wanted });
+        }
+        use_it(&clients[&peer])
     }
 }
 
-/// Owns the connection to one peer, and opens it on demand. Returns when the [`Forwarder`] is
-/// dropped.
-async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut requests: RpcQueue) {
-    while requests.wait().await {
+/// Owns the connection to one peer, and opens it for a request or when it is `wanted`. Returns when
+/// the [`Forwarder`] is dropped.
+async fn run_connection(
+    connections: Weak<Connections>,
+    peer: NodeId,
+    mut requests: RpcQueue,
+    wanted: Arc<Notify>,
+) {
+    loop {
+        tokio::select! {
+            has_clients = requests.wait() => if !has_clients { return },
+            () = wanted.notified() => {}
+        }
+
         let Some(strong) = connections.upgrade() else { return };
         let links = strong.links.clone();
         let contacts = strong.contacts.clone();

@@ -23,7 +23,8 @@ use tokio::time::{sleep, timeout};
 
 use self::bulk::BulkWriter;
 use crate::cluster::Cluster;
-use crate::faults::{ActiveFaults, Disruption, Fault, Target, Trigger};
+use crate::faults::{ActiveFaults, Disruption, Fault, Routes, Target, Trigger};
+use crate::link_fault::Lost;
 use crate::machines::Random;
 use crate::scenario::pick;
 
@@ -34,6 +35,9 @@ const AFTERMATH: Duration = Duration::from_secs(3);
 const DELAYS_END_AFTER: Duration = Duration::from_secs(7);
 /// About as many files and directories as a server syncs after a start.
 const SYNCED_FILES_MAX: u64 = 10;
+/// Faults for which a leader soon resigns, although its heartbeats still arrive.
+const HANDOVER_CAUSES: [Disruption; 3] =
+    [Disruption::HangDisk, Disruption::FillDisk(4), Disruption::Drop(Lost::Ports, Routes::Inbound)];
 
 /// A part of a run, which begins and ends with a healthy cluster.
 #[derive(Clone, Debug)]
@@ -181,7 +185,13 @@ impl Episode {
         let steps = match random.random_range(0..10) {
             // Some followers lag when the leader fails.
             0..3 => [Begin(at(Target::Minority, random)), leader, end, End(0)],
-            3..6 => [any, Begin(Fault::draw(random)), end, End(0)],
+            3..5 => [any, Begin(Fault::draw(random)), end, End(0)],
+            // Any fault strikes while the leader hands over.
+            5 => {
+                let cause = Fault::new(pick(random, &HANDOVER_CAUSES), Target::Leader);
+                let meanwhile = Fault { trigger: Some(Trigger::Handover), ..Fault::draw(random) };
+                [Begin(cause), Begin(meanwhile), end, End(0)]
+            }
             6..8 => {
                 let election = pick(random, &[Trigger::Leadership, Trigger::Vote]);
                 [leader, Begin(on(election, random)), end, End(0)]

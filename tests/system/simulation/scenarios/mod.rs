@@ -7,6 +7,7 @@
 //! - [`degraded_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and
 //!   partitions
 //! - [`gray_failures`]: faults that heartbeats do not notice
+//! - [`handovers`]: faults that begin while a leader hands over
 //! - [`regions`]: the round trips that requests take between distant servers
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
@@ -21,6 +22,7 @@ mod disks;
 mod elections;
 mod gossip;
 mod gray_failures;
+mod handovers;
 mod hidden_entries;
 mod lease_nodes;
 mod lease_outages;

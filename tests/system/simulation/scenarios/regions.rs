@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::nodes::Nodes;
 use super::simulated;
+use crate::cluster::POLL_PERIOD;
 use crate::machines::{Process, Simulation};
 
 const QUIET_TIME: Duration = Duration::from_secs(3);
@@ -105,16 +106,8 @@ fn c19_writes_pause_for_few_round_trips_during_a_rolling_restart() {
         let Regions { nodes, round_trip, .. } = Regions::start(&simulation, &test, 400).await;
         for _ in 0..3 {
             let leader = nodes.leader().unwrap();
-            let began = Instant::now();
-            let writes = join_all((0..60).map(async |number| {
-                sleep(Duration::from_millis(100 * number)).await;
-                let server = (leader + number % 2) % 3 + 1;
-                nodes.retry_until_known(server, "PUT", JOB, r#"{"owner":"a"}"#).await;
-                began.elapsed()
-            }));
-            let (mut times, _) = tokio::join!(writes, nodes.nodes[&leader].terminate());
-            times.sort();
-            let pause = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
+            let stopping = nodes.nodes[&leader].terminate();
+            let (pause, ()) = tokio::join!(longest_pause(&nodes, leader), stopping);
             assert!(pause <= 4 * round_trip, "no write succeeded for {pause:?}");
 
             nodes.start(leader);
@@ -122,6 +115,36 @@ fn c19_writes_pause_for_few_round_trips_during_a_rolling_restart() {
             sleep(QUIET_TIME).await;
         }
     });
+}
+
+#[test]
+fn c19_writes_pause_for_as_few_round_trips_when_a_leader_resigns_by_itself() {
+    simulated(async |simulation, test| {
+        let Regions { nodes, round_trip, leader, .. } =
+            Regions::start(&simulation, &test, 400).await;
+        let filling = async {
+            sleep(Duration::from_secs(1)).await;
+            nodes.machine(leader).fill_disk(4 << 20);
+        };
+        let (pause, ()) = tokio::join!(longest_pause(&nodes, leader), filling);
+        assert_ne!(nodes.leader(), Some(leader));
+        assert!(pause <= 4 * round_trip, "no write succeeded for {pause:?}");
+    });
+}
+
+/// Writes through the two followers for 6 s, and returns the longest time between two successes.
+async fn longest_pause(nodes: &Nodes, leader: NodeId) -> Duration {
+    let writes = (0..60).map(async |number| {
+        sleep(Duration::from_millis(100 * number)).await;
+        let server = (leader + number % 2) % 3 + 1;
+        while nodes.call(server, "PUT", JOB, r#"{"owner":"a"}"#).await.status >= 300 {
+            sleep(POLL_PERIOD).await;
+        }
+        Instant::now()
+    });
+    let mut times = join_all(writes).await;
+    times.sort();
+    times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
 }
 
 #[test]

@@ -43,6 +43,8 @@ fn the_cluster_survives_its_leader_which_returns_as_a_follower() {
         let leader = cluster.leader().await;
         assert!(is_granted(&cluster.register(leader, "before", "a").await));
         cluster.stop(leader).await;
+        // A write would have an unknown outcome until the follower sees its connection close.
+        tokio::time::sleep(Duration::from_millis(2)).await;
         let other = *cluster.nodes.keys().next().unwrap();
         let outcome = cluster.register(other, "after", "b").await;
         assert!(is_granted(&outcome), "{outcome:?}");

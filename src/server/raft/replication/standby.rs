@@ -1,0 +1,58 @@
+//! Keeps the connections open that any next leader will need (protocol C19).
+//!
+//! A change of leader then waits for no dial, and succeeds even if a firewall has begun to drop new
+//! connections. That matters most for a handover, which cannot be undone.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::time::timeout;
+
+use crate::raft::registry::RaftRegistry;
+
+/// The time within which a closed connection is noticed, and dialled again.
+const CHECK_PERIOD: Duration = Duration::from_millis(400);
+
+impl RaftRegistry {
+    /// Keeps this node's connections to the voters open, until Raft stops.
+    pub async fn keep_connections_open(self: Arc<Self>) {
+        let mut changes = self.leadership.role_changes();
+        loop {
+            self.pool.retain(|peer| self.leadership.address(peer).is_some());
+            self.open_connections(&self.latest_voters());
+
+            if let Ok(Err(_has_stopped)) = timeout(CHECK_PERIOD, changes.changed()).await {
+                return;
+            }
+        }
+    }
+
+    fn open_connections(&self, voters: &BTreeSet<NodeId>) {
+        // A peer reads only the newest replication connection (protocol T7), so a spare one would
+        // close the one that a leader is using. A node stores its vote before it can lead.
+        let voted_for = self.log.stored_vote().map(|vote| vote.leader_id().voted_for);
+        let may_be_replicating = voted_for == Some(self.node);
+
+        for peer in voters.iter().copied().filter(|id| *id != self.node) {
+            // The monitor of the links already dials a silent peer, and notices when it returns.
+            if !self.links.table().hears(peer) {
+                continue;
+            }
+            let Some(address) = self.leadership.address(peer) else { continue };
+
+            // Any voter may become the leader, to which even a learner forwards its requests.
+            self.forwarder.open(peer);
+            if !voters.contains(&self.node) {
+                continue;
+            }
+
+            let connections = self.pool.shared(peer, &address);
+            connections.open_for_votes_and_heartbeats();
+            if !may_be_replicating {
+                connections.open_for_replication();
+            }
+        }
+    }
+}
