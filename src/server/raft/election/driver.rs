@@ -57,8 +57,9 @@ impl Elector {
     }
 
     /// Reports that a leader is transferring the leadership.
-    pub fn note_transfer(&self) {
-        self.machine().note_transfer(Instant::now());
+    pub fn note_transfer(&self, request: &TransferLeaderRequest<TypeConfig>) {
+        let term = request.from_leader().leader_id().term;
+        self.machine().note_transfer(term, *request.to_node_id(), Instant::now());
     }
 
     pub fn pre_vote(&self, request: Candidacy) -> VoteResponse<TypeConfig> {

@@ -166,6 +166,14 @@ struct Suspicion {
     expires: Instant,
 }
 
+/// A transfer to this node by the leader of a term. The node campaigns once it has stored all of
+/// that leader's entries, and gives up when the transfer expires.
+#[derive(Clone, Copy, Debug)]
+struct Succession {
+    term: u64,
+    expires: Instant,
+}
+
 /// The timers that run while this node leads.
 #[derive(Debug)]
 struct LeaderTimers {
@@ -201,6 +209,7 @@ pub struct ElectionMachine {
     dead_leader: Option<ElectedLeader>,
     leader_timers: Option<LeaderTimers>,
     last_transfer: Option<Instant>,
+    succession: Option<Succession>,
 }
 
 impl ElectionMachine {
@@ -217,12 +226,17 @@ impl ElectionMachine {
             dead_leader: None,
             leader_timers: None,
             last_transfer: None,
+            succession: None,
         }
     }
 
-    /// Records that some leader has begun a transfer.
-    pub fn note_transfer(&mut self, now: Instant) {
+    /// Records that the leader of a term has begun a transfer to a successor.
+    pub fn note_transfer(&mut self, term: u64, successor: NodeId, now: Instant) {
         self.last_transfer = Some(now);
+        if successor == self.node {
+            let expires = now + self.timing.election_limit();
+            self.succession = Some(Succession { term, expires });
+        }
     }
 
     /// Processes one input. `random` returns a number from 0 to 1.
@@ -353,8 +367,9 @@ impl ElectionMachine {
             return;
         }
         tracing::info!(leader = leader.node, "the leader does not respond: an election begins");
-        // The leader that the last transfer chose is gone.
+        // No transfer matters any more: this leader was its successor, or cannot complete it.
         self.last_transfer = None;
+        self.succession = None;
 
         // All followers notice a crash at the same time, and would split the vote.
         let earlier_voters =
@@ -435,7 +450,9 @@ impl ElectionMachine {
         let awaits_result = match self.phase(view) {
             Phase::Saving => true,
             Phase::Voted { is_candidate, elapsed, timeout } => !is_candidate && elapsed < timeout,
-            Phase::Starting | Phase::Following(_) | Phase::Leading { .. } => false,
+            // With a slow disk, a successor is not ready before the others miss the heartbeats.
+            Phase::Following(leader) => self.is_successor_of(leader, view.now),
+            Phase::Starting | Phase::Leading { .. } => false,
         };
         let could_win = last_log_id >= view.last_log_id && vote >= view.stored_vote;
         if !could_win || awaits_result || self.has_live_leader(view) {
@@ -445,6 +462,10 @@ impl ElectionMachine {
         // If the requests of two candidates cross, one must yield, or they would split the vote.
         let goes_first = last_log_id > view.last_log_id || vote.leader_id().voted_for < self.node;
         if goes_first { PreVoteDecision::GrantAndYield } else { PreVoteDecision::Grant }
+    }
+
+    fn is_successor_of(&self, leader: ElectedLeader, now: Instant) -> bool {
+        self.succession.is_some_and(|it| it.term == leader.term && now < it.expires)
     }
 
     /// Returns whether a real vote request may go to openraft, which then applies Raft's rules.
@@ -513,7 +534,7 @@ impl ElectionMachine {
 
         // The transfer gets as long as any election to produce another leader.
         timers.resign_not_before = now + self.timing.election_limit();
-        self.note_transfer(now);
+        self.last_transfer = Some(now);
         Some(better.node)
     }
 }

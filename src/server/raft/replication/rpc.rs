@@ -212,7 +212,7 @@ impl RpcServer {
                 RaftResponse::Vote(self.elector.pre_vote(request))
             }
             RaftRequest::Other(SmallRequest::Transfer(request)) => {
-                self.elector.note_transfer();
+                self.elector.note_transfer(&request);
                 let result = self.raft.handle_transfer_leader(request).await;
                 result.map_or_else(|e| rejected(&e), RaftResponse::Transfer)
             }

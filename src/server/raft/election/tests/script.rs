@@ -76,6 +76,8 @@ enum ScriptCommand {
         #[arg(key)]
         index: Option<u64>,
     },
+    /// Receives the last leader's transfer to a successor.
+    Transfer(NodeId),
     /// Wins an election.
     Win,
     /// Loses contact with all followers.
@@ -175,6 +177,10 @@ impl Script {
                     "a transfer is always admitted"
                 );
                 return Some(format!("pre-vote: {pre_vote:?}, vote: {vote}"));
+            }
+            ScriptCommand::Transfer(successor) => {
+                let leader = self.view.last_leader.expect("the command needs a leader");
+                self.machine.note_transfer(leader.term, successor, self.view.now);
             }
             ScriptCommand::Win => {
                 self.view.leading = Some(healthy_leader());
