@@ -12,8 +12,6 @@ use super::link_table::LinkTable;
 /// The length of a probe's message. It exceeds a jumbo frame, and fits into TCP's initial
 /// congestion window.
 pub(super) const LARGE_LEN: usize = 12 * 1024;
-/// The first protocol version that has reports, and acknowledges a large message before the echo.
-const REPORTS_SINCE_VERSION: u16 = 3;
 
 /// Serves the connections of the peers' monitors.
 pub(super) async fn respond_to_all(
@@ -29,13 +27,12 @@ pub(super) async fn respond_to_all(
 
 /// Responds to a report with this node's own, and echoes everything else.
 async fn respond(mut link: Link, table: watch::Sender<LinkTable>) -> io::Result<()> {
-    let is_current = link.version >= REPORTS_SINCE_VERSION;
     loop {
         let mut payload = link.reader.recv().await?;
-        if is_current && payload.len() >= LARGE_LEN {
+        if payload.len() >= LARGE_LEN {
             // A packet of its own tells the peer that its message has arrived.
             link.writer.send(&[]).await?;
-        } else if is_current && let Ok(report) = from_payload(&payload) {
+        } else if let Ok(report) = from_payload(&payload) {
             table.send_if_modified(|table| table.receive(link.peer, report, Direction::Incoming));
             payload = to_payload(&table.borrow().report_for(link.peer)).into();
         }

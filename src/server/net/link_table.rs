@@ -76,8 +76,6 @@ pub(super) struct PeerLinks {
     pub heard_at: Instant,
     pub is_heard: bool,
     report: Option<LinkReport>,
-    /// True for a release before protocol version 3, which echoes reports and has none of its own.
-    only_echoes: bool,
 }
 
 impl PeerLinks {
@@ -160,9 +158,7 @@ impl LinkTable {
     }
 
     fn link(&self, from: NodeId, to: NodeId) -> Measurement {
-        let only_echoes = |node| self.heard(node).is_some_and(|peer| peer.only_echoes);
-        // Nobody measures the link between two older nodes, which must not block an upgrade.
-        if from == to || (only_echoes(from) && only_echoes(to)) {
+        if from == to {
             return Measurement::Works;
         }
         let by_sender = self.links_of(from, to).map(|[outgoing, _]| outgoing);
@@ -186,7 +182,6 @@ impl LinkTable {
             return Some([Measurement::Silent; 2]);
         }
         let incoming = match self.links_of(other, self.me) {
-            None if peer.only_echoes && peer.measured == Measurement::Works => Measurement::Works,
             None | Some([Measurement::Silent, _]) => Measurement::Unknown,
             Some([reported, _]) => reported,
         };
@@ -212,7 +207,6 @@ impl LinkTable {
                 heard_at: Instant::now(),
                 is_heard: true,
                 report: None,
-                only_echoes: false,
             });
             peer.address.clone_from(address);
         }
@@ -220,8 +214,7 @@ impl LinkTable {
 
     pub(super) fn report_for(&self, receiver: NodeId) -> LinkReport {
         // A node that has just started presumes that all peers are alive, which proves nothing.
-        let is_presumed =
-            |peer: &PeerLinks| peer.is_heard && peer.report.is_none() && !peer.only_echoes;
+        let is_presumed = |peer: &PeerLinks| peer.is_heard && peer.report.is_none();
         let known = self.peers.iter().filter(|(_, peer)| !is_presumed(peer)).map(|(node, _)| *node);
         let links_with = |node| Some((node, self.links_of(self.me, node)?));
         LinkReport {
@@ -254,8 +247,7 @@ impl LinkTable {
         }
         peer.heard_at = Instant::now();
         peer.is_connected |= on == Direction::Outgoing;
-        peer.only_echoes = report.from == self.me;
-        peer.report = if peer.only_echoes { None } else { Some(report) };
+        peer.report = Some(report);
         if let Some(control) = &mut peer.probe {
             control.exchanges[on as usize] += 1;
         }
@@ -349,14 +341,5 @@ mod tests {
             table.is_broken(1, 2)
         });
         assert_eq!(are_broken, [false, true]);
-    }
-
-    #[test]
-    fn the_link_from_an_older_release_is_assumed_to_work() {
-        let mut table = probing();
-        table.receive(2, table.report_for(2), Direction::Outgoing);
-        assert!(!table.is_proven(1, 2));
-        table.end_probe(2, 0, Measurement::Works);
-        assert!(table.is_proven(1, 2));
     }
 }
