@@ -87,7 +87,7 @@ impl CommandHandler<'_> {
                 lease,
                 condition: Condition::Free | Condition::Absent,
                 ..
-            } if claims.is_enabled => self.advise(claims, inquiry, name, lease.as_ref()),
+            } => self.advise(claims, inquiry, name, lease.as_ref()),
             _ => Advice::Execute { is_reserved: false },
         };
         let is_reserved = match advice {

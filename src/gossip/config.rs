@@ -25,9 +25,6 @@ pub struct CoreConfig {
     pub is_joining: bool,
     /// False if clients reach this node only after [`crate::Core::open_to_clients`].
     pub is_open_to_clients: bool,
-    /// False if some node may not understand reservations, until
-    /// [`crate::Core::set_reserves_names`] says otherwise.
-    pub reserves_names: bool,
     /// The rule that resolves conflicts. It must be the same on all nodes.
     pub policy: RankPolicy,
     /// Maximum number of operations retained for lagging peers.
@@ -53,7 +50,6 @@ impl CoreConfig {
             removed: BTreeSet::new(),
             is_joining: false,
             is_open_to_clients: true,
-            reserves_names: true,
             policy: RankPolicy::default(),
             kept_operations: usize::MAX,
             kept_bytes: KEPT_BYTES_DEFAULT,

@@ -79,7 +79,7 @@ impl Core {
             contacts: PeerContacts::new(incarnation, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
             leases: OwnDeadlines::default(),
-            claims: Claims::new(config.reserves_names),
+            claims: Claims::default(),
             garbage: GarbageCollector::default(),
             undecided: UndecidedNames::default(),
             retention: RecordRetention::new(config.kept_bytes),
@@ -641,11 +641,6 @@ impl Core {
     pub fn set_learners(&mut self, learners: BTreeSet<NodeId>, joining: BTreeSet<NodeId>) {
         self.contacts.learners = learners;
         self.contacts.joining = joining;
-    }
-
-    /// Sets whether all nodes understand reservations, so that this node may ask for them.
-    pub fn set_reserves_names(&mut self, reserves_names: bool) {
-        self.claims.is_enabled = reserves_names;
     }
 
     /// Records that a peer has sent part of its state, which extends the startup timeout.

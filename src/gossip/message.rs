@@ -71,7 +71,7 @@ pub enum Message {
     #[serde(deserialize_with = "only_in_test_builds")]
     GreetingOfNextVersion,
     /// Asks an arbiter to reserve some names, and returns reservations that are no longer needed
-    /// (protocol A16). It needs version 3.
+    /// (protocol A16).
     Reserve { wanted: Vec<Claim>, withdrawn: Vec<Claim> },
     /// The arbiter's response: the inquiries whose names are now reserved, and those that have to
     /// wait.

@@ -202,10 +202,8 @@ impl Inquiry {
 }
 
 /// This node's claims at other arbiters.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Claims {
-    /// False while some node may not understand claims.
-    pub is_enabled: bool,
     by_arbiter: BTreeMap<NodeId, ArbiterQueue>,
     /// True if the round of some inquiry is incomplete. All rounds share the peers' reports.
     wants_reports: bool,
@@ -225,10 +223,6 @@ struct ArbiterQueue {
 }
 
 impl Claims {
-    pub fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, by_arbiter: BTreeMap::new(), wants_reports: false, next_reports_ms: 0 }
-    }
-
     /// Advances the inquiry of a name that looks free in the map.
     pub fn advise(
         &mut self,

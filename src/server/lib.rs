@@ -99,7 +99,7 @@ pub mod internals {
         pub use crate::net::handshake::{Hello, HelloReply};
         pub use crate::net::link::{Link, encode_frame, to_payload};
         pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
-        pub use crate::node::seeds::{SeedQuestion, SeedResponse, ask};
+        pub use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse, ask};
     }
 
     pub mod env {

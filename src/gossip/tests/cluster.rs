@@ -188,7 +188,6 @@ impl TestCluster {
             removed: BTreeSet::new(),
             is_joining,
             is_open_to_clients: !self.starts_slowly,
-            reserves_names: true,
             policy: self.config.policy,
             kept_operations: self.config.kept_operations,
             kept_bytes: 64 << 20,

@@ -19,11 +19,8 @@ use super::tasks;
 use crate::env::Env;
 use crate::feed::Feed;
 use crate::limits::{Budget, MemoryUsed};
-use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::links::Links;
 
-/// The first cluster version at which nodes ask for reservations (protocol A16).
-const RESERVATIONS_SINCE_VERSION: u16 = 3;
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
 /// How long a stopping node waits for its peers to confirm its operations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
@@ -39,8 +36,6 @@ pub struct GossipConfig {
     pub is_joining: bool,
     /// False if clients reach this node only after [`GossipNode::open_to_clients`].
     pub is_open_to_clients: bool,
-    /// The cluster version, until [`GossipNode::set_cluster_version`] changes it.
-    pub cluster_version: u16,
     /// The clock mark is stored in the subdirectory `ap/`.
     pub data_dir: PathBuf,
     /// The random seed for choosing anti-entropy peers and relays.
@@ -68,7 +63,6 @@ impl GossipConfig {
             removed: BTreeSet::new(),
             is_joining: false,
             is_open_to_clients: true,
-            cluster_version: PROTOCOL_VERSION,
             data_dir,
             seed: node,
             env: Env::system(),
@@ -127,7 +121,6 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         removed: config.removed,
         is_joining: config.is_joining,
         is_open_to_clients: config.is_open_to_clients,
-        reserves_names: config.cluster_version >= RESERVATIONS_SINCE_VERSION,
         policy,
         kept_operations: config.kept_operations,
         kept_bytes: config.budget.history(),
@@ -220,11 +213,6 @@ impl GossipNode {
     /// Sets the members without a vote, and those among them that are waiting for one.
     pub fn set_learners(&self, learners: BTreeSet<NodeId>, joining: BTreeSet<NodeId>) {
         self.runtime.step(|core, _, _| core.set_learners(learners, joining));
-    }
-
-    /// Sets the protocol version that all members are known to support (protocol V2).
-    pub fn set_cluster_version(&self, version: u16) {
-        self.runtime.core().set_reserves_names(version >= RESERVATIONS_SINCE_VERSION);
     }
 
     /// Waits until the reachable peers have this node's operations, and stops. Peers treat its

@@ -7,13 +7,10 @@ use serde::{Deserialize, Serialize};
 
 /// The newest protocol version that this release supports. One version number covers everything
 /// that nodes store and send (protocol V1).
-///
-/// Version 2 adds a follower's disk capacity to its heartbeat responses, and the two-phase commit
-/// of a bootstrap. Version 3 adds the reservations of `ap`, the strict batch of `cp`, and the
-/// reports of links.
 pub const PROTOCOL_VERSION: u16 = 3;
-/// The oldest supported version. A cluster keeps its version until an admin raises it.
-const PROTOCOL_VERSION_MIN: u16 = 1;
+/// The oldest supported version, which is that of release 0.5.0. A cluster keeps its version until
+/// an admin raises it.
+pub const PROTOCOL_VERSION_MIN: u16 = 3;
 
 /// This release of the program.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
@@ -107,7 +104,7 @@ pub enum Purpose {
     Probe,
     /// Bootstrap and join requests to a seed, mostly from a node with an empty data directory.
     Bootstrap,
-    /// Requests about a node that a client has sent to another node. Since protocol version 3.
+    /// Requests about a node that a client has sent to another node.
     Relay,
 }
 

@@ -19,8 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord, IdentityStore};
 use super::seeds::{
-    EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey,
-    ask, survey, wrong_cluster_id,
+    EmptyNode, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
 use crate::env::Env;
 use crate::net::links::{DialError, Links, NO_ID};
@@ -127,20 +126,14 @@ impl Round {
 }
 
 impl Newcomer {
-    /// Returns this node's response to another node's poll, in the given protocol version.
-    pub fn respond(&self, version: u16) -> SeedResponse {
-        let disk = self.disk;
-        let seeds = self.config.seeds.clone();
-        let objection = self.objection();
-        if version < PROPOSALS_SINCE_VERSION {
-            return SeedResponse::Empty { disk, seeds, objection };
-        }
+    /// Returns this node's response to another node's poll.
+    pub fn respond(&self) -> SeedResponse {
         let proposal =
             self.identity.current().commitment.or_else(|| self.own_proposal.borrow().clone());
         SeedResponse::Bootstrapping(EmptyNode {
-            disk,
-            seeds,
-            objection,
+            disk: self.disk,
+            seeds: self.config.seeds.clone(),
+            objection: self.objection(),
             expected: self.config.expected_nodes(),
             proposal,
         })
@@ -218,7 +211,7 @@ impl Newcomer {
                 name: self.name.clone(),
                 incarnation,
                 version,
-                response: self.respond(version),
+                response: self.respond(),
             };
             SeedSurvey { nodes: vec![(seed.clone(), reply)], failures: Vec::new() }
         };
@@ -461,11 +454,8 @@ impl Newcomer {
         });
         self.own_proposal.send_replace(Some(proposal.clone()));
 
-        // A node of version 1 cannot commit. It takes part only if its seeds list all initial
-        // members.
         let agrees = |initial_member: &InitialMember| {
-            initial_member.member.version < PROPOSALS_SINCE_VERSION
-                || initial_member.state.proposal.as_ref() == Some(&proposal)
+            initial_member.state.proposal.as_ref() == Some(&proposal)
         };
         if let Some(undecided) =
             initial_members[1..].iter().find(|initial_member| !agrees(initial_member))
@@ -560,6 +550,14 @@ fn is_abandoned(proposal: &BootstrapProposal, initial_members: &[InitialMember])
             initial_members.iter().any(|initial_member| initial_member.member.name == member.name)
         }),
     }
+}
+
+/// Returns the message for a node whose `--cluster-id` is not the id of its seed's cluster.
+fn wrong_cluster_id(wanted: &str, seed: &str) -> String {
+    format!(
+        "--cluster-id is {wanted}, but the seed {seed} is in another cluster: compare the id with \
+         `quorate cluster`"
+    )
 }
 
 fn list_names<'a>(members: impl IntoIterator<Item = &'a ClusterMember>) -> String {

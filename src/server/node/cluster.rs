@@ -532,8 +532,6 @@ impl Follower {
                 self.identity.on_disk(IdentityStore::set_member).await;
             }
             self.links.notify_members_changed();
-            self.gossip
-                .set_cluster_version(self.identity.current().version.max(membership.version()));
             let learners = &BTreeSet::from_iter(members.keys().copied()) - &membership.voters();
             self.gossip.set_learners(learners, membership.joining());
             self.gossip.set_members(members, membership.removed.clone());

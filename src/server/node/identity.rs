@@ -56,8 +56,7 @@ pub struct StoredIdentity {
     /// The only proposal that this node supports while it is in no cluster (protocol T4).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commitment: Option<BootstrapProposal>,
-    /// The node of another cluster that has suspended this cluster of one (protocol T11). Release
-    /// 0.3.0 ignores this field.
+    /// The node of another cluster that has suspended this cluster of one (protocol T11).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dialled_by: Option<ForeignMember>,
 }
@@ -143,7 +142,7 @@ pub enum IdentityError {
         if *version > speaks.max {
             "start a newer release"
         } else {
-            "run `quorate cluster upgrade` with an older release first"
+            "start all servers with release 0.5.0, and run `quorate cluster upgrade` first"
         }
     )]
     AnotherVersion { dir: String, version: u16, speaks: Versions },

@@ -12,10 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::cluster::NodeView;
 use super::flags::{node_name, peer_address};
 use super::identity::ClusterRecord;
-use super::seeds::{
-    JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESPONSE_TIMEOUT, RESTORE, SeedQuestion, SeedResponse,
-    ask, wrong_cluster_id,
-};
+use super::seeds::{JOIN_TIMEOUT, RESPONSE_TIMEOUT, RESTORE, SeedQuestion, SeedResponse, ask};
 use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::metrics::AUDIT;
 use crate::net::link::{Link, from_payload, to_payload};
@@ -76,11 +73,8 @@ impl Seed {
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
         let me = self.view.identity.current();
         let name = node_name(&name)?;
-        if let Some(wanted) = cluster.filter(|wanted| *wanted != me.cluster) {
-            return match version < PROPOSALS_SINCE_VERSION {
-                true => Err(wrong_cluster_id(&wanted, &me.name)),
-                false => Ok(SeedResponse::OtherCluster),
-            };
+        if cluster.is_some_and(|wanted| wanted != me.cluster) {
+            return Ok(SeedResponse::OtherCluster);
         }
         let known = me.member_named(&name);
         if known.is_some_and(|id| me.members[&id].disk == disk) {

@@ -63,10 +63,7 @@ impl Relay {
             return Some(responding.await);
         }
 
-        members.retain(|member| {
-            let is_running_peer = member.state != PeerState::Me && member.responds();
-            is_running_peer && member.version >= Some(RelayedBody::SINCE_VERSION)
-        });
+        members.retain(|member| member.state != PeerState::Me && member.responds());
         let index = members.iter().position(|member| member.id == to)?;
         let clients =
             self.peers.connect(members.into_iter().map(|member| (member.id, member.peer)));

@@ -21,7 +21,7 @@ use super::flags::{default_name, host_name};
 use super::identity::{self, IdentityError, StoredIdentity};
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
-use crate::net::identity::Versions;
+use crate::net::identity::{PROTOCOL_VERSION_MIN, Versions};
 use crate::raft::RaftStartError;
 use crate::raft::storage::backup::{self, BackupError, BackupHead, Survivor};
 use crate::raft::storage::log::durable::DataOwner;
@@ -94,6 +94,8 @@ pub enum RestoreError {
     Unusable { dir: String, source: io::Error },
     #[error("{dir} is in use: stop its server first, or choose another survivor with --from")]
     SurvivorRuns { dir: String },
+    #[error("the cluster of {dir} has version {version}: run this command with release 0.5.0")]
+    SurvivorTooOld { dir: String, version: u16 },
     #[error(
         "cannot restore from {dir} ({reason}): choose another server's directory with --from, or \
          restore a backup"
@@ -310,6 +312,10 @@ async fn read_survivor(
         })?;
     if cluster.is_empty() {
         return Err(unreadable("its server has never been in a cluster".to_owned()));
+    }
+    // The usual advice, to upgrade the cluster, needs the majority that has been lost.
+    if version < PROTOCOL_VERSION_MIN {
+        return Err(RestoreError::SurvivorTooOld { dir: dir(), version });
     }
     identity::check_version(data, version, Versions::default())?;
     let owner = DataOwner { cluster: cluster.clone(), node };

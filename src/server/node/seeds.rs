@@ -19,9 +19,6 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for a DNS lookup. A resolver turns to its second server after five seconds.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
-/// The first protocol version with [`SeedResponse::Bootstrapping`] and
-/// [`SeedResponse::OtherCluster`].
-pub const PROPOSALS_SINCE_VERSION: u16 = 2;
 
 /// Last-resort advice, appended to error messages.
 pub const RESTORE: &str = "If no majority of the servers is left, see `quorate restore --help`";
@@ -41,8 +38,7 @@ pub struct SeedQuestion {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SeedResponse {
-    /// The responding node has an empty disk, too. `objection` is the reason why it may not be in a
-    /// new cluster.
+    /// No supported version sends this variant. It keeps the positions of the others.
     Empty { disk: u64, seeds: Vec<String>, objection: Option<String> },
     /// The requesting node is a member of this cluster.
     Member(ClusterRecord),
@@ -51,7 +47,7 @@ pub enum SeedResponse {
     Leader { address: String, others: Vec<String> },
     /// The requesting node must wait, for this reason.
     Wait(String),
-    /// The responding node has an empty disk. From version 2 on, this replaces `Empty`.
+    /// The responding node has an empty disk, too.
     Bootstrapping(EmptyNode),
     /// The responding node belongs to another cluster than the one in the request.
     OtherCluster,
@@ -71,29 +67,17 @@ pub struct EmptyNode {
 }
 
 impl SeedResponse {
-    /// Returns the state of the responding node if its disk is empty, whichever version it
-    /// supports.
+    /// Returns the state of the responding node if its disk is empty.
     pub fn empty_node(&self) -> Option<EmptyNode> {
-        match self.clone() {
-            Self::Bootstrapping(node) => Some(node),
-            Self::Empty { disk, seeds, objection } => Some(EmptyNode {
-                disk,
-                expected: Some(seeds.len().max(1)),
-                seeds,
-                objection,
-                proposal: None,
-            }),
-            Self::Member(_) | Self::Leader { .. } | Self::Wait(_) | Self::OtherCluster => None,
+        match self {
+            Self::Bootstrapping(node) => Some(node.clone()),
+            Self::Empty { .. }
+            | Self::Member(_)
+            | Self::Leader { .. }
+            | Self::Wait(_)
+            | Self::OtherCluster => None,
         }
     }
-}
-
-/// Returns the message for a node whose `--cluster-id` is not the id of its seed's cluster.
-pub fn wrong_cluster_id(wanted: &str, seed: &str) -> String {
-    format!(
-        "--cluster-id is {wanted}, but the seed {seed} is in another cluster: compare the id with \
-         `quorate cluster`"
-    )
 }
 
 /// A response, with the responding node's details from the handshake.

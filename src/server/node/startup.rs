@@ -228,7 +228,10 @@ impl StartingNode {
             .spawn_blocking(move || store.set_cluster(record))
             .await
             .map_err(stopped_early)??;
-        Ok(())
+
+        // A seed that shares a version with this node may be in a cluster that has not reached it.
+        let version = self.store.current().version;
+        Ok(identity::check_version(&self.config.data, version, self.config.versions)?)
     }
 
     /// Opens the links of a member. Also returns the connections of nodes that use it as a seed.
@@ -308,7 +311,6 @@ impl StartingNode {
         let gossip = GossipConfig {
             removed: identity.removed.clone(),
             is_joining: identity.joining,
-            cluster_version: identity.version,
             budget: self.budget.clone(),
             ..gossip_config(&self.config, identity.node, &self.env, &peers.addresses)
         };
@@ -497,8 +499,8 @@ async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterR
     let responding = me.clone();
     let record = tokio::select! {
         biased;
-        () = newcomers::respond_to_all(questions, move |asker, _| {
-            ready(responding.respond(asker.version))
+        () = newcomers::respond_to_all(questions, move |_, _| {
+            ready(responding.respond())
         }) => pending().await,
         record = me.find_cluster(waiting) => record,
     };
@@ -583,8 +585,6 @@ async fn add_start(
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         let locked = StartsFile::lock(&*disk, &data).map_err(unusable)?;
         let mut file = locked.ok_or_else(|| RaftStartError::InUse { path: data.clone() })?;
-        // Release 0.2.0 kept disk space in this file. It does no harm if it cannot be removed.
-        let _ = disk.remove(&data.join("reserve"));
         let starts = file.add(&*disk, start).map_err(unusable)?;
         Ok((file, starts))
     });

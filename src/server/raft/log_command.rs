@@ -10,8 +10,6 @@ pub const EXPIRE_LEN_MAX: usize = 1_000;
 /// Maximum number of entries that one log command releases. A larger lease takes several log
 /// commands.
 pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
-/// The cluster version that introduces [`LogCommand::StrictBatch`].
-pub const STRICT_SINCE_VERSION: u16 = 3;
 
 /// The content of one log entry. Commands and revocations come from clients. The other log commands
 /// come from the leader, which runs the lease timers.
@@ -52,8 +50,8 @@ pub enum LogCommand {
     },
     /// Like `Command`. Only test builds have it.
     CommandOfNextVersion(NextVersion, Command),
-    /// Applies a batch, but rejects a join without a lease if the member has one. In the older log
-    /// commands, such a join removes the member from its lease.
+    /// Applies a batch, but rejects a join without a lease if the member has one. Old logs have
+    /// such joins in the other log commands, where they remove the member from its lease.
     StrictBatch {
         by: Option<CredentialName>,
         commands: Vec<Command>,
@@ -68,7 +66,7 @@ impl LogCommand {
         by: Option<&CredentialName>,
         version: impl Fn() -> u16,
     ) -> Self {
-        if is_join_without_lease(&command) && version() >= STRICT_SINCE_VERSION {
+        if is_join_without_lease(&command) {
             Self::StrictBatch { by: None, commands: vec![command] }
         } else if let Some(by) = by
             && is_bound(&command)
@@ -82,9 +80,9 @@ impl LogCommand {
     }
 
     /// Returns the log command for a client's batch.
-    pub fn of_batch(commands: Vec<Command>, by: Option<&CredentialName>, version: u16) -> Self {
+    pub fn of_batch(commands: Vec<Command>, by: Option<&CredentialName>) -> Self {
         let by = if commands.iter().any(is_bound) { by.cloned() } else { None };
-        if commands.iter().any(is_join_without_lease) && version >= STRICT_SINCE_VERSION {
+        if commands.iter().any(is_join_without_lease) {
             Self::StrictBatch { by, commands }
         } else if let Some(by) = by {
             Self::BatchBy { by, commands }

@@ -425,7 +425,7 @@ impl Registry for RaftRegistry {
         let at = UnixMillis(self.env.clock.wall_ms());
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
-        let log_command = LogCommand::of_batch(commands, call.by.as_ref(), self.cluster_version());
+        let log_command = LogCommand::of_batch(commands, call.by.as_ref());
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };

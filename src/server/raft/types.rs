@@ -9,8 +9,8 @@ use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed}
 use serde::{Deserialize, Serialize};
 
 pub use crate::cluster::ClusterMember;
-use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
-use crate::raft::log_command::{CommandResult, LogCommand, STRICT_SINCE_VERSION};
+use crate::net::identity::{NextVersion, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::raft::log_command::{CommandResult, LogCommand};
 
 /// Maximum length of an encoded log command. A batch from the largest request body (1 MiB) always
 /// fits.
@@ -28,8 +28,7 @@ const COMMAND: u8 = 0;
 const BATCH: u8 = 1;
 const COMMAND_BY: u8 = 2;
 const BATCH_BY: u8 = 3;
-/// The lowest variant tag that protocol version 1 does not have.
-const AFTER_VERSION_1: u8 = 7;
+const COMMAND_OF_NEXT_VERSION: u8 = 7;
 const STRICT_BATCH: u8 = 8;
 
 /// The version of a log command's encoding, which is stored as the first byte. Other versions are
@@ -84,9 +83,8 @@ impl Proposal {
     /// Returns the minimum cluster version that this log command requires.
     pub fn version(&self) -> u16 {
         match self.0.get(1).copied() {
-            Some(STRICT_BATCH) => STRICT_SINCE_VERSION,
-            Some(AFTER_VERSION_1..) => NextVersion::NUMBER,
-            Some(_) | None => 1,
+            Some(COMMAND_OF_NEXT_VERSION) => NextVersion::NUMBER,
+            Some(_) | None => PROTOCOL_VERSION_MIN,
         }
     }
 

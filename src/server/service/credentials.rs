@@ -207,7 +207,7 @@ fn fingerprint(entries: &[(TokenHash, Principal)]) -> TokenHash {
         let Rights { name, read, write, read_exact, write_exact, read_groups, admin } =
             principal.rights()?;
         let mut prefixes = Vec::from([read, write].map(BTreeSet::from_iter));
-        // Servers of release 0.4.0 must get the same digest for a file that they can read.
+        // Servers of different releases compare their digests, so this encoding is frozen.
         if !read_groups.is_empty() {
             prefixes.push(BTreeSet::from_iter(read_groups));
         }

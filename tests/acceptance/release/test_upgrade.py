@@ -1,4 +1,4 @@
-"""A cluster under load is upgraded node by node, rolled back, upgraded again, and raises its version.
+"""A cluster under load is upgraded node by node, rolled back, upgraded again, and raises its version if it can.
 
 The nodes are in different regions. All clients and agents are those of the previous release.
 """
@@ -54,7 +54,7 @@ class Upgrade(ProgramTest):
         return run(PROGRAM, "cluster", *command, "--endpoints", self.nodes.url(1), check=check)
 
     def status(self, node):
-        # Standard error names the servers of the previous release that are not among the endpoints.
+        # Standard error names the servers that could not be asked.
         return json.loads(self.box.run(PROGRAM, "cluster", "--json", "--endpoints", self.nodes.url(node)).stdout)
 
     def check(self):
@@ -140,8 +140,8 @@ class Upgrade(ProgramTest):
     def test_from_the_previous_release(self):
         self.start_under_load(PREVIOUS)
         self.assertIn("mode: cp", run(PROGRAM, "whereis", "held", "--endpoints", self.endpoints))
-        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "node_unfit.* version above 2")
-        self.raise_version(PREVIOUS, CURRENT, 3)
+        # Both releases have the same protocol version, so there is none to raise.
+        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "has version 3, and no server supports a newer one")
 
         agent = Agent(self, PROGRAM, "upgraded", "cp", self.endpoints)
         agent.register(Name="api", ID="new", Address="10.0.0.9", Port=80)

@@ -1,11 +1,18 @@
-//! `tests/data/golden/` has a data directory and a backup from each release, which every later
-//! release must be able to read. `tests/data/golden/record` creates them.
+//! `tests/data/golden/` has a data directory and a backup from each release, which
+//! `tests/data/golden/record` creates. Every later release must be able to restore the backup.
+//!
+//! The clusters of releases before 0.5.0 have a version that is no longer supported. For those
+//! releases, `upgraded.tar.gz` is the same directory after `quorate cluster upgrade` with 0.5.0,
+//! which still contains the old log entries and the old snapshot.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
+
+const UPGRADED: &str = "upgraded.tar.gz";
 
 fn releases() -> Vec<PathBuf> {
     let golden =
@@ -47,22 +54,55 @@ fn check(release: &Path, fill: impl Fn(&Path)) {
     );
 }
 
+fn unpack(archive: &Path, data: &Path) {
+    fs::create_dir(data).unwrap();
+    let mut tar = Command::new("tar");
+    assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(data).status().unwrap().success());
+}
+
+/// Returns the path and the content of each file below a directory.
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else {
+            found.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    found
+}
+
 #[test]
-fn the_data_directory_of_each_release_is_read() {
+fn v2_the_data_directory_of_each_release_is_read_once_it_has_a_supported_version() {
     for release in releases() {
-        check(&release, |data| {
-            fs::create_dir(data).unwrap();
-            let mut tar = Command::new("tar");
-            assert!(
-                tar.arg("-xzf")
-                    .arg(release.join("data.tar.gz"))
-                    .arg("-C")
-                    .arg(data)
-                    .status()
-                    .unwrap()
-                    .success()
-            );
-        });
+        let upgraded = release.join(UPGRADED);
+        let archive = if upgraded.exists() { upgraded } else { release.join("data.tar.gz") };
+        check(&release, |data| unpack(&archive, data));
+    }
+}
+
+#[test]
+fn v2_the_data_directory_of_an_unsupported_version_is_rejected_unchanged() {
+    let mut unsupported = releases();
+    unsupported.retain(|release| release.join(UPGRADED).exists());
+    assert!(!unsupported.is_empty());
+
+    for release in unsupported {
+        let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
+        let data = nodes.data(0);
+        unpack(&release.join("data.tar.gz"), &data);
+        let before = files(&data);
+
+        nodes.restart(0);
+        assert!(!nodes.wait_ended(0).success());
+        let advice = "release 0.5.0, and run `quorate cluster upgrade` first";
+        assert!(nodes.last_log_line(0).ends_with(advice), "{}", nodes.log(0));
+
+        let [from, to] = [&data, &nodes.data(1)].map(|dir| dir.display().to_string());
+        let error = stderr(&quorate(&["restore", "--from", &from, "--data", &to]));
+        assert!(error.contains("run this command with release 0.5.0"), "{error}");
+        assert!(files(&data) == before, "the directory of {} has changed", release.display());
     }
 }
 

@@ -292,7 +292,7 @@ async fn an_exact_permission_covers_one_key_and_no_prefix() {
 
     let deletion = r#"{"target":"names","prefix":"api"}"#;
     assert_eq!(send(&api, &team, Method::POST, "/v1/cp/delete-prefix", deletion).await.0, 403);
-    // An agent of 0.3.0 takes everything in these two fields for a prefix.
+    // These two fields contain only prefixes.
     let rights = send(&api, &team, Method::GET, "/v1/credential", "").await.1;
     assert_eq!([&rights["read"], &rights["write"]], [&json!(["b/"]), &json!([])]);
 }
@@ -316,6 +316,6 @@ async fn a_permission_for_groups_covers_no_name() {
         assert_eq!(get(path).await.0, 403, "{path}");
     }
     assert_eq!(send(&api, &agent, Method::DELETE, "/v1/groups/web/members/m", "").await.0, 403);
-    // An agent of 0.4.0 would take a prefix in this field for a permission to read names.
+    // A prefix in this field would be a permission to read names.
     assert_eq!(get("credential").await.1["read"], json!([]));
 }

@@ -11,12 +11,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::message::{self, CAPACITY_SINCE_VERSION, RaftResponse};
+use super::message::{self, RaftResponse};
 use super::validate;
 use crate::net::link::Link;
 use crate::net::links::{DIAL_TIMEOUT, Links, Purpose};
 use crate::raft::election::leadership::Contacts;
-use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::types::{TypeConfig, Vote};
 
 /// Maximum number of abandoned requests that still await a response. Beyond that, the connection is
@@ -209,10 +208,6 @@ impl PeerConnection {
     }
 
     fn use_link(&mut self, link: Link) {
-        // The peer may have been downgraded to a release that would never update its last report.
-        if link.version < CAPACITY_SINCE_VERSION {
-            self.contacts.heard_capacity(self.peer, DiskCapacity::UNLIMITED);
-        }
         self.link = Some(std::sync::Mutex::new(link));
         self.outstanding = 0;
     }

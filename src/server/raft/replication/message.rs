@@ -108,12 +108,9 @@ pub enum RaftResponse {
     Alive {
         stall_ms: u64,
     },
-    /// The response to a heartbeat, together with the follower's disk capacity. Since version 2.
+    /// The response to a heartbeat, together with the follower's disk capacity.
     WithCapacity(DiskCapacity, Box<RaftResponse>),
 }
-
-/// The first protocol version that has [`RaftResponse::WithCapacity`].
-pub const CAPACITY_SINCE_VERSION: u16 = 2;
 
 /// The header of an encoded request.
 #[derive(Serialize, Deserialize)]

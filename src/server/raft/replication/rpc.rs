@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use super::inbox::RequestInbox;
 use super::message::{
-    AppendResponse, CAPACITY_SINCE_VERSION, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
-    decode_request, encode_response,
+    AppendResponse, LeaderReport, RaftRequest, RaftResponse, SmallRequest, decode_request,
+    encode_response,
 };
 use super::validate::{LogProgress, check_request, term};
 use crate::net::fault::Direction;
@@ -92,8 +92,7 @@ impl RpcServer {
                 request_count += inbox.merge_into(append);
             }
             let own = self.progress();
-            let reports_capacity = matches!(request, RaftRequest::Heartbeat(..))
-                && link.version >= CAPACITY_SINCE_VERSION;
+            let reports_capacity = matches!(request, RaftRequest::Heartbeat(..));
             let response = match check_request(&request, link.peer, own) {
                 Ok(()) if self.lacks_committed(&request, own) => {
                     return self

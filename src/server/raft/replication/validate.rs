@@ -73,7 +73,7 @@ pub fn check_response(
 
 /// Checks that the entries are consecutive, and that none has a later term than their sender.
 pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), String> {
-    // The request of a deposed 0.3.0 leader may carry the commit index of a newer leader (openraft
+    // The request of a deposed leader must not carry the commit index of a newer leader (openraft
     // #2245). The follower would then treat its own, different entry at that index as committed.
     check_term(append.leader_commit, &append.vote)?;
     let mut last = append.prev_log_id;

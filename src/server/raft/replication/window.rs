@@ -115,8 +115,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Sends whenever the window allows it, to a follower that syncs once for each request, as
-    /// 0.3.0 does. Returns the longest pause and the longest latency after a warm-up, in ms.
+    /// Sends whenever the window allows it, to a follower that syncs once for each request.
+    /// Returns the longest pause and the longest latency after a warm-up, in ms.
     fn run(round_trip_ms: u32, sync_ms: u32) -> (u128, u128) {
         let began = Instant::now();
         let mut window = SendWindow::new(round_trip_ms * MS);

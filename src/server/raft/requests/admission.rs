@@ -9,6 +9,7 @@ use super::forward::NOT_LEADER;
 use crate::limits::{
     BACKLOG_BYTES_MAX, Growth, ProposalPermit, Reservation, TableLimits, TableUsage,
 };
+use crate::net::identity::PROTOCOL_VERSION_MIN;
 use crate::raft::election::leadership::KnownLeader;
 use crate::raft::registry::RaftRegistry;
 use crate::raft::storage::disk_budget::DiskCapacity;
@@ -136,7 +137,7 @@ impl RaftRegistry {
         // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
         let allowed =
             || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
-        if proposal.version() > 1 && proposal.version() > allowed() {
+        if proposal.version() > PROTOCOL_VERSION_MIN && proposal.version() > allowed() {
             let reason =
                 "this command needs a higher cluster version: run `quorate cluster upgrade`";
             return Err(CommandFailure::NotApplied(FailureReason::Internal(reason.to_owned())));

@@ -176,7 +176,7 @@ fn steps_have_their_golden_bytes() {
         .iter()
         .map(|(_, log_command)| Proposal::encode(log_command).unwrap().version())
         .collect::<Vec<_>>();
-    assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, PROTOCOL_VERSION + 1, 3]);
+    assert_eq!(versions, [3, 3, 3, 3, 3, 3, 3, PROTOCOL_VERSION + 1, 3]);
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
     golden.values(
         steps,

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::Env;
 use crate::internals::net::{
-    Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedQuestion,
-    SeedResponse, ask, to_payload,
+    Direction, EmptyNode, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose,
+    SeedQuestion, SeedResponse, ask, to_payload,
 };
 
 /// Binds the links of one incarnation of a node, and waits if the port is still in use.
@@ -51,7 +51,13 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
     links.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
     let mut dials = links.accept(Purpose::Bootstrap);
     let responding = async {
-        let empty = to_payload(&SeedResponse::Empty { disk, seeds: Vec::new(), objection: None });
+        let empty = to_payload(&SeedResponse::Bootstrapping(EmptyNode {
+            disk,
+            seeds: Vec::new(),
+            objection: None,
+            expected: None,
+            proposal: None,
+        }));
         while let Some(mut link) = dials.recv().await {
             let _ = link.reader.recv().await;
             let _ = link.writer.send(&empty).await;

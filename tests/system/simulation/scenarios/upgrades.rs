@@ -1,8 +1,8 @@
-//! Upgrades from the previous protocol version to the current one, and from the current one to the
-//! next, which exists only in test builds. `tests/acceptance/release/` tests the latter with a
-//! release binary.
+//! Upgrades from the current protocol version to the next, which exists only in test builds.
+//! `tests/acceptance/release/` tests the same with a release binary.
 
 use quorate_api::NodeId;
+use quorate_server::Versions;
 use quorate_server::internals::raft::PROTOCOL_VERSION;
 
 use super::nodes::{HttpResponse, Nodes, until};
@@ -33,36 +33,13 @@ async fn roll(nodes: &Nodes, version: u16, names: &mut Vec<String>) {
     }
 }
 
-/// Returns whether `ap` asks an arbiter for a new name, once the nodes have been in contact.
-async fn is_reserved(nodes: &Nodes, number: usize) -> bool {
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-    let path = format!("/v1/ap/names/reserved-{number}");
-    let response = nodes.retry_until_known(1, "PUT", &path, r#"{"owner":"o"}"#).await;
-    response.head.contains("quorate-reserved: true")
-}
-
-/// Returns whether `cp` rejects a join that would remove a member from its lease.
-async fn is_strict(nodes: &Nodes) -> bool {
-    let path = "/v1/cp/groups/web/members/a";
-    nodes.retry_until_known(1, "PUT", path, r#"{"ttl_ms":60000}"#).await;
-    nodes.retry_until_known(1, "PUT", path, "").await.status == 409
-}
-
 async fn upgrade(nodes: &Nodes) -> HttpResponse {
     nodes.change(1, "POST", "/v1/cluster/upgrade?timeout_ms=5000", "").await.unwrap()
 }
 
 #[test]
-fn v2_a_cluster_of_the_previous_release_is_upgraded() {
-    upgrade_roll_back_and_upgrade(PROTOCOL_VERSION - 1, PROTOCOL_VERSION);
-}
-
-#[test]
 fn v2_a_cluster_can_be_rolled_back_until_its_upgrade_is_finalised() {
-    upgrade_roll_back_and_upgrade(PROTOCOL_VERSION, PROTOCOL_VERSION + 1);
-}
-
-fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
+    let [old, new] = [PROTOCOL_VERSION, PROTOCOL_VERSION + 1];
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, move |it| it.versions.max = old);
         let mut names = Vec::new();
@@ -74,8 +51,6 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
         for version in [new, old, new] {
             roll(&nodes, version, &mut names).await;
             assert_eq!(nodes.status(1).await["cluster_version"], old);
-            assert_eq!(is_reserved(&nodes, names.len()).await, old >= 3);
-            assert_eq!(is_strict(&nodes).await, old >= 3);
         }
         let follower = if nodes.leader() == Some(2) { 3 } else { 2 };
         restart(&nodes, follower, old).await;
@@ -86,7 +61,6 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
         restart(&nodes, follower, new).await;
         nodes.wait_ready(follower).await;
         assert_eq!(upgrade(&nodes).await.json()["cluster_version"], new);
-        assert!(is_reserved(&nodes, 0).await && is_strict(&nodes).await);
 
         roll(&nodes, new, &mut names).await;
         for (id, path) in (1..=3).cycle().zip(&names) {
@@ -104,14 +78,42 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
 
 #[test]
 fn v2_a_new_cluster_has_the_highest_version_that_all_initial_members_support() {
-    for (third, expected) in [(1, 1), (2, 2), (3, 3)] {
+    let next = PROTOCOL_VERSION + 1;
+    for third in [PROTOCOL_VERSION, next] {
         simulated(async |simulation, test| {
             let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
-            (1..=3).for_each(|id| {
-                nodes.start_with(id, |config| config.versions.max = if id == 3 { third } else { 3 })
-            });
+            for (id, version) in [(1, next), (2, next), (3, third)] {
+                nodes.start_with(id, |config| config.versions.max = version);
+            }
             nodes.wait_ready(3).await;
-            assert_eq!(nodes.status(3).await["cluster_version"], expected);
+            assert_eq!(nodes.status(3).await["cluster_version"], third);
         });
     }
+}
+
+#[test]
+fn v2_a_server_that_joins_a_cluster_below_its_versions_exits_with_advice_that_works() {
+    let next = PROTOCOL_VERSION + 1;
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        roll(&nodes, next, &mut Vec::new()).await;
+        let only_next = Versions { min: next, max: next };
+
+        let newcomer = nodes.join();
+        nodes.kill(newcomer);
+        nodes.start_with(newcomer, |config| config.versions = only_next);
+        until("the new program ends", async || !nodes.machine(newcomer).is_alive()).await;
+        assert!(nodes.machine(newcomer).exit_message().contains("run `quorate cluster upgrade`"));
+
+        nodes.start_with(newcomer, |config| config.versions.max = next);
+        nodes.wait_ready(newcomer).await;
+        until("the cluster is upgraded", async || upgrade(&nodes).await.status == 200).await;
+        until("the newcomer knows", async || {
+            nodes.status(newcomer).await["cluster_version"] == next
+        })
+        .await;
+        nodes.nodes[&newcomer].terminate().await;
+        nodes.start_with(newcomer, |config| config.versions = only_next);
+        nodes.wait_ready(newcomer).await;
+    });
 }
