@@ -219,7 +219,7 @@ impl<'a> Call<'a, (), ()> {
     }
 
     /// Checks whether names have changed since the position of an earlier check, with the
-    /// consistency of a query. Servers of 0.2.0 reject the request with `no_such_route`.
+    /// consistency of a query.
     pub fn changed(
         mode: Mode,
         names: &'a NameSelection,
@@ -334,14 +334,14 @@ impl<'a> Call<'a, (), ()> {
 
     /// Returns the mode that the server uses for paths without a mode.
     pub fn default_mode() -> Call<'a, Mode, Cause> {
-        // Servers, also of 0.3.0, reject this limit and name their mode in the response. A valid
-        // request would need a quorum or a permission.
+        // A server rejects this limit, and names its mode in the response. A valid request would
+        // need a quorum or a permission.
         let request = |_: &CallOptions| Ok(PreparedRequest::get("/v1/leases?limit=0".to_owned()));
         Call::new(Resend::Hedged, request, response::mode)
     }
 
     /// Makes the server test whether it can write to `cp` and open new connections to its peers,
-    /// which can take 4 s. Servers of 0.3.0 reject the request with `no_such_route`.
+    /// which can take 4 s.
     pub fn self_check() -> Call<'a, SelfCheckBody, Cause> {
         ask_node(Method::GET, "/v1/cluster/self-check?".to_owned(), NO_BODY)
     }

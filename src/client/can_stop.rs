@@ -55,8 +55,8 @@ struct Responses<'a> {
 /// A remaining voter that has passed its own checks.
 struct ReadyVoter<'a> {
     status: &'a ClusterStatus,
-    /// The peers to which it cannot connect. `None` if its release has no self-check.
-    unreachable: Option<BTreeMap<NodeId, String>>,
+    /// The peers to which it cannot connect.
+    unreachable: BTreeMap<NodeId, String>,
 }
 
 impl Client {
@@ -229,16 +229,7 @@ impl<'a> Responses<'a> {
         for (voter, result) in voters.iter().zip(join_all(checks).await) {
             let NodeStatus { id, name, .. } = voter;
             match result {
-                Ok(checked) => {
-                    if checked.unreachable.is_none() {
-                        verdict.notes.push(format!(
-                            "{name} runs release {}, so it was not tested whether it can write to \
-                             its disk and open new connections",
-                            checked.status.release
-                        ));
-                    }
-                    ready.insert(*id, checked);
-                }
+                Ok(checked) => _ = ready.insert(*id, checked),
                 Err(Cause::Server(FailureReason::Behind { .. })) => verdict.problems.push(format!(
                     "{name} lacks ap writes that the stop could lose: wait, and check the network \
                      between the servers if this does not change"
@@ -267,19 +258,14 @@ impl<'a> Responses<'a> {
             let min_revision = Some(revision.clone());
             reads.push(read_ap(*caller, CallOptions { min_revision, ..self.options.clone() }));
         }
-        let self_check = async {
-            match caller.call(Call::self_check(), &self.options).await {
-                Err(Cause::Rejected { code: Code::NoSuchRoute, .. }) => Ok(None),
-                result => result.map(Some),
-            }
-        };
+        let self_check = caller.call(Call::self_check(), &self.options);
         let ready = caller.call(Call::ready(None), &self.options);
         let (ready, check, _) = try_join3(ready, self_check, try_join_all(reads)).await?;
 
-        if ready.node != voter.id || check.as_ref().is_some_and(|check| check.node != voter.id) {
+        if ready.node != voter.id || check.node != voter.id {
             return Err(Cause::InvalidResponse("different servers respond at this address".into()));
         }
-        Ok(ReadyVoter { status, unreachable: check.map(|check| check.unreachable) })
+        Ok(ReadyVoter { status, unreachable: check.unreachable })
     }
 
     /// Returns a member's route and status, or the reason why it has not responded.
@@ -363,8 +349,7 @@ impl ReadyVoter<'_> {
         let Some(seen) = self.status.member(peer) else {
             return Some(format!("{} does not know server {peer} yet: wait", own.name));
         };
-        let failure = self.unreachable.as_ref().and_then(|unreachable| unreachable.get(&peer));
-        let reason = match seen.rejected.as_ref().or(failure) {
+        let reason = match seen.rejected.as_ref().or(self.unreachable.get(&peer)) {
             Some(reason) => reason,
             // Only a peer that responds directly reports whether it is sure. Two followers may
             // reach each other only through the server that is about to stop.

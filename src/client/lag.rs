@@ -20,7 +20,7 @@ const DRIFT_DIVISOR: u32 = 100;
 /// heartbeats that arrive further apart than they were sent, so the clocks need not agree.
 #[derive(Debug, Default)]
 pub(super) struct LagMeter {
-    /// `None` until the stream has had a heartbeat. Servers of release 0.3.0 send none.
+    /// `None` until the stream has had a heartbeat.
     last: Option<ReceivedHeartbeat>,
     is_behind: bool,
 }

@@ -113,7 +113,7 @@ impl ClusterSurvey<'_> {
         let result = self.limit(asking).await;
         let (header, status) = result.unwrap_or_else(|cause| (None, Err(cause)));
 
-        // Servers of release 0.2.0 name their cluster only in the body.
+        // A server that rejects the request still names its cluster in the header.
         let cluster_id = status.as_ref().ok().map(|status| status.cluster.clone()).or(header);
         if cluster_id.is_some() {
             // An error means that another server has responded earlier.

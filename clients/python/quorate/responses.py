@@ -49,7 +49,7 @@ class KeepAliveResult(NamedTuple):
 
     expires_in: float
     digest: int
-    #: `ap`: the digest of the entries' revisions. Servers of 0.4.0 send none.
+    #: `ap`: the digest of the entries' revisions.
     meta_digest: int | None
     #: The fencing tokens from the request that the lease has permanently lost.
     ended: set[str]

@@ -51,7 +51,7 @@ impl InstanceDetails {
 /// The further registrations of a member that several service ids share.
 ///
 /// The rest of the member's metadata describes the newest registration, with the tags of all of
-/// them. That is what `http_sd` and the agents of 0.3.0 show.
+/// them. That is what `http_sd` shows.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SharedMember {
     /// The tags of the newest registration alone.

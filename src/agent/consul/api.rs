@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_api::{
-    Action, ChangedBody, Code, CredentialBody, NameSelection, Outcome, Query, QueryResult, Reply,
+    Action, ChangedBody, CredentialBody, NameSelection, Outcome, Query, QueryResult, Reply,
 };
-use quorate_client::{AccessToken, Call, CallError, Cause, Client};
+use quorate_client::{AccessToken, Call, CallError, Client};
 
 use super::body::{JsonWriter, SHORT_LEN_MAX, TooLong};
 use super::coalescing::Coalescer;
@@ -166,26 +166,13 @@ impl Registry<'_> {
         Ok(Box::pin(self.client.call(call.with_access_token(self.token))).await?)
     }
 
-    /// Checks whether the names have changed. Returns `None` if the server is too old to support
-    /// this.
+    /// Checks whether the names have changed since the position of an earlier check.
     pub async fn check_changed(
         &self,
         names: &NameSelection,
         since: Option<&str>,
-    ) -> Result<Option<ChangedBody>, ApiError> {
-        let _turn = self.queue.wait(self.token).await?;
-        let call = Call::changed(self.client.mode(), names, since).with_access_token(self.token);
-        match Box::pin(self.client.call(call)).await {
-            Err(error)
-                if matches!(
-                    error.cause(),
-                    Some(Cause::Rejected { code: Code::NoSuchRoute, .. })
-                ) =>
-            {
-                Ok(None)
-            }
-            result => Ok(Some(result?)),
-        }
+    ) -> Result<ChangedBody, ApiError> {
+        self.call(Call::changed(self.client.mode(), names, since)).await
     }
 
     async fn rights(&self) -> Result<CredentialBody, ApiError> {

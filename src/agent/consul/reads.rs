@@ -85,7 +85,7 @@ pub(super) async fn get(
     let found = match blocking {
         Some(blocking) => read.wait(blocking).await?,
         // With the check, a blocking query that follows this list does not have to read it again.
-        None if request.is_for_prefix() => read.once(read.check(None).await?).await?,
+        None if request.is_for_prefix() => read.once(Some(read.check(None).await?)).await?,
         None => read.once(None).await?,
     };
     Ok(with_index(found.response, found.index, !is_stale || api.catalogs.follows_leader()))
@@ -177,7 +177,7 @@ impl KeyRead<'_> {
             sleep_until(limit.min(Instant::now() + CONFIRM_PERIOD)).await;
             let began = Instant::now();
             if self.has_several_pages.load(Ordering::Relaxed)
-                && matches!(timeout_at(limit, self.check(None)).await, Ok(Ok(Some(_))))
+                && matches!(timeout_at(limit, self.check(None)).await, Ok(Ok(_)))
             {
                 *confirmed = began;
             }
@@ -190,23 +190,20 @@ impl KeyRead<'_> {
         baseline: &mut Option<Baseline>,
     ) -> Result<Option<Found>, ApiError> {
         let check = self.check(baseline.as_ref()).await?;
-        if let (Some(baseline), Some(check)) = (baseline, &check)
+        if let Some(baseline) = baseline
             && !check.changed
             && check.scope == baseline.check.scope
             && self.has_same_lock(baseline).await?
         {
-            baseline.check = check.clone();
+            baseline.check = check;
             return Ok(None);
         }
-        self.once(check).await.map(Some)
+        self.once(Some(check)).await.map(Some)
     }
 
-    async fn check(
-        &self,
-        baseline: Option<&Baseline>,
-    ) -> Result<Option<Arc<ChangedBody>>, ApiError> {
+    async fn check(&self, baseline: Option<&Baseline>) -> Result<Arc<ChangedBody>, ApiError> {
         let since = baseline.and_then(|baseline| baseline.check.position.as_deref());
-        Ok(self.registry.check_changed(&self.selection, since).await?.map(Arc::new))
+        Ok(Arc::new(self.registry.check_changed(&self.selection, since).await?))
     }
 
     async fn has_same_lock(&self, baseline: &Baseline) -> Result<bool, ApiError> {

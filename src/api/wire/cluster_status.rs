@@ -16,7 +16,7 @@ pub struct ClusterStatus {
     /// The node id of the responding server.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub node: NodeId,
-    /// The release that the responding server runs, such as `0.2.0`.
+    /// The release that the responding server runs, such as `0.5.0`.
     pub release: String,
     /// The protocol version whose formats the servers may write. 0 while this server's log contains
     /// no membership.
@@ -27,7 +27,7 @@ pub struct ClusterStatus {
     /// True if this server can reach a majority of the voters, directly or through the leader.
     pub quorum: bool,
     /// The number of additional voters that can fail without `cp` losing its quorum, as this server
-    /// sees them. Release 0.2.0 does not report it.
+    /// sees them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_tolerance: Option<u64>,
     /// The reason why this server serves neither mode. Present only if it may be a stray cluster of
@@ -52,14 +52,13 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// The peer connections that this server has rejected since it started.
     pub rejected: RejectedStatus,
-    /// The settings that should be the same on all servers. Release 0.3.0 does not report them.
+    /// The settings that should be the same on all servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<ServerSettings>,
-    /// The lowest limit that this server knows for each registry. Release 0.3.0 does not report
-    /// them.
+    /// The lowest limit that this server knows for each registry.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub table_limits: Vec<TableLimit>,
-    /// The links between running servers that do not work. Release 0.4.0 does not report them.
+    /// The links between running servers that do not work.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub broken_links: Vec<BrokenLink>,
     /// The flags, such as `credentials`, whose files this server could not use at its last reload.
@@ -276,11 +275,6 @@ pub struct RelayedBody {
     pub revision: Option<String>,
     /// The response body, as text.
     pub body: String,
-}
-
-impl RelayedBody {
-    /// The first protocol version whose servers relay requests.
-    pub const SINCE_VERSION: u16 = 3;
 }
 
 /// Returns the quorum size for the given number of voters.

@@ -1,8 +1,8 @@
 //! `quorate unregister --prefix` and `quorate leave --prefix`.
 
 use clap::Args;
-use quorate_api::{Code, DeletePrefixBody, PrefixTarget};
-use quorate_client::{Call, Cause, Client, Error};
+use quorate_api::{DeletePrefixBody, PrefixTarget};
+use quorate_client::{Call, Client, Error};
 use serde::Serialize;
 use serde_json::json;
 
@@ -106,10 +106,7 @@ fn report_failure(error: Error, totals: &Totals, target: PrefixTarget) -> Exit {
         Error::Unknown(causes) if totals.dry_run => Error::NoResponse(causes),
         other => other,
     };
-    let (mut text, exit) = connect::explain(&error, "");
-    if let Some(Cause::Rejected { code: Code::NoSuchRoute, .. }) = error.cause() {
-        text += "\nthis server cannot delete by prefix: upgrade it";
-    }
+    let (text, exit) = connect::explain(&error, "");
     if totals.dry_run || totals.count == 0 {
         eprintln!("quorate: {text}");
         return exit;

@@ -12,7 +12,7 @@ pub(crate) struct Difference {
     pub is_harmful: bool,
 }
 
-/// Compares the servers. Servers of release 0.3.0 report only their budgets.
+/// Compares the servers.
 pub(crate) fn find(statuses: &[ClusterStatus]) -> Vec<Difference> {
     let modes =
         compare(statuses, |status| Some(status.settings.as_ref()?.default_mode.to_string()));

@@ -35,9 +35,6 @@ export function setAccessToken(token) {
   accessToken = token;
 }
 
-/** Returns why a request failed. Servers up to 0.3.0 say "node" where this page says "server". */
-export const reasonOf = ({ title }) => title?.replace(/\bnode(s?)\b/g, "server$1");
-
 /** Sends a request to one node. The status is 0 if there was no response. */
 export async function call(url, method, path, body, timeout = 1500) {
   const options = { method, signal: AbortSignal.timeout(timeout) };

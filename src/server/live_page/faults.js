@@ -1,6 +1,6 @@
 // Injects faults: cuts and heals links, and kills, pauses and starts nodes.
 
-import { call, reasonOf } from "./api.js";
+import { call } from "./api.js";
 import { redraw, showError } from "./display.js";
 import { controlUrl, formatServers, isCut, isUp, pollCluster, serverIds, servers } from "./cluster.js";
 
@@ -23,7 +23,7 @@ export async function setLinks(shouldCut) {
     }
     const response = await call(server.url, "PUT", "/v1/faults", { peers });
     if (response.ok) changed.set(server, response.body.peers);
-    else showError(`Server ${server.id} has not confirmed the change. ${reasonOf(response.body)}`);
+    else showError(`Server ${server.id} has not confirmed the change. ${response.body.title}`);
   };
   await Promise.all([...servers.values()].filter((server) => server.faults && isUp(server)).map(updateServer));
   // Update all servers together, so that a half-applied partition is never drawn.

@@ -2,7 +2,6 @@
 
 import { byId, html, setChildren } from "../../web/dom.js";
 import { plural } from "../../web/format.js";
-import { reasonOf } from "./api.js";
 import {
   reachableServers,
   canCut,
@@ -48,8 +47,8 @@ function describeResponse(contender, mode) {
   if (mode === "ap" && (contender.isLoser || contender.lost)) return ["✗", owner, describeLoss(contender)];
   if (response.ok) return ["✓", asked, "granted"];
   const { outcome, current } = response.body;
-  if (outcome === "unknown") return ["?", asked, `outcome unknown, it may have been applied. ${reasonOf(response.body)}`];
-  const reason = current ? [ownerTag(current.owner), " already owned it."] : reasonOf(response.body);
+  if (outcome === "unknown") return ["?", asked, `outcome unknown, it may have been applied. ${response.body.title}`];
+  const reason = current ? [ownerTag(current.owner), " already owned it."] : response.body.title;
   return ["✗", asked, "rejected, not applied. ", reason];
 }
 

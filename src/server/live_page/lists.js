@@ -2,7 +2,7 @@
 
 import { byId, html, setChildren } from "../../web/dom.js";
 import { formatSeconds } from "../../web/format.js";
-import { call, reasonOf } from "./api.js";
+import { call } from "./api.js";
 import { reachableServers, isSure } from "./cluster.js";
 import { formatNumber } from "./server_table.js";
 
@@ -74,7 +74,7 @@ function drawEntries(server, found, body) {
   const first = (listView.pages.length - 1) * PAGE_LEN + 1;
   const range = `${formatNumber(first)} to ${formatNumber(first + found.length - 1)}${total && !listView.prefix ? ` of ${formatNumber(total)}` : ""}`;
   const source = `Server ${server.id}${listView.mode === "ap" && !isSure(server) ? ", which is unsure" : ""}`;
-  byId("count").textContent = `${source}: ${reasonOf(body) ?? (found.length ? range : "no entries")}`;
+  byId("count").textContent = `${source}: ${body.title ?? (found.length ? range : "no entries")}`;
   byId("next-page").disabled = !next;
   byId("next-page").dataset.after = next ?? "";
   byId("previous-page").disabled = listView.pages.length < 2;

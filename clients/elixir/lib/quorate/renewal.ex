@@ -67,7 +67,7 @@ defmodule Quorate.Renewal do
 
   defp renewed?(_), do: false
 
-  # Servers send no `meta_digest` in `cp`, or if they run 0.4.0.
+  # Servers send no `meta_digest` in `cp`.
   defp outdated?({entry, %{"meta_digest" => shown}}),
     do: entry.token != nil and shown != entry.meta_digest
 

@@ -147,7 +147,7 @@ fn every_id_of_a_member_is_an_instance_with_or_without_a_port() {
         until("there is one record", || {
             agent.records("web.service.quorate", RecordType::SRV) == [&*record]
         });
-        // An agent of 0.3.0 reads only these fields.
+        // A reader that does not know about shared members sees only these fields.
         let meta = &get(&format!("cp/groups/web/members/10.0.0.1:{port}"))["meta"];
         assert_eq!(
             json!([meta["tags"], meta["consul-registration"]["id"]]),
