@@ -88,14 +88,9 @@ defmodule SemaphoreTest do
   end
 
   test "a greater limit waits for the name of a holder with a limit of 1", %{name: name} do
-    {client, _} = key = {client(:cp), name}
+    key = {client(:cp), name}
     :yes = Quorate.register_name(key, self())
     :ok = Quorate.set_meta(key, %{limit: 1})
-    assert Semaphore.run(key, 2, & &1, timeout: 0) == {:error, :timeout}
-
-    # A holder of 0.3.0 records its limit only in its membership.
-    :ok = Quorate.set_meta(key, %{})
-    Quorate.join({client, name <> "/waiters"}, meta: %{limit: 1})
     assert Semaphore.run(key, 2, & &1, timeout: 0) == {:error, :timeout}
   end
 

@@ -18,8 +18,7 @@ defmodule ShardsDecisionsTest do
   test "only ready workers count, unless none is ready" do
     assert shares(starting: 5, ready: 5, failing: 5, ready: 5) == [:keep, 3, :keep, 2]
     assert shares(stopping: 5, starting: 5, failing: 5, standby: 5) == [:keep, 2, 2, 1]
-    old = [%{"shards" => 4, "leaving" => true}, %{"shards" => 4}]
-    assert shares(old ++ [ready: 4]) == [:keep, 2, 2]
+    assert shares([%{"shards" => 8}, {:ready, 4}]) == [:keep, 4]
     assert Plan.new(members(ready: 4), "missing", 8).share == :keep
   end
 
@@ -30,11 +29,10 @@ defmodule ShardsDecisionsTest do
     assert shares(failing: 2, failing: 3) == [2, 0]
   end
 
-  test "a claim or a member of 0.3.0 conflicts if it has another count" do
+  test "a claim conflicts if it has another count" do
     conflict = &Plan.new(&1, "me", 4).conflict
     claim = &[%{name: "pool/shards/7", token: 1, meta: &1}]
     assert conflict.(claim.(%{"shards" => 8}))
-    assert conflict.(members([%{"shards" => 8, "leaving" => true}]))
     refute conflict.(claim.(%{}) ++ claim.(%{"shards" => 4}) ++ members(ready: 8))
   end
 

@@ -150,7 +150,7 @@ defmodule ShardsTest do
     {config, _, group} = Quorate.split({client, name <> "/workers"})
     path = Quorate.Entry.path({:member, group, member, nil}) <> "?"
     {:ok, 200, %{"lease" => lease}} = Quorate.Client.call(config, "GET", path)
-    delayed = %{lease: lease, meta: %{shards: 1, state: "starting", leaving: true}}
+    delayed = %{lease: lease, meta: %{shards: 1, state: "starting"}}
     {:ok, 200, _} = Quorate.Client.call(config, "PUT", path, delayed)
     await_states(pool, ["ready"])
   end

@@ -243,8 +243,8 @@ class _Waiter:
         earlier = [entry for entry in entries if entry.group and int(entry.token) < int(own.token)]
         smallest = min([limit, *map(_limit, earlier)])
 
-        # A holder with a limit of 1 has the name too. In 0.3.0, it did not mark the name.
-        if lock and smallest > 1 and lock.meta.get("limit") != 1:
+        # A holder with a limit of 1 has the name too, and marks it.
+        if lock and limit > 1 and lock.meta.get("limit") != 1:
             raise Incompatible("name_taken", _used_as_lock(lock))
         if len(earlier) >= limit:
             return "all permits are taken"

@@ -26,7 +26,7 @@ class Decision(NamedTuple):
     share: int | None = None
     #: The member whose different number of shards makes this worker stand by.
     standby_for: Entry | None = None
-    #: A claim, or a member of 0.3.0, with another number of shards. No handler may start.
+    #: A claim with another number of shards. No handler may start.
     conflict: Entry | None = None
 
 
@@ -55,14 +55,11 @@ def decide(entries: list[Entry], member: str, count: int) -> Decision:
 
 
 def member_meta(count: int, state: str) -> Meta:
-    """Returns a worker's metadata. Clients of 0.3.0 understand only `leaving`."""
-    meta = {"shards": count, "state": state}
-    return meta if state == "ready" else {**meta, "leaving": True}
+    return {"shards": count, "state": state}
 
 
 def _state(member: Entry) -> str:
-    default = "stopping" if member.meta.get("leaving") is True else "ready"
-    return str(member.meta.get("state", default))
+    return str(member.meta.get("state"))
 
 
 def _is_staying_worker(member: Entry) -> bool:
@@ -70,7 +67,7 @@ def _is_staying_worker(member: Entry) -> bool:
 
 
 def _conflicts(entry: Entry, count: int) -> bool:
-    return entry.meta.get("shards", count) != count and "state" not in entry.meta
+    return bool(entry.name) and entry.meta.get("shards", count) != count
 
 
 class Failures:

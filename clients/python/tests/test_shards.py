@@ -54,7 +54,7 @@ class ShardsTest(ClusterTest):
         self.wait_for("aa")
         self.member("a", "ready")
         self.start("b", 2, ready_after=600)
-        self.assertIs(self.member("b", "starting").meta["leaving"], True)
+        self.member("b", "starting")
         self.assertEqual([shard.sleep(0.1) for shard in self.started], [True, True])
         ready.stop()
         self.wait_for("bb")
@@ -77,7 +77,7 @@ class ShardsTest(ClusterTest):
     def test_a_worker_corrects_metadata_that_a_delayed_write_has_restored(self):
         self.start("a", 1)
         entry = self.member("a", "ready")
-        body = {"lease": entry.lease, "meta": {"shards": 1, "state": "starting", "leaving": True}}
+        body = {"lease": entry.lease, "meta": {"shards": 1, "state": "starting"}}
         self.client().call(Request("PUT", entry_path(entry), body), bool)
         self.member("a", "ready")
 

@@ -31,17 +31,15 @@ class DecisionTest(unittest.TestCase):
         ]:
             self.assertEqual(shares(*[member_meta(*one) for one in members]), expected, members)
 
-    def test_a_member_without_a_state_is_ready_unless_it_is_leaving(self):
-        metas = [{"shards": 4, "leaving": True}, {"shards": 4}, member_meta(4, "starting")]
-        self.assertEqual(shares(*metas), [None, 4, None])
+    def test_a_member_without_a_state_is_ignored(self):
+        self.assertEqual(shares({"shards": 9}, member_meta(4, "starting")), [None, 4])
 
     def test_a_missing_member_keeps_its_shards(self):
         self.assertIsNone(decide([entry(member_meta(9, "ready"), member="b")], "a", 4).share)
 
-    def test_only_another_number_without_a_state_conflicts(self):
+    def test_only_a_claim_for_another_number_conflicts(self):
         for other, conflicts in [
             (entry({"shards": 9}, name="0"), True),
-            (entry({"shards": 9, "leaving": True}, member="b"), True),
             (entry({"shards": 4}, name="0"), False),
             (entry({}, name="0"), False),
             (entry(member_meta(9, "standby"), member="b"), False),

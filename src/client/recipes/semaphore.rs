@@ -237,19 +237,19 @@ impl Semaphore {
     ) -> Result<Option<WaitReason>, RecipeError> {
         let limits = ahead.iter().map(|member| limit_of(member).unwrap_or(1));
         let limit = limits.fold(self.limit, usize::min);
-        if limit > 1
+        if self.limit > 1
             && let Some(name) = name
+            && limit_of(name) != Some(1)
         {
-            // The name of a holder with a limit of 1 can outlast its place in the queue.
-            if limit_of(name) == Some(1) {
-                return Ok(Some(WaitReason::SmallerLimit { limit: 1 }));
-            }
             let owner = name.holder_text().to_owned();
             return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
         }
+
         Ok(match ahead.len() {
             ahead if ahead >= self.limit => Some(WaitReason::Queued { ahead }),
             ahead if ahead >= limit => Some(WaitReason::SmallerLimit { limit }),
+            // The name of a holder with a limit of 1 can outlast its place in the queue.
+            _ if self.limit > 1 && name.is_some() => Some(WaitReason::SmallerLimit { limit: 1 }),
             _ => None,
         })
     }

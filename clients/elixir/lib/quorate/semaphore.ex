@@ -259,7 +259,7 @@ defmodule Quorate.Semaphore do
 
     cond do
       # A holder with a limit of 1 may release the name after its membership.
-      lock != nil and smallest > 1 and lock.meta["limit"] !== 1 ->
+      lock != nil and permit.limit > 1 and lock.meta["limit"] !== 1 ->
         {:refused, locked(permit, lock.owner)}
 
       length(earlier) >= permit.limit ->

@@ -63,8 +63,7 @@ impl PoolWorker<'_> {
         };
         let mut result: Result<(), RecipeError> = work.await;
 
-        // A stopping worker has no share, so the others take each shard as soon as it is free. It
-        // stays a member meanwhile, which keeps out workers of 0.3.0 with another number of shards.
+        // A stopping worker has no share, so the others take each shard as soon as it is free.
         claims.iter().for_each(Claim::stop);
         if let Some(membership) = &membership {
             membership.set_meta(PoolMeta::encode(pool.count, Some(WorkerState::Stopping)))?;

@@ -21,36 +21,28 @@ pub(super) enum WorkerState {
     Stopping,
 }
 
-/// The metadata of a worker or a claim. Release 0.3.0 writes no state, and nothing in a claim.
+/// The metadata of a worker, or of a claim, which has no state.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PoolMeta {
     shards: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<WorkerState>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    leaving: bool,
 }
 
 impl PoolMeta {
     /// Returns the metadata of a worker in this state, or of a claim for `None`.
     pub fn encode(count: usize, state: Option<WorkerState>) -> Meta {
-        let leaving = state.is_some_and(|state| state != WorkerState::Ready);
-        Meta::encode(&Self { shards: Some(count), state, leaving }).expect("it is a small object")
+        Meta::encode(&Self { shards: Some(count), state }).expect("it is a small object")
     }
 
     fn of(entry: &Entry) -> Self {
         entry.meta.decode().unwrap_or_default()
     }
 
+    /// Returns a member's state. A member without one is ignored, like a worker that is stopping.
     fn state(self) -> WorkerState {
-        self.state.unwrap_or(if self.leaving { WorkerState::Stopping } else { WorkerState::Ready })
-    }
-
-    /// Returns whether this is a claim for another number of shards, or a worker of 0.3.0 that may
-    /// have such claims.
-    fn conflicts_with(self, count: usize) -> bool {
-        self.state.is_none() && self.shards.is_some_and(|shards| shards != count)
+        self.state.unwrap_or(WorkerState::Stopping)
     }
 }
 
@@ -88,7 +80,9 @@ impl PoolView {
             let index = name.as_str().strip_prefix(&pool.prefix)?.parse().ok()?;
             Some((index, entry.token))
         });
-        let conflict = entries.iter().find(|entry| PoolMeta::of(entry).conflicts_with(pool.count));
+        let mut claims = entries.iter().filter(|entry| matches!(entry.holder, Holder::Owner(..)));
+        let conflict =
+            claims.find(|claim| PoolMeta::of(claim).shards.is_some_and(|it| it != pool.count));
         Self {
             assignment: position.map_or(Assignment::Keep, |own| assign(&workers, own, pool.count)),
             listed_as: position.map(|own| workers[own].state()),
@@ -151,18 +145,5 @@ mod tests {
         assert_eq!(assignments([(9, Standby), (7, Ready)]), [StandBy(7), Share(7)]);
         assert_eq!(assignments([(9, Failing), (7, Standby)]), [StandBy(7), Share(7)]);
         assert_eq!(assignments([(9, Ready), (7, Ready)]), [Share(9), StandBy(9)]);
-    }
-
-    #[test]
-    fn workers_of_the_previous_release_are_understood_in_both_directions() {
-        let parse = |text| serde_json::from_str::<PoolMeta>(text).unwrap();
-        assert_eq!(parse(r#"{"shards":7}"#).state(), Ready);
-        assert_eq!(parse(r#"{"shards":7,"leaving":true}"#).state(), Stopping);
-        assert!(parse(r#"{"shards":7,"leaving":true}"#).conflicts_with(9));
-        assert!(!parse("{}").conflicts_with(9));
-        assert_eq!(
-            PoolMeta::encode(7, Some(Starting)).as_str(),
-            r#"{"shards":7,"state":"starting","leaving":true}"#
-        );
     }
 }

@@ -22,9 +22,17 @@ const HANGS: Settings = Settings { behaviour: Behaviour::Hangs, ..USUAL };
 const MORE_SHARDS: Settings = Settings { count: 24, ..USUAL };
 
 pub fn crash_loop(run: &mut Run) {
+    crash_repeatedly(run, USUAL);
+}
+
+pub fn hasty_crash_loop(run: &mut Run) {
+    crash_repeatedly(run, Settings { behaviour: Behaviour::Hasty, ..USUAL });
+}
+
+fn crash_repeatedly(run: &mut Run, settings: Settings) {
     let healthy = start_pool(run);
     let from = run.offset();
-    let sick = add(run, USUAL);
+    let sick = add(run, settings);
     for _ in 0..5 {
         run.pass(Duration::from_secs(1));
         wait_for_join(run, |run| run.workers[sick].job.signal_group(Signal::KILL));
@@ -75,15 +83,15 @@ pub fn rollback(run: &mut Run) {
     assert_served(run, &[old], 12);
 }
 
-pub fn upgrade(run: &mut Run) {
-    let [old, new @ ..] = [Program::OldPython, Program::Rust, Program::Elixir, Program::Python]
+pub fn mixed_counts(run: &mut Run) {
+    let [last, others @ ..] = [Program::Elixir, Program::Rust, Program::Python]
         .map(|program| wait_for_join(run, |run| run.launch(program, USUAL)));
-    wait_for_shares(run, &[3, 3, 3, 3]);
+    wait_for_shares(run, &[4, 4, 4]);
 
     let resized = wait_for_join(run, |run| run.launch(Program::Python, MORE_SHARDS));
-    retire(run, &new);
-    assert_served(run, &[old], 12);
-    retire(run, &[old]);
+    retire(run, &others);
+    assert_served(run, &[last], 12);
+    retire(run, &[last]);
     assert_served(run, &[resized], 24);
 }
 

@@ -26,7 +26,7 @@ use quorate_client::Mode::{Ap, Cp};
 use self::driver::Row;
 use self::driver::Schedule::{Alone, LargeCluster, Mixed, SharedCluster};
 use self::elections::HolderFault;
-use self::programs::Program::{self, Agent, Asyncio, Cli, Elixir, OldPython, Python, Rust};
+use self::programs::Program::{self, Agent, Asyncio, Cli, Elixir, Python, Rust};
 use self::programs::Role::{
     Crowd, Election, Lister, Member, Owner, Reader, Semaphore, Shards, Updater, Writer,
 };
@@ -66,16 +66,21 @@ fn holders_exclude_each_other_under_faults() {
 #[test]
 #[ignore = "long: four minutes of deploys"]
 fn workers_survive_their_deploys() {
-    let releases = &[OldPython, Rust, Elixir, Python];
     driver::run(vec![
         Row::new(Shards, "a crash loop", LIBRARIES, deploys::crash_loop),
-        Row::new(Shards, "moves in a crash loop are detected", &[OldPython], deploys::crash_loop)
-            .failing_with("healthy workers have given up shards"),
+        Row::new(
+            Shards,
+            "moves in a crash loop are detected",
+            &[Python],
+            deploys::hasty_crash_loop,
+        )
+        .failing_with("healthy workers have given up shards"),
         Row::new(Shards, "failing handlers", LIBRARIES, deploys::failing_handlers),
         Row::new(Shards, "hanging handlers", LIBRARIES, deploys::hanging_handlers),
         Row::new(Shards, "a new count", LIBRARIES, deploys::new_count),
         Row::new(Shards, "a rollback", LIBRARIES, deploys::rollback),
-        Row::new(Shards, "an upgrade", releases, deploys::upgrade).on(Mixed),
+        Row::new(Shards, "a new count in another language", LANGUAGES, deploys::mixed_counts)
+            .on(Mixed),
         Row::new(Semaphore, "a new limit", LIBRARIES_AND_CLI, deploys::new_limit),
     ]);
 }

@@ -89,7 +89,8 @@ async def handle_async(shard):
 
 def own_shards():
     try:
-        client.shards(name, count, worker=worker, ttl=ttl).run(handle)
+        options = {"ready_after": 0} if behaviour == "Hasty" else {}
+        client.shards(name, count, worker=worker, ttl=ttl, **options).run(handle)
     finally:
         if is_careless:
             signal.pause()

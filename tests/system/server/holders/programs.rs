@@ -23,10 +23,6 @@ const RUST_PROGRAM: &str = "holders::holders_exclude_each_other_under_faults";
 static ELIXIR_CLIENT: LazyLock<PathBuf> = LazyLock::new(|| {
     prepare("elixir", r#"cd clients/elixir && MIX_HOME="$0" MIX_BUILD_PATH="$0" mix compile"#)
 });
-/// The client of release 0.3.0. A shallow clone needs `git fetch --unshallow`.
-static OLD_PYTHON_CLIENT: LazyLock<PathBuf> = LazyLock::new(|| {
-    prepare("old-python", r#"git archive b364ec3e:clients/python | tar -x -C "$0""#)
-});
 
 /// A column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +35,6 @@ pub enum Program {
     /// `quorate lock`, `quorate run` or `quorate members`, depending on the role.
     Cli,
     Agent,
-    OldPython,
 }
 
 /// What a program does. It records its [work](super::work) in a shared file.
@@ -80,6 +75,8 @@ pub enum Behaviour {
     Slow,
     /// The injected bug: a Python program never checks whether it still holds anything.
     Careless,
+    /// The injected bug: a Python worker of a pool is ready as soon as it has joined.
+    Hasty,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -108,7 +105,6 @@ impl Program {
             Self::Elixir => "elixir",
             Self::Cli => "cli",
             Self::Agent => "agent",
-            Self::OldPython => "python-0.3",
         }
     }
 
@@ -123,7 +119,7 @@ impl Program {
     ) -> Command {
         let mut command = Command::new(match self {
             Self::Rust => std::env::current_exe().unwrap(),
-            Self::Python | Self::Asyncio | Self::OldPython => "python3".into(),
+            Self::Python | Self::Asyncio => "python3".into(),
             Self::Elixir => "elixir".into(),
             Self::Cli | Self::Agent => "sh".into(),
         });
@@ -131,9 +127,6 @@ impl Program {
             Self::Rust => command.args(["--ignored", "--nocapture", "--exact", RUST_PROGRAM]),
             Self::Python | Self::Asyncio => {
                 command.args(["-B", "program.py"]).env("PYTHONPATH", root().join("clients/python"))
-            }
-            Self::OldPython => {
-                command.args(["-B", "program.py"]).env("PYTHONPATH", &*OLD_PYTHON_CLIENT)
             }
             // Idle schedulers must not spin, because that would delay the other programs.
             Self::Elixir => command

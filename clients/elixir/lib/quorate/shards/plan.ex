@@ -6,7 +6,7 @@ defmodule Quorate.Shards.Plan do
   # - `shown`: the metadata of the worker's own member, or nil while that member is missing.
   # - `share`: how many shards to own, or `:keep` to neither release nor claim any.
   # - `standby`: the member that determines the pool's count, if that count differs.
-  # - `conflict`: an entry that stands for handlers with another count.
+  # - `conflict`: a claim for another count.
   # - `claims`: the fencing token of each registered name.
   defstruct shown: nil, share: :keep, standby: nil, conflict: nil, claims: %{}
 
@@ -22,16 +22,15 @@ defmodule Quorate.Shards.Plan do
 
     plan = %__MODULE__{
       shown: own[:meta],
-      conflict: Enum.find(entries, &conflicts?(&1.meta, count)),
+      conflict: Enum.find(names, &conflicts?(&1.meta, count)),
       claims: Map.new(names, &{&1.name, &1.token})
     }
 
     if own in staying, do: divide(plan, staying, own, count), else: plan
   end
 
-  @doc "Returns a worker's metadata. Clients of 0.3.0 understand only `leaving`."
-  def meta(count, :ready), do: %{"shards" => count, "state" => "ready"}
-  def meta(count, state), do: %{"shards" => count, "state" => "#{state}", "leaving" => true}
+  @doc "Returns a worker's metadata."
+  def meta(count, state), do: %{"shards" => count, "state" => "#{state}"}
 
   defp divide(plan, members, own, count) do
     ready = Enum.filter(members, &(state(&1) == "ready"))
@@ -51,12 +50,8 @@ defmodule Quorate.Shards.Plan do
   defp share(rank, workers, count) when rank < rem(count, workers), do: div(count, workers) + 1
   defp share(_rank, workers, count), do: div(count, workers)
 
-  defp state(%{meta: %{"state" => state}}), do: state
-  defp state(%{meta: %{"leaving" => true}}), do: "stopping"
-  defp state(_member), do: "ready"
+  defp state(member), do: member.meta["state"]
 
-  # A member of 0.3.0 stands in for its claims, which record no count, even while it is stopping.
-  defp conflicts?(%{"state" => _}, _count), do: false
   defp conflicts?(%{"shards" => shards}, count), do: shards != count
   defp conflicts?(_meta, _count), do: false
 end
