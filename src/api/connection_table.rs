@@ -3,6 +3,9 @@
 //! There is one rule: anybody may use free capacity, and when none is left, the holder that uses
 //! the most loses a connection. A holder is a credential or a source address. The caller enforces
 //! the limit: it asks the table for a victim, removes the victim and closes it.
+//!
+//! The same rule applies within a holder that has several addresses, because the machines of a
+//! fleet may share one credential.
 
 use core::net::{IpAddr, Ipv6Addr};
 use std::cmp::Reverse;
@@ -50,10 +53,13 @@ pub struct ConnectionTable<H, V> {
 }
 
 type Rank = (usize, Reverse<ConnectionId>);
+/// The order in which the connections of one address are evicted. The expendable ones are last.
+type EvictionRank = (bool, Rank);
 
 #[derive(Debug)]
 struct Row<H, V> {
     holder: H,
+    source: Option<IpAddr>,
     weight: usize,
     is_expendable: bool,
     since_ms: u64,
@@ -64,12 +70,47 @@ struct Row<H, V> {
 struct Holding {
     weight: usize,
     by_age: BTreeSet<ConnectionId>,
-    by_weight: BTreeSet<(bool, Rank)>,
+    shares: BTreeMap<Option<IpAddr>, SourceShare>,
+    /// The weight and the next victim of each share. The largest share is last.
+    ranking: BTreeSet<(usize, EvictionRank)>,
 }
 
 impl Holding {
     fn rank(&self) -> Option<Rank> {
         Some((self.weight, Reverse(*self.by_age.first()?)))
+    }
+
+    /// Returns the weight of the largest share, and the connection that it loses first.
+    fn largest_share(&self) -> Option<(usize, ConnectionId)> {
+        self.ranking.last().map(|(weight, (_, (_, Reverse(victim))))| (*weight, *victim))
+    }
+
+    /// Changes a share, and keeps the ranking in step with it.
+    fn change_share(&mut self, source: Option<IpAddr>, change: impl FnOnce(&mut SourceShare)) {
+        let share = self.shares.entry(source).or_default();
+        if let Some(rank) = share.rank() {
+            self.ranking.remove(&rank);
+        }
+        change(share);
+        if let Some(rank) = share.rank() {
+            self.ranking.insert(rank);
+        } else {
+            self.shares.remove(&source);
+        }
+        debug_assert_eq!(self.ranking.len(), self.shares.len(), "each share has one rank");
+    }
+}
+
+/// The connections that a holder has from one source address.
+#[derive(Debug, Default)]
+struct SourceShare {
+    weight: usize,
+    by_weight: BTreeSet<EvictionRank>,
+}
+
+impl SourceShare {
+    fn rank(&self) -> Option<(usize, EvictionRank)> {
+        Some((self.weight, *self.by_weight.last()?))
     }
 }
 
@@ -106,9 +147,22 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
 
     /// Adds a connection. `now_ms` is the time of any monotonic clock.
     pub fn insert(&mut self, holder: H, weight: usize, now_ms: u64, value: V) -> ConnectionId {
+        self.insert_from(holder, None, weight, now_ms, value)
+    }
+
+    /// Adds a connection of a holder that may have several addresses.
+    pub fn insert_from(
+        &mut self,
+        holder: H,
+        address: Option<IpAddr>,
+        weight: usize,
+        now_ms: u64,
+        value: V,
+    ) -> ConnectionId {
         let id = ConnectionId(self.next_id);
         self.next_id += 1;
-        self.put(id, Row { holder, weight, is_expendable: false, since_ms: now_ms, value });
+        let source = address.map(source_of);
+        self.put(id, Row { holder, source, weight, is_expendable: false, since_ms: now_ms, value });
         id
     }
 
@@ -124,7 +178,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         }
     }
 
-    /// Sets whether a connection is expendable. A holder loses its expendable connections first.
+    /// Sets whether a connection is expendable. An address loses its expendable ones first.
     pub fn set_expendable(&mut self, id: ConnectionId, is_expendable: bool) {
         if let Some(row) = self.take(id) {
             self.put(id, Row { is_expendable, ..row });
@@ -136,10 +190,10 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         self.rows.get(&id).is_some_and(|row| row.is_expendable)
     }
 
-    /// Returns a connection of the largest holder: an expendable one if there is any, among those
-    /// the heaviest, and among equals the oldest.
+    /// Returns a connection of the largest holder's largest address: an expendable one if there is
+    /// any, among those the heaviest, and among equals the oldest.
     pub fn victim(&self) -> Option<ConnectionId> {
-        self.largest()?.by_weight.last().map(|(_, (_, Reverse(id)))| *id)
+        self.largest()?.largest_share().map(|(_, victim)| victim)
     }
 
     /// Returns the connection to evict for a new connection of a known holder. Returns `None` if
@@ -148,6 +202,28 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     pub fn victim_for(&self, holder: &H, weight: usize) -> Option<ConnectionId> {
         let held = self.holdings.get(holder).map_or(0, |holding| holding.weight);
         if self.largest()?.weight > held + weight { self.victim() } else { None }
+    }
+
+    /// Returns the holder's own connection to evict for a new one from this address. Returns `None`
+    /// if the address would then be the holder's largest.
+    pub fn victim_within(
+        &self,
+        holder: &H,
+        address: Option<IpAddr>,
+        weight: usize,
+    ) -> Option<ConnectionId> {
+        let holding = self.holdings.get(holder)?;
+        let held = holding.shares.get(&address.map(source_of)).map_or(0, |share| share.weight);
+        let (largest, victim) = holding.largest_share()?;
+        (largest > held + weight).then_some(victim)
+    }
+
+    /// Returns whether one address other than this one has more than half of the holder's weight.
+    pub fn is_crowded_out(&self, holder: &H, address: Option<IpAddr>) -> bool {
+        let Some(holding) = self.holdings.get(holder) else { return false };
+        holding.largest_share().is_some_and(|(largest, victim)| {
+            largest > holding.weight / 2 && self.rows[&victim].source != address.map(source_of)
+        })
     }
 
     /// Makes room among connections that have not identified themselves, unless there are none.
@@ -179,7 +255,10 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         self.change_holding(&row.holder, |holding| {
             holding.weight += row.weight;
             holding.by_age.insert(id);
-            holding.by_weight.insert((row.is_expendable, (row.weight, Reverse(id))));
+            holding.change_share(row.source, |share| {
+                share.weight += row.weight;
+                share.by_weight.insert((row.is_expendable, (row.weight, Reverse(id))));
+            });
         });
         self.weight += row.weight;
         self.rows.insert(id, row);
@@ -191,7 +270,10 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         self.change_holding(&row.holder, |holding| {
             holding.weight -= row.weight;
             holding.by_age.remove(&id);
-            holding.by_weight.remove(&(row.is_expendable, (row.weight, Reverse(id))));
+            holding.change_share(row.source, |share| {
+                share.weight -= row.weight;
+                share.by_weight.remove(&(row.is_expendable, (row.weight, Reverse(id))));
+            });
         });
         Some(row)
     }
@@ -251,6 +333,29 @@ mod tests {
             table.set_weight(victim, 7);
         }
         assert_eq!((table.len(), table.weight(), table.holders().count()), (0, 0, 0));
+    }
+
+    #[test]
+    fn the_largest_address_of_a_holder_loses_connections_until_the_shares_are_equal() {
+        let [old, greedy, new] = [1, 2, 3].map(|host| Some(IpAddr::from([10, 0, 0, host])));
+        let mut table = ConnectionTable::default();
+        for address in [old, greedy, greedy, greedy, greedy] {
+            table.insert_from('a', address, 1, 0, ());
+        }
+        table.set_expendable(ConnectionId(0), true);
+        assert_eq!(table.victim_for(&'b', 1), Some(ConnectionId(1)));
+        assert_eq!(table.victim_within(&'a', greedy, 1), None);
+        assert!(table.is_crowded_out(&'a', new) && !table.is_crowded_out(&'a', greedy));
+
+        for victim in [1, 2].map(ConnectionId) {
+            assert_eq!(table.victim_within(&'a', new, 1), Some(victim));
+            table.remove(victim);
+            table.insert_from('a', new, 1, 0, ());
+        }
+        for address in [old, greedy, new] {
+            assert_eq!(table.victim_within(&'a', address, 1), None);
+            assert!(!table.is_crowded_out(&'a', address));
+        }
     }
 
     #[test]

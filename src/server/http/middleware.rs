@@ -17,7 +17,7 @@ use super::request_error::RequestError;
 use super::response::{close_after, is_command};
 use super::unread_body::UnreadBody;
 use super::{auth, origins};
-use crate::limits::{Permit, Resource, WorkClass};
+use crate::limits::{ConnectionTicket, Permit, Resource, Tenant, WorkClass};
 use crate::service::Principal;
 
 const MODE: HeaderName = HeaderName::from_static(header::MODE);
@@ -126,12 +126,7 @@ impl Endpoint {
         }
 
         let permit = Permit::new(&self.context.limits, caller.usage());
-        let taken = match from.is_none_or(|from| from.ticket.admit(&tenant)) {
-            true => take_or_reject(&permit, Resource::Requests, 1),
-            false => Err(RequestError::overloaded(
-                "this server has reached its connection limit; the request was not processed",
-            )),
-        };
+        let taken = take_request(&permit, from.map(|from| &from.ticket), &tenant);
         if let Err(error) = taken
             && !is_unlimited(&self.template)
         {
@@ -194,6 +189,31 @@ impl Endpoint {
             Body::from(permit.attach(bytes.expect("the body is in memory")))
         })
     }
+}
+
+/// Attributes the connection to a tenant, and charges one request to it (protocol M5).
+fn take_request(
+    permit: &Permit,
+    ticket: Option<&ConnectionTicket>,
+    tenant: &Tenant,
+) -> Result<(), RequestError> {
+    if ticket.is_some_and(|ticket| !ticket.admit(tenant)) {
+        return Err(RequestError::overloaded(
+            "this server has reached its connection limit; the request was not processed",
+        ));
+    }
+    take_or_reject(permit, Resource::Requests, 1)?;
+
+    // A request cannot be evicted, so one machine must leave some for the others that share its
+    // credential. Each request needs a connection, so the table of connections names that machine.
+    if permit.is_share_nearly_used(Resource::Requests)
+        && ticket.is_some_and(|ticket| ticket.is_from_largest_address(tenant))
+    {
+        return Err(RequestError::overloaded(
+            "this address has too many requests in progress; the request was not processed",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether a path is exempt from the limits on requests and connections, so that health

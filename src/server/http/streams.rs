@@ -43,7 +43,7 @@ impl Streams {
         kind: StreamKind,
         caller: &Principal,
     ) -> Result<StreamPermit, RequestError> {
-        let ticket = self.connections.open_stream(&caller.tenant(), self.max);
+        let ticket = self.connections.open_stream(&caller.tenant(), caller.address(), self.max);
         let ticket = ticket.ok_or_else(|| {
             RequestError::overloaded(
                 "this server has reached its limit of open streams; open fewer watches, or raise \

@@ -65,15 +65,28 @@ impl Tables {
         self.admitted.weight() > self.limits.bytes / 8 * 7
     }
 
-    /// Returns whether more buffers for a tenant would soon evict its own connections. A rejection
-    /// is better then, because the transfers that have begun can finish.
-    fn would_evict_itself(&self, tenant: &Tenant) -> bool {
-        self.is_nearly_full() && self.admitted.victim_for(tenant, 0).is_none()
+    /// Returns whether more buffers for a client would soon evict its own connections, or those of
+    /// its equals. A rejection is better then, because the transfers that have begun can finish.
+    fn would_evict_itself(&self, tenant: &Tenant, address: Option<IpAddr>) -> bool {
+        self.is_nearly_full()
+            && self.admitted.victim_for(tenant, 0).is_none()
+            && !self.admitted.is_crowded_out(tenant, address)
     }
 
     fn table_of(&mut self, place: &Place) -> &mut TenantTable {
         if place.tenant.is_some() { &mut self.admitted } else { &mut self.unauthenticated }
     }
+}
+
+/// Returns the connection to evict for a client: one of a larger tenant, or else one of a larger
+/// address of its own tenant.
+fn victim_for(
+    table: &TenantTable,
+    tenant: &Tenant,
+    address: Option<IpAddr>,
+    weight: usize,
+) -> Option<ConnectionId> {
+    table.victim_for(tenant, weight).or_else(|| table.victim_within(tenant, address, weight))
 }
 
 impl OpenConnections {
@@ -127,23 +140,28 @@ impl OpenConnections {
         let id = tables.unauthenticated.insert(source, CONNECTION_BYTES, now_ms, evicted.clone());
         self.enforce_bytes(&mut tables);
         let place = Mutex::new(Place { id, tenant: None, bytes: CONNECTION_BYTES });
-        Ok(ConnectionTicket { all: self.clone(), place, evicted })
+        Ok(ConnectionTicket { all: self.clone(), address: from, place, evicted })
     }
 
     /// Adds one of at most `max` streams. Returns `None` if the client has used up its share.
-    pub fn open_stream(self: &Arc<Self>, tenant: &Tenant, max: usize) -> Option<StreamTicket> {
+    pub fn open_stream(
+        self: &Arc<Self>,
+        tenant: &Tenant,
+        address: Option<IpAddr>,
+        max: usize,
+    ) -> Option<StreamTicket> {
         let mut tables = self.tables();
-        if tables.would_evict_itself(tenant) {
+        if tables.would_evict_itself(tenant, address) {
             return None;
         }
         if tables.streams.len() >= max {
-            let victim = tables.streams.victim_for(tenant, 1)?;
+            let victim = victim_for(&tables.streams, tenant, address, 1)?;
             tables.streams.remove(victim)?.notify_one();
             self.meter.connections_evicted.inc();
         }
 
         let evicted = Arc::new(Notify::new());
-        let id = tables.streams.insert(tenant.clone(), 1, 0, evicted.clone());
+        let id = tables.streams.insert_from(tenant.clone(), address, 1, 0, evicted.clone());
         Some(StreamTicket { all: self.clone(), id, evicted })
     }
 
@@ -244,6 +262,7 @@ impl OpenConnections {
 /// A permit for one open connection. Its owner must drop it as soon as it is evicted.
 pub struct ConnectionTicket {
     all: Arc<OpenConnections>,
+    address: Option<IpAddr>,
     /// Only the connection's task takes this lock, so further requests contend for nothing.
     place: Mutex<Place>,
     evicted: Arc<Notify>,
@@ -267,7 +286,8 @@ impl ConnectionTicket {
 
         let mut tables = self.all.tables();
         if place.tenant.is_none() && tables.admitted.len() >= tables.limits.admitted {
-            let Some(victim) = tables.admitted.victim_for(tenant, place.bytes) else {
+            let Some(victim) = victim_for(&tables.admitted, tenant, self.address, place.bytes)
+            else {
                 self.all.meter.connections_rejected.inc();
                 return false;
             };
@@ -276,11 +296,17 @@ impl ConnectionTicket {
 
         // Another thread may have evicted this connection a moment ago.
         let Some(evicted) = tables.table_of(&place).remove(place.id) else { return false };
-        place.id = tables.admitted.insert(tenant.clone(), place.bytes, 0, evicted);
+        place.id =
+            tables.admitted.insert_from(tenant.clone(), self.address, place.bytes, 0, evicted);
         place.tenant = Some(tenant.clone());
         self.all.enforce_bytes(&mut tables);
         self.all.room.notify_one();
         true
+    }
+
+    /// Returns whether no address of a tenant holds more connections than this one, by their bytes.
+    pub fn is_from_largest_address(&self, tenant: &Tenant) -> bool {
+        self.all.tables().admitted.victim_within(tenant, self.address, 0).is_none()
     }
 
     pub fn is_admitted(&self) -> bool {
@@ -288,7 +314,7 @@ impl ConnectionTicket {
     }
 
     /// Sets the bytes that the connection holds beyond those of an idle one. That may evict any
-    /// connection, including this one. A tenant loses its stalled streams first, because a stream
+    /// connection, including this one. An address loses its stalled streams first, because a stream
     /// can resume, while a command would be left with an unknown outcome.
     pub fn set_buffered(&self, bytes: usize, is_stalled_stream: bool) {
         let mut place = self.place();
@@ -360,5 +386,24 @@ mod tests {
 
         tickets[2].set_buffered(quarter, true);
         assert!(all.has_room_to_grow(&greedy));
+    }
+
+    #[tokio::test]
+    async fn a_tenant_that_has_filled_the_memory_gets_streams_only_if_one_address_is_to_blame() {
+        let fleet = Tenant::Credential("agents".parse().unwrap());
+        let address = |host| Some(IpAddr::from([10, 0, 0, host]));
+        for (hosts, is_admitted) in [([1, 1, 1, 2], true), ([1, 2, 3, 4], false)] {
+            let all = OpenConnections::new(Meter::default());
+            all.set_limits(ConnectionLimits { bytes: 4 << 20, ..ConnectionLimits::default() });
+            let mut tickets = Vec::new();
+            for host in hosts {
+                let ticket = all.accept(address(host)).await;
+                assert!(ticket.admit(&fleet));
+                ticket.set_buffered((1 << 20) - CONNECTION_BYTES, false);
+                tickets.push(ticket);
+            }
+            assert!(all.open_stream(&fleet, address(1), 9).is_none());
+            assert_eq!(all.open_stream(&fleet, address(5), 9).is_some(), is_admitted);
+        }
     }
 }

@@ -66,13 +66,27 @@ impl Permit {
         let max = self.limits.max[at];
         let all = add(&self.limits.taken);
         let own = self.tenant.as_deref().map_or(0, add);
-        all <= max && own <= (max - all.saturating_sub(own)).div_ceil(2)
+        all <= max && own <= share_of(max, all, own)
+    }
+
+    /// Returns whether the tenant has begun to use the last eighth of its share.
+    pub fn is_share_nearly_used(&self, resource: Resource) -> bool {
+        let Some(tenant) = &self.tenant else { return false };
+        let own = tenant.0[resource as usize].load(Ordering::Relaxed);
+        let (all, max) = self.limits.usage(resource);
+        let share = share_of(max, all, own);
+        own > share - share / 8
     }
 
     /// Keeps the permit until these bytes have been sent, or their connection has ended.
     pub fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(PermittedBytes { bytes, _permit: self })
     }
+}
+
+/// Returns how much a tenant may use, given the limit, the total usage and its own usage.
+fn share_of(max: usize, all: usize, own: usize) -> usize {
+    max.saturating_sub(all.saturating_sub(own)).div_ceil(2)
 }
 
 impl Drop for Permit {

@@ -120,7 +120,8 @@ impl Principal {
         Self(self.0, address)
     }
 
-    pub(super) fn address(&self) -> Option<IpAddr> {
+    /// Returns the source address, unless the request comes from within the process.
+    pub fn address(&self) -> Option<IpAddr> {
         self.1
     }
 

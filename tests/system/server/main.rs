@@ -74,6 +74,8 @@ mod revocation;
 mod run;
 mod secure_join;
 mod security;
+#[cfg(target_os = "linux")]
+mod shared_limits;
 mod start_errors;
 #[cfg(target_os = "linux")]
 mod stuck_log;
