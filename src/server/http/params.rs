@@ -149,6 +149,15 @@ pub(super) struct Params<'q> {
     given: Vec<(&'static str, Cow<'q, str>)>,
 }
 
+/// Returns the timeout of a request to any route, without checking its other parameters.
+pub(super) fn timeout_in(query: Option<&str>) -> Duration {
+    let mut pairs = query.unwrap_or_default().split('&');
+    let given = pairs.find_map(|pair| {
+        Params::parse(Some(pair), &[TIMEOUT], Mode::Cp).ok()?.number(&TIMEOUT).ok()?
+    });
+    given.map_or(TIMEOUT_DEFAULT, Duration::from_millis)
+}
+
 impl<'q> Params<'q> {
     /// Parses a query string by the parameters that a route has declared.
     pub fn parse(

@@ -2,18 +2,31 @@
 //!
 //! The other server cannot verify who has asked, so it responds as it would to a credential without
 //! permissions, and only to the requests that `quorate cluster` needs.
+//!
+//! All relayed requests share one connection, and the limits of one credential at the other server.
+//! Only the relaying server can therefore keep a tenant from using them up (protocol T14).
+
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::uri::PathAndQuery;
-use quorate_api::{RelayedBody, write};
+use quorate_api::{Code, NodeId, RelayedBody, write};
+use tokio::time::Instant;
 
 use super::nodes::{NODE, path_id};
-use super::params::{Kind, Param, TIMEOUT};
+use super::params::{Kind, Param, TIMEOUT, timeout_in};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::response::{json, node_failure};
 use super::route::{HandlerResult, NODE_FAILURES, Route};
+use crate::limits::WindowKind;
+use crate::service::RelayedRequest;
+
+/// The least that a request is charged, which allows a tenant 32 of them for each member.
+const REQUEST_BYTES_MIN: usize = 4 * 1024;
+/// The time that a response may take beyond the other server's timeout.
+const TRAVEL_TIME: Duration = Duration::from_secs(1);
 
 const PATHS: [&str; 4] = ["/v1/cluster", "/v1/cluster/self-check", "/readyz", "/v1/ap/groups"];
 const PATH: Param = Param::query(
@@ -29,7 +42,7 @@ pub fn routes() -> Vec<Route> {
         .description("That server responds as it would to a credential without permissions.")
         .params(&[NODE, PATH, TIMEOUT])
         .json_response::<RelayedBody>(200, "The other server's response.")
-        .problems(&[NODE_FAILURES]);
+        .problems(&[NODE_FAILURES, &[Code::NodeUnknown]]);
     vec![route]
 }
 
@@ -44,14 +57,33 @@ async fn relay(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
     let path = params.take(&PATH).unwrap_or(PATHS[0].into());
-    if relayed_request(&path).is_none() {
+    let Some(inner) = relayed_request(&path) else {
         return Err(RequestError::malformed(format!("path must be one of {}", PATHS.join(", "))));
-    }
+    };
+    check_member(&request, node)?;
 
-    Ok(match request.service().relay(request.caller(), node, &path, deadline).await? {
+    let window = WindowKind::RelayedBytes { to: node };
+    let bytes = path.len().max(REQUEST_BYTES_MIN);
+    let windows = &request.context().windows;
+    let room = windows.reserve(window, request.caller().tenant(), bytes, deadline).await;
+    let room = room.ok_or_else(RequestError::congested)?;
+
+    let due = deadline.max(Instant::now() + timeout_in(inner.uri().query()) + TRAVEL_TIME);
+    let relayed = RelayedRequest { to: node, path: path.into_owned(), due, room };
+    Ok(match request.service().relay(request.caller(), relayed, deadline).await? {
         Ok(response) => json(200, write::bytes(1_024, &response)),
         Err(reason) => node_failure(&reason),
     })
+}
+
+/// Rejects an id that is not a member, unless this server does not know the members yet.
+fn check_member(request: &HttpRequest, node: NodeId) -> Result<(), RequestError> {
+    let status = request.service().status(request.caller())?;
+    if status.nodes.is_empty() || node == status.node || status.member(node).is_some() {
+        return Ok(());
+    }
+    let detail = format!("there is no server {node}").into();
+    Err(RequestError { code: Code::NodeUnknown, detail })
 }
 
 #[cfg(test)]
@@ -63,6 +95,13 @@ mod tests {
         assert!(relayed_request("/readyz?mode=cp").is_some());
         for path in ["", "/v1/cluster/backup", "/v1/cluster/nodes/2/relay", "/v1/ap/groups/web"] {
             assert!(relayed_request(path).is_none(), "{path}");
+        }
+    }
+
+    #[test]
+    fn the_timeout_is_read_as_the_other_server_reads_it() {
+        for (query, seconds) in [("", 2), ("r=1&timeout_ms=9000", 9), ("timeout%5fms=%39000", 9)] {
+            assert_eq!(timeout_in(Some(query)), Duration::from_secs(seconds), "{query}");
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use quorate_api::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -23,6 +24,10 @@ pub enum WindowKind {
     SmallCommandBytes,
     LargeCommandBytes,
     KeepAliveIds,
+    /// The requests that are relayed to one member (protocol T14).
+    RelayedBytes {
+        to: NodeId,
+    },
 }
 
 impl WindowKind {
@@ -37,6 +42,7 @@ impl WindowKind {
             Self::SmallCommandBytes | Self::LargeCommandBytes => 512 * 1024,
             // One keep-alive round is under way while the next one is collected.
             Self::KeepAliveIds => 20_000,
+            Self::RelayedBytes { .. } => 128 * 1024,
         }
     }
 }

@@ -13,11 +13,23 @@ use super::audit::{AuditedRequest, result_of};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::limits::WindowPermit;
 use crate::registry::{CommandFailure, CommandOptions};
 
 /// Maximum number of conflict records that a node keeps.
 const RECORDS_MAX: usize = 100_000;
 const SELF_CHECK: &str = "test whether a server can write";
+
+/// A `GET` for another member.
+pub struct RelayedRequest {
+    pub to: NodeId,
+    pub path: String,
+    /// The time by which that member responds if it works. An overdue response can close the
+    /// connection that all clients share, so a client must not be able to choose an earlier time.
+    pub due: Instant,
+    /// The request's room in its tenant's window.
+    pub room: WindowPermit,
+}
 
 impl Service {
     pub fn status(&self, caller: &Principal) -> Result<ClusterStatus, Forbidden> {
@@ -81,16 +93,26 @@ impl Service {
     pub async fn relay(
         &self,
         caller: &Principal,
-        to: NodeId,
-        path: &str,
+        RelayedRequest { to, path, due, room }: RelayedRequest,
         deadline: Instant,
     ) -> Result<Result<RelayedBody, FailureReason>, Forbidden> {
         caller.check_known()?;
         if path.starts_with("/v1/cluster/self-check") {
             caller.check_writer(SELF_CHECK)?;
         }
-        let response = timeout_at(deadline, self.backends.cluster.relay(to, path, deadline)).await;
-        Ok(response.unwrap_or(Err(FailureReason::Timeout)))
+
+        // The other member keeps working on the request, which therefore keeps its room even if the
+        // client disconnects, or has chosen a short deadline.
+        let cluster = self.backends.cluster.clone();
+        let relaying = tokio::spawn(async move {
+            let response = timeout_at(due, cluster.relay(to, &path, due)).await;
+            drop(room);
+            response
+        });
+        match timeout_at(deadline, relaying).await {
+            Ok(Ok(Ok(response))) => Ok(response),
+            _ => Ok(Err(FailureReason::Timeout)),
+        }
     }
 
     /// Changes the members, the leader or the cluster version.

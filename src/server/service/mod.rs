@@ -34,6 +34,7 @@ use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
 pub use self::audit::{AUDIT_WRITES, RejectedClients};
+pub use self::cluster::RelayedRequest;
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
 pub use self::principal::{Forbidden, Principal, Rights};
 pub use self::requests::WriteOptions;

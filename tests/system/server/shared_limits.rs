@@ -6,9 +6,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use quorate_api::path::quote;
 use tempfile::TempDir;
-use test_support::nodes::{Nodes, quorate, stderr};
-use test_support::temporary;
+use test_support::nodes::{Nodes, http, quorate};
+use test_support::{temporary, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -72,7 +73,7 @@ async fn closes_within(stream: &mut TcpStream, time: Duration) -> bool {
 async fn m5_one_machine_cannot_take_the_streams_or_connections_of_its_credential() {
     let [running, greedy, new] = [2, 3, 4];
     for limit in ["--max-streams=6", "--max-connections=6"] {
-        let cluster = SecuredNodes::start(1, &[limit, "--max-in-flight=64"]);
+        let cluster = SecuredNodes::start(1, &[limit]);
         let SecuredNodes { reader, writer, .. } = &cluster;
         let path = if limit.contains("streams") { WATCH } else { "/v1/ap/names" };
 
@@ -105,4 +106,33 @@ async fn m5_one_machine_cannot_take_all_requests_of_its_credential() {
     assert_eq!(responses.take(3).collect::<Vec<_>>().await, [429; 3]);
 
     assert_eq!(cluster.open(new, &cluster.reader, WATCH).await.0, 200);
+}
+
+#[tokio::test]
+async fn t14_a_reader_cannot_make_can_stop_say_no_by_relayed_reads() {
+    let cluster = SecuredNodes::start(3, &["--max-in-flight=128"]);
+    let token_file = cluster.dir.path().join("token");
+    fs::write(&token_file, &cluster.writer).unwrap();
+    let endpoint = format!("--endpoints=http://127.0.0.1:{}", cluster.nodes.http_port(0));
+    let credential = format!("--credential-file={}", token_file.display());
+    let can_stop = || quorate(&["cluster", "can-stop", &endpoint, &credential]);
+    until("any server may stop", || can_stop().status.success());
+
+    // The reader abandons its requests, so that its own limits at the first server do not apply.
+    let read = quote(WAITING_READ);
+    for node in 1..=3 {
+        let path = format!("/v1/cluster/nodes/{node}/relay?timeout_ms=5&path={read}");
+        for _ in 0..80 {
+            cluster.open(1, &cluster.reader, &path).await;
+        }
+    }
+    let verdict = can_stop();
+    assert!(verdict.status.success(), "{verdict:?}");
+}
+
+#[test]
+fn a_request_cannot_be_relayed_to_an_unknown_server() {
+    let nodes = Nodes::start(1, &[]);
+    let response = http(nodes.http_port(0), "GET", "/v1/cluster/nodes/9/relay", "").unwrap();
+    assert_eq!((response.status, &response.json()["code"]), (404, &"node_unknown".into()));
 }
