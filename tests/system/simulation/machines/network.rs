@@ -43,6 +43,8 @@ pub struct Route {
     pub delay_ms: u64,
     /// The bandwidth, which all connections share. `None` is unlimited.
     pub bytes_per_ms: Option<u64>,
+    /// That bandwidth is also shared with the other routes of the sender that have this flag.
+    pub shares_uplink: bool,
     /// A large segment is never delivered, and blocks its connection, as with a wrong MTU.
     pub drops_large_packets: bool,
     /// Only the open connections work, as behind a firewall whose rules have changed.
@@ -137,8 +139,9 @@ pub struct Network {
     pub latency_ms_max: u64,
     pub links: BTreeMap<(IpAddr, IpAddr), LinkState>,
     pub routes: BTreeMap<(IpAddr, IpAddr), Route>,
-    /// The time in microseconds until which each route with limited bandwidth is sending.
-    sending_until_us: BTreeMap<(IpAddr, IpAddr), u64>,
+    /// The time in microseconds until which each route with limited bandwidth is sending. A shared
+    /// uplink has no destination.
+    sending_until_us: BTreeMap<(IpAddr, Option<IpAddr>), u64>,
     /// The addresses that each machine gets for any DNS name that is not in `hosts`.
     pub dns: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The address of each machine, by its host name.
@@ -277,8 +280,11 @@ impl Network {
 
     /// Occupies a route with a segment, and returns the time at which its last byte leaves.
     fn transmit(&mut self, from: IpAddr, to: IpAddr, len: usize) -> u64 {
-        let Some(bytes_per_ms) = self.route(from, to).bytes_per_ms else { return self.now_ms };
-        let until_us = self.sending_until_us.entry((from, to)).or_default();
+        let route = self.route(from, to);
+        let Some(bytes_per_ms) = route.bytes_per_ms else { return self.now_ms };
+
+        let destination = if route.shares_uplink { None } else { Some(to) };
+        let until_us = self.sending_until_us.entry((from, destination)).or_default();
         *until_us = (*until_us).max(self.now_ms * 1_000) + len as u64 * 1_000 / bytes_per_ms;
         *until_us / 1_000
     }

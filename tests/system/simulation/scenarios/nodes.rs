@@ -17,7 +17,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, POLL_PERIOD};
-use crate::machines::{Machine, Process, Simulation};
+use crate::machines::{Machine, Process, Route, Simulation};
 
 pub const SOON: Duration = Duration::from_secs(30);
 const HTTP_PORT: u16 = 7401;
@@ -139,6 +139,15 @@ impl Nodes {
             .filter(|peer| **peer != id)
             .flat_map(|peer| [(id, *peer), (*peer, id)]);
         self.set_links(&BrokenLinks { partition: partition.collect(), ..BrokenLinks::default() });
+    }
+
+    /// Changes the routes between all nodes, but not those to clients.
+    pub fn change_peer_routes(&self, change: impl Fn(&mut Route)) {
+        for from in self.nodes.keys() {
+            for to in self.nodes.keys().filter(|to| *to != from) {
+                self.simulation.change_route(self.machine(*from), self.machine(*to), &change);
+            }
+        }
     }
 
     /// Gives every DNS name the addresses of these nodes, on all machines.

@@ -26,14 +26,8 @@ struct Regions {
 impl Regions {
     async fn start(simulation: &Simulation, test: &Process, round_trip_ms: u64) -> Self {
         let nodes = Nodes::unstarted(simulation, test, 3, |_| {});
-        for from in 1..=3 {
-            for to in (1..=3).filter(|to| *to != from) {
-                // The network adds a millisecond of its own.
-                simulation.change_route(nodes.machine(from), nodes.machine(to), |route| {
-                    route.delay_ms = round_trip_ms / 2 - 1
-                });
-            }
-        }
+        // The network adds a millisecond of its own.
+        nodes.change_peer_routes(|route| route.delay_ms = round_trip_ms / 2 - 1);
         nodes.start_and_wait().await;
         sleep(QUIET_TIME).await;
 
