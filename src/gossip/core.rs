@@ -30,7 +30,7 @@ use crate::reservations::{Attempt, Claims, Inquiry};
 use crate::revision::{self, EventPosition};
 use crate::startup::{STARTUP_READ, Startup};
 use crate::sync::{Exchange, PullProgress, SyncHandler};
-use crate::validate::is_possible;
+use crate::validate::is_plausible;
 
 /// After a gap this long, the process assumes that it or its machine was paused.
 const PAUSE_THRESHOLD_MS: u64 = 1_000;
@@ -450,7 +450,7 @@ impl Core {
         now: Now,
         effects: &mut Effects,
     ) {
-        if !self.is_plausible(from, &message) {
+        if !is_plausible(from, &message, &self.replica, &mut self.contacts) {
             return;
         }
         #[cfg(any(test, feature = "injected-bugs"))]
@@ -527,20 +527,6 @@ impl Core {
                 self.after_pull(from, progress, now, effects);
             }
         }
-    }
-
-    /// Returns whether a correct peer could have sent this message. Logs once if not.
-    fn is_plausible(&mut self, from: NodeId, message: &Message) -> bool {
-        // Keep nothing about unknown nodes, or made-up ids would pile up.
-        let Some(peer) = self.contacts.peers.get_mut(&from) else { return false };
-        let is_possible = is_possible(message, self.replica.incarnation, self.replica.own_number());
-        if !is_possible && !std::mem::replace(&mut peer.has_sent_invalid, true) {
-            tracing::warn!(
-                peer = from,
-                "dropped an invalid gossip message; further ones from this peer will not be logged"
-            );
-        }
-        is_possible
     }
 
     fn after_pull(

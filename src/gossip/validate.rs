@@ -1,18 +1,39 @@
 //! Validates messages from peers like any other input (protocol T2). A message that no correct node
 //! could have sent is dropped entirely.
 
-use quorate_api::TTL_MS_MAX;
+use quorate_api::{NodeId, TTL_MS_MAX};
 
+use crate::contacts::PeerContacts;
 use crate::crdt::lease_timers::LeaseTimer;
 use crate::crdt::operation::Operation;
 use crate::crdt::state::MapDelta;
 use crate::crdt::version_vector::{CLOSED_INCARNATIONS_MAX, Incarnation, OpId, VersionVector};
 use crate::message::{CLAIMS_MAX, Message, OperationsPage, PullPart};
+use crate::replica::Replica;
 
 /// No incarnation creates this many operations. The limit keeps the next number from overflowing.
 const NUMBER_MAX: u64 = 1 << 62;
 /// A larger operation would not fit in a frame together with others.
 const OPERATION_BYTES_MAX: usize = 16 << 20;
+
+/// Returns whether a known and correct peer could have sent this message. Logs once if not.
+pub fn is_plausible(
+    from: NodeId,
+    message: &Message,
+    replica: &Replica,
+    contacts: &mut PeerContacts,
+) -> bool {
+    // Keep nothing about unknown nodes, or made-up ids would pile up.
+    let Some(peer) = contacts.peers.get_mut(&from) else { return false };
+    let is_possible = is_possible(message, replica.incarnation, replica.own_number());
+    if !is_possible && !std::mem::replace(&mut peer.has_sent_invalid, true) {
+        tracing::warn!(
+            peer = from,
+            "dropped an invalid gossip message; further ones from this peer will not be logged"
+        );
+    }
+    is_possible
+}
 
 /// Returns whether a correct peer could have sent this message to the incarnation `me`, which has
 /// created `last` operations. No peer can know of a later one.
