@@ -81,19 +81,30 @@ impl CommandHandler<'_> {
         by: Option<&CredentialName>,
         action: &Action,
     ) -> Attempt {
-        let advice = match action {
-            Action::Register {
-                name,
-                lease,
-                condition: Condition::Free | Condition::Absent,
-                ..
-            } => self.advise(claims, inquiry, name, lease.as_ref()),
-            _ => Advice::Execute { is_reserved: false },
-        };
-        let is_reserved = match advice {
-            Advice::Execute { is_reserved } => is_reserved,
-            Advice::Wait { until_ms } => return Attempt::Pending { until_ms },
-        };
+        let mut is_reserved = false;
+        if let Action::Register { name, owner, lease, condition, .. } = action
+            && matches!(condition, Condition::Free | Condition::Absent)
+        {
+            let advice = self.advise(claims, inquiry, name, lease.as_ref());
+            let competitors = &mut self.leases.replica.competitors;
+            match advice {
+                Advice::Execute { is_reserved: is_confirmed } => is_reserved = is_confirmed,
+                Advice::Wait { until_ms } => return Attempt::Pending { until_ms },
+                Advice::Defer { until_ms } => {
+                    inquiry.watch(competitors, name, owner);
+                    return Attempt::Pending { until_ms };
+                }
+                // A name that others keep getting is busy, which is no reason to risk a conflict.
+                Advice::GiveUp => {
+                    if let Some(competitor) = inquiry.unwatch(competitors) {
+                        claims.withdraw(inquiry);
+                        let executed = Box::new(lost_to(competitor, condition).into());
+                        return Attempt::Executed { executed, is_reserved };
+                    }
+                }
+            }
+        }
+        inquiry.unwatch(&mut self.leases.replica.competitors);
 
         let executed = Box::new(self.execute(by, action));
         match executed.outcome {
@@ -382,6 +393,15 @@ impl CommandHandler<'_> {
     fn all_grants(&self, holder: &Holder) -> Vec<OpId> {
         let slot = self.leases.replica.map.grants.slot(holder);
         slot.into_iter().flat_map(|slot| slot.all()).map(|held| held.grant.id).collect()
+    }
+}
+
+/// Returns the rejection that a registration would have got while this grant was visible.
+fn lost_to(grant: Arc<Grant>, condition: &Condition) -> Rejection {
+    let current = entries::of_grant(&CurrentGrant { grant, change: None });
+    match condition {
+        Condition::Absent => Rejection::NameExists { current },
+        _ => Rejection::NameTaken { current },
     }
 }
 

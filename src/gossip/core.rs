@@ -223,6 +223,7 @@ impl Core {
     /// Ends an inquiry whose command will not be executed.
     pub fn abandon(&mut self, inquiry: &mut Inquiry) {
         self.claims.withdraw(inquiry);
+        inquiry.unwatch(&mut self.replica.competitors);
     }
 
     /// Returns whether a command is a delete that would find nothing (protocol A17).

@@ -8,6 +8,7 @@
 mod certainty;
 mod clock;
 mod commands;
+mod competitors;
 mod config;
 mod conflicts;
 mod contacts;

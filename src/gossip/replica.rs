@@ -2,6 +2,7 @@
 //! peers, and produces events after each operation.
 
 use crate::clock::{HybridClock, Now};
+use crate::competitors::Competitors;
 use crate::crdt::map::{ApplyResult, ReplicatedMap};
 use crate::crdt::operation::{Operation, RemoveReason};
 use crate::crdt::state::MapDelta;
@@ -33,6 +34,7 @@ pub struct Replica {
     pub early: EarlyOperations,
     pub events: EventQueue,
     pub reservations: Reservations,
+    pub competitors: Competitors,
 }
 
 impl Replica {
@@ -52,6 +54,7 @@ impl Replica {
             early: EarlyOperations::default(),
             events: EventQueue::default(),
             reservations: Reservations::default(),
+            competitors: Competitors::default(),
         }
     }
 
@@ -161,6 +164,7 @@ impl Replica {
                 self.events.make(&mut self.map, Some(&operation));
                 if let Operation::Add(grant) = &operation {
                     self.reservations.note_grant(grant, &self.map);
+                    self.competitors.note_grant(grant);
                 }
                 self.log.push(operation);
             }

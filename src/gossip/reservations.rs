@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_api::{Holder, Name, NodeId};
+use quorate_api::{Holder, Name, NodeId, Owner};
 
 use crate::clock::Now;
+use crate::competitors::Competitors;
 use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::operation::{Grant, GrantKey};
@@ -39,7 +40,7 @@ struct Reservation {
     node: NodeId,
     inquiry: u64,
     due_ms: u64,
-    /// The grant of the name that has arrived since.
+    /// The grant of the name by that node that has arrived since.
     grant: Option<OpId>,
 }
 
@@ -99,9 +100,12 @@ impl Reservations {
     }
 
     /// Records a grant that has just been applied, which usually ends the reservation of its name.
+    /// Another node's grant does not, because the reservation may still be used once that grant has
+    /// been removed.
     pub fn note_grant(&mut self, grant: &Grant, map: &ReplicatedMap) {
         if let Holder::Owner(name, _) = &grant.holder
             && let Some(reservation) = self.by_name.get_mut(name)
+            && reservation.node == grant.id.incarnation.node
         {
             reservation.grant = Some(grant.id);
             if !reservation.is_needed(map) {
@@ -120,7 +124,7 @@ impl Reservations {
 pub struct Inquiry {
     id: u64,
     began_ms: u64,
-    /// When the name is granted without a reservation.
+    /// When the request stops waiting for a reservation.
     deadline_ms: u64,
     /// The arbiter that has, or may yet make, a reservation for this inquiry, and the name.
     claim: Option<(NodeId, Name)>,
@@ -129,6 +133,8 @@ pub struct Inquiry {
     /// Present if the name has a grant whose lease has ended here. A peer that has not heard of
     /// that yet may accept a keep-alive, which would bring the grant back.
     round: Option<Round>,
+    /// The name, once the inquiry has been deferred and [`Competitors`] records its grants.
+    watched: Option<Name>,
 }
 
 /// The result of one attempt to execute a registration.
@@ -144,8 +150,14 @@ pub enum Attempt {
 
 /// The next step of a registration.
 pub enum Advice {
+    /// Execute the command against this node's state.
     Execute { is_reserved: bool },
+    /// Wait for the arbiter's response.
     Wait { until_ms: u64 },
+    /// Wait, because somebody else may be about to get the name.
+    Defer { until_ms: u64 },
+    /// Stop waiting, although there is no reservation that can be used.
+    GiveUp,
 }
 
 impl Inquiry {
@@ -165,6 +177,7 @@ impl Inquiry {
             claim: None,
             response: None,
             round: None,
+            watched: None,
         }
     }
 
@@ -173,9 +186,23 @@ impl Inquiry {
         self.response = Some(response);
     }
 
-    /// Returns whether an arbiter may be keeping a reservation that nobody will use.
-    pub fn has_claim(&self) -> bool {
-        self.claim.is_some()
+    /// Returns whether this node or an arbiter keeps something for the inquiry, so that a request
+    /// that ends now has to [abandon](crate::Core::abandon) it.
+    pub fn is_open(&self) -> bool {
+        self.claim.is_some() || self.watched.is_some()
+    }
+
+    /// Begins to record who else gets the name. An uncontested registration never pays for this.
+    pub(crate) fn watch(&mut self, competitors: &mut Competitors, name: &Name, owner: &Owner) {
+        if self.watched.is_none() {
+            competitors.watch(name, self.id, owner);
+            self.watched = Some(name.clone());
+        }
+    }
+
+    /// Returns the latest grant to another owner since [`Inquiry::watch`], and stops recording.
+    pub(crate) fn unwatch(&mut self, competitors: &mut Competitors) -> Option<Arc<Grant>> {
+        competitors.unwatch(&self.watched.take()?, self.id)
     }
 
     /// Makes the inquiry take at most this long.
@@ -197,7 +224,7 @@ impl Inquiry {
     /// is late does not cause a flood of claims.
     fn pause(&self, now: Now) -> Advice {
         let pause_ms = 1 + (now.ms - self.began_ms) / 8;
-        Advice::Wait { until_ms: self.deadline_ms.min(now.ms + pause_ms) }
+        Advice::Defer { until_ms: self.deadline_ms.min(now.ms + pause_ms) }
     }
 }
 
@@ -238,14 +265,14 @@ impl Claims {
         let round = inquiry.round.as_mut();
         let has_reports = round.is_none_or(|round| round.is_complete(&map.version, contacts, now));
         self.wants_reports |= !has_reports;
-        if inquiry.has_claim() {
+        if inquiry.claim.is_some() {
             return match &inquiry.response {
                 Some(ArbiterResponse::Yes { after })
                     if has_reports && map.version.covers_all(after) =>
                 {
                     Advice::Execute { is_reserved: is_trusted }
                 }
-                _ if is_late => Advice::Execute { is_reserved: false },
+                _ if is_late => Advice::GiveUp,
                 None => Advice::Wait { until_ms: inquiry.deadline_ms },
                 // A grant that the arbiter has already removed may still be on its way here, and
                 // would win the conflict with a new grant.
@@ -262,13 +289,13 @@ impl Claims {
             None if has_reports && !reservations.is_reserved(name, map) => {
                 Advice::Execute { is_reserved: is_trusted }
             }
-            _ if is_late => Advice::Execute { is_reserved: false },
+            _ if is_late => Advice::GiveUp,
             None => inquiry.pause(now),
             Some(arbiter) => {
                 let queue = self.by_arbiter.entry(arbiter).or_default();
                 let is_silent = |from_ms| !contacts.has_heard_since(arbiter, from_ms, now);
                 if queue.silent_from_ms.is_some_and(|ms| ms <= now.ms && is_silent(ms)) {
-                    return Advice::Execute { is_reserved: false };
+                    return Advice::GiveUp;
                 }
                 queue.wanted.push(Claim { inquiry: inquiry.id, name: name.clone() });
                 inquiry.claim = Some((arbiter, name.clone()));

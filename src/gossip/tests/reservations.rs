@@ -302,6 +302,49 @@ fn a16_a_reservation_outlasts_a_grant_that_arrives_before_its_lease() {
 }
 
 #[test]
+fn a16_a_grant_without_a_reservation_leaves_the_reservation_of_another_node() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+
+    // Node 3 gets the reservation, but its request does not continue yet.
+    let mut slow = Clients { last_id: 100, ..Clients::default() };
+    slow.begin(&mut cluster, 3, register(&names[0], "slow", Condition::Free), TIMEOUT_MS);
+    cluster.run(5);
+    cluster.register(1, &names[0], "unreserved");
+    cluster.execute(1, unregister(&names[0], None));
+    cluster.run(5);
+
+    clients.begin(&mut cluster, 1, register(&names[0], "next", Condition::Free), TIMEOUT_MS);
+    clients.run(&mut cluster, 20);
+    assert_eq!(clients.pending.len(), 1, "{:?}", clients.responses);
+    slow.attempt(&mut cluster);
+    assert!(slow.responses[0].is_reserved);
+    clients.run(&mut cluster, 20);
+    assert_eq!(clients.responses[0].granted, None);
+}
+
+#[test]
+fn a16_a_deferred_request_is_rejected_at_its_deadline_only_if_another_owner_got_the_name() {
+    for (passing_owner, is_granted) in [("other", false), ("same", true)] {
+        let (mut cluster, names) = with_names_of_node_2();
+        let mut clients = Clients::default();
+
+        // This reservation outlasts the following request.
+        clients.begin(&mut cluster, 3, register(&names[0], "gone", Condition::Free), TIMEOUT_MS);
+        clients.pending.clear();
+        cluster.run(5);
+        clients.begin(&mut cluster, 1, register(&names[0], "same", Condition::Free), TIMEOUT_MS);
+        clients.run(&mut cluster, 20);
+
+        cluster.register(1, &names[0], passing_owner);
+        cluster.execute(1, unregister(&names[0], None));
+        clients.run(&mut cluster, 300);
+        let response = &clients.responses[0];
+        assert_eq!((response.granted.is_some(), response.is_reserved), (is_granted, false));
+    }
+}
+
+#[test]
 fn a16_a_name_is_not_granted_while_a_late_keep_alive_can_bring_its_lease_back() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();

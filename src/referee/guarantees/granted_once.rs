@@ -93,7 +93,7 @@ fn is_near_fault(timeline: &Timeline, span: Span) -> bool {
 }
 
 /// Returns whether a grant without a reservation may have been on its way within the span. Such a
-/// grant also ends the reservations of others.
+/// grant can also end another reservation of its server.
 fn admits(timeline: &Timeline, requests: &[(&str, &ClientOp)], span: Span) -> bool {
     let near = reaching_back(span, ns(timeline.run.bounds.confirmation));
     requests.iter().filter(|(_, op)| op.span().touches(near)).any(|(_, op)| {

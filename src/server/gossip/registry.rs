@@ -42,7 +42,7 @@ pub struct GossipRegistry {
 /// A command's operation, the latest timestamp after it, and its reply.
 type ExecutedCommand = (Option<OpId>, u64, Reply<Outcome>);
 
-/// An inquiry that gives up its claim if its request fails or is cancelled.
+/// An inquiry that is abandoned if its request fails or is cancelled.
 struct OpenInquiry<'a> {
     runtime: &'a Arc<GossipRuntime>,
     inquiry: Inquiry,
@@ -51,7 +51,7 @@ struct OpenInquiry<'a> {
 impl Drop for OpenInquiry<'_> {
     fn drop(&mut self) {
         // After a panic in a step, the lock is poisoned.
-        if self.inquiry.has_claim() && !std::thread::panicking() {
+        if self.inquiry.is_open() && !std::thread::panicking() {
             self.runtime.step(|core, _, _| core.abandon(&mut self.inquiry));
         }
     }

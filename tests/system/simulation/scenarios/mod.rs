@@ -9,6 +9,7 @@
 //! - [`gray_failures`]: faults that heartbeats do not notice
 //! - [`handovers`]: faults that begin while a leader hands over
 //! - [`regions`]: the round trips that requests take between distant servers
+//! - [`contests`]: busy names of `ap`, and contested ones while a server restarts
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
 //! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
@@ -17,6 +18,7 @@
 //! - [`requests`], [`elections`], [`recovery`], [`recipes`]: the real client
 
 mod bootstrap;
+mod contests;
 mod degraded_nodes;
 mod disks;
 mod elections;

@@ -1,0 +1,55 @@
+//! Remembers who got a name while a registration was waiting for it (protocol A16).
+//!
+//! If a name is held for less than a round trip, each grant arrives together with its removal. A
+//! registration that loses every race then never sees the name taken. It must not conclude at its
+//! deadline that the arbiter has failed, because the name is only busy.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_api::{Holder, Name, Owner};
+
+use crate::crdt::operation::Grant;
+
+/// The registrations at this node that have been deferred, by name and by the id of their inquiry.
+/// Each of them is removed when its request ends.
+#[derive(Debug, Default)]
+pub struct Competitors {
+    by_name: BTreeMap<Name, BTreeMap<u64, Contender>>,
+}
+
+#[derive(Debug)]
+struct Contender {
+    owner: Owner,
+    /// The latest grant of the name to another owner, which may have been removed since.
+    lost_to: Option<Arc<Grant>>,
+}
+
+impl Competitors {
+    /// Begins to record the grants of a name to other owners.
+    pub fn watch(&mut self, name: &Name, inquiry: u64, owner: &Owner) {
+        let contender = Contender { owner: owner.clone(), lost_to: None };
+        self.by_name.entry(name.clone()).or_default().insert(inquiry, contender);
+    }
+
+    /// Stops recording, and returns the latest grant to another owner.
+    pub fn unwatch(&mut self, name: &Name, inquiry: u64) -> Option<Arc<Grant>> {
+        let contenders = self.by_name.get_mut(name)?;
+        let contender = contenders.remove(&inquiry);
+        if contenders.is_empty() {
+            self.by_name.remove(name);
+        }
+        contender?.lost_to
+    }
+
+    /// Records a grant that has just been applied.
+    pub fn note_grant(&mut self, grant: &Arc<Grant>) {
+        let Holder::Owner(name, owner) = &grant.holder else { return };
+        let Some(contenders) = self.by_name.get_mut(name) else { return };
+
+        // Grants to the same owner never conflict (protocol A7).
+        for contender in contenders.values_mut().filter(|contender| contender.owner != *owner) {
+            contender.lost_to = Some(grant.clone());
+        }
+    }
+}

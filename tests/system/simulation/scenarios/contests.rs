@@ -1,0 +1,89 @@
+//! Clients at different servers contest the names of `ap`. Neither a busy name nor an orderly
+//! restart is a fault, so neither may give a name two holders (protocol A16).
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::NodeId;
+use rand::RngExt;
+use tokio::time::{Instant, sleep};
+
+use super::nodes::{HttpResponse, Nodes};
+use super::simulated;
+
+/// The time after a start in which the servers admit that they may choose different arbiters.
+const SETTLING_TIME: Duration = Duration::from_secs(4);
+const BUSY_NAME: &str = "/v1/ap/names/busy";
+
+/// The two ways to release a name that has its own lease.
+#[derive(Clone, Copy, Debug)]
+enum Release {
+    Unregister,
+    RevokeLease,
+}
+
+/// The experience of all workers with the busy name.
+#[derive(Debug, Default)]
+struct Tally {
+    holders: Cell<u32>,
+    grants: Cell<u32>,
+    unreserved: Cell<u32>,
+    overlaps: Cell<u32>,
+}
+
+fn add(counter: &Cell<u32>, condition: bool) {
+    counter.set(counter.get() + u32::from(condition));
+}
+
+/// Holds the busy name for much less than a round trip, and releases it.
+async fn hold(nodes: &Nodes, server: NodeId, grant: HttpResponse, release: Release, tally: &Tally) {
+    add(&tally.grants, true);
+    add(&tally.unreserved, grant.header("quorate-reserved") != Some("true"));
+    add(&tally.overlaps, tally.holders.get() > 0);
+
+    add(&tally.holders, true);
+    sleep(Duration::from_millis(5)).await;
+    tally.holders.set(tally.holders.get() - 1);
+
+    let entry = grant.json();
+    let path = match release {
+        Release::Unregister => format!("{BUSY_NAME}?token={}", entry["token"].as_str().unwrap()),
+        Release::RevokeLease => format!("/v1/ap/leases/{}", entry["lease"].as_str().unwrap()),
+    };
+    assert_eq!(nodes.call(server, "DELETE", &path, "").await.status, 200);
+}
+
+#[test]
+fn a16_a_busy_name_never_has_two_holders_between_healthy_regions() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 5, |_| {});
+        nodes.change_peer_routes(|route| route.delay_ms = 34);
+        nodes.start_and_wait().await;
+        sleep(SETTLING_TIME).await;
+
+        for release in [Release::Unregister, Release::RevokeLease] {
+            let tally = Tally::default();
+            let end = Instant::now() + Duration::from_secs(10);
+            join_all((0..10).map(async |worker| {
+                let mut random = simulation.fork();
+                let server = worker % 5 + 1;
+                let body = format!(r#"{{"owner":"worker-{worker}","ttl_ms":10000}}"#);
+                while Instant::now() < end {
+                    let response = nodes.call(server, "PUT", BUSY_NAME, &body).await;
+                    match response.status {
+                        201 => hold(&nodes, server, response, release, &tally).await,
+                        status => assert_eq!(status, 409, "{response:?}"),
+                    }
+                    sleep(Duration::from_millis(random.random_range(25..75))).await;
+                }
+            }))
+            .await;
+
+            println!("{release:?}: {tally:?}");
+            assert_eq!((tally.overlaps.get(), tally.unreserved.get()), (0, 0), "{release:?}");
+            assert!(tally.grants.get() > 30, "{release:?}: {tally:?}");
+        }
+        assert_eq!(nodes.status(1).await["ap"]["conflicts"], 0);
+    });
+}
