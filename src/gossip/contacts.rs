@@ -55,6 +55,8 @@ pub struct Peer {
     pub down_since_ms: u64,
     /// When contact was last restored or lost.
     pub returned_ms: u64,
+    /// When the peer's port last began to refuse connections.
+    refused_ms: Option<u64>,
     /// The version vector that the peer has reported.
     pub applied: VersionVector,
     pub report: Option<PeerReport>,
@@ -377,8 +379,10 @@ impl PeerContacts {
     /// This is rendezvous hashing (Thaler and Ravishankar 1998), so a node that comes or goes
     /// affects only its own names. All releases must compute the same hash.
     pub(crate) fn arbiter(&self, name: &Name) -> Option<NodeId> {
-        let mut peers =
-            self.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).peekable();
+        let is_candidate = |(node, peer): &(&NodeId, &Peer)| {
+            peer.liveness != Liveness::Down && !self.has_stopped(**node, peer)
+        };
+        let mut peers = self.peers.iter().filter(is_candidate).peekable();
         peers.peek()?;
         let mut of_name = Fingerprint::default();
         of_name.add(name.as_str().as_bytes());
@@ -391,11 +395,26 @@ impl PeerContacts {
         arbiter.filter(|arbiter| *arbiter != self.me.node)
     }
 
+    /// Records that a peer's port has begun to refuse connections.
+    pub(crate) fn note_refusal(&mut self, node: NodeId, now: Now) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.refused_ms = Some(now.ms);
+        }
+    }
+
+    /// Returns whether a peer's process is gone, which a refused connection shows long before the
+    /// heartbeats time out. A later heartbeat disproves that, because a firewall can refuse the
+    /// connections of one node while the others keep asking the peer.
+    fn has_stopped(&self, node: NodeId, peer: &Peer) -> bool {
+        peer.refused_ms.is_some_and(|refused_ms| !self.has_heard_since(node, refused_ms))
+    }
+
     /// Returns whether no peer has come or gone lately. Otherwise another node may not have noticed
     /// the change yet, and may be asking another arbiter.
     pub(crate) fn is_stable(&self, now: Now) -> bool {
         self.peers.values().all(|peer| {
-            peer.liveness != Liveness::CatchingUp && now.ms >= peer.returned_ms + DOWN_AFTER_MS
+            let changed_ms = peer.returned_ms.max(peer.refused_ms.unwrap_or(0));
+            peer.liveness != Liveness::CatchingUp && now.ms >= changed_ms + DOWN_AFTER_MS
         })
     }
 
@@ -406,10 +425,8 @@ impl PeerContacts {
     }
 
     /// Returns whether a heartbeat proves that a peer was running at this time or later.
-    pub(crate) fn has_heard_since(&self, node: NodeId, since_ms: u64, now: Now) -> bool {
-        let incarnation = self.last_incarnation(node);
-        let silence_ms = incarnation.and_then(|of| self.heartbeats.silence_ms(of, now));
-        silence_ms.is_some_and(|silence_ms| since_ms.saturating_add(silence_ms) <= now.ms)
+    pub(crate) fn has_heard_since(&self, node: NodeId, since_ms: u64) -> bool {
+        self.last_incarnation(node).is_some_and(|of| self.heartbeats.was_heard_since(of, since_ms))
     }
 }
 

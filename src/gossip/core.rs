@@ -596,6 +596,11 @@ impl Core {
         self.sync(now).resume_pushes(node, effects);
     }
 
+    /// Handles the first refusal by a peer to which there was a connection (protocol A16).
+    pub fn refused(&mut self, node: NodeId, now: Now) {
+        self.contacts.note_refusal(node, now);
+    }
+
     /// Sets the members of the cluster. Nothing waits for removed nodes any more.
     pub fn set_members(
         &mut self,

@@ -80,6 +80,11 @@ impl HeartbeatTable {
         self.heard.get(&incarnation).map(|heard| now.ms.saturating_sub_signed(heard.at_ms))
     }
 
+    /// Returns whether a process is known to have been running at this time or later.
+    pub fn was_heard_since(&self, incarnation: Incarnation, since_ms: u64) -> bool {
+        self.heard.get(&incarnation).is_some_and(|heard| heard.at_ms >= since_ms as i64)
+    }
+
     /// Returns the number of the last operation that a process is known to have made.
     pub fn last(&self, incarnation: Incarnation) -> u64 {
         self.heard.get(&incarnation).map_or(0, |heard| heard.last)

@@ -26,6 +26,8 @@ const RESERVATION_MS: u64 = 5_000;
 const INQUIRY_MS_MAX: u64 = RESERVATION_MS / 2;
 /// A request waits for three round trips, plus this allowance for scheduling delays.
 const WAIT_EXTRA_MS: u64 = 300;
+/// How often a request that awaits a response checks whether its name has a new arbiter.
+const ARBITER_CHECK_MS: u64 = 50;
 /// Maximum number of reservations at one arbiter. Further requests have to wait.
 const RESERVATIONS_MAX: usize = 10_000;
 
@@ -220,6 +222,10 @@ impl Inquiry {
         self.claim = None;
     }
 
+    fn await_response(&self, now: Now) -> Advice {
+        Advice::Wait { until_ms: self.deadline_ms.min(now.ms + ARBITER_CHECK_MS) }
+    }
+
     /// Returns a pause that grows with the time that has passed, so that a reservation whose grant
     /// is late does not cause a flood of claims.
     fn pause(&self, now: Now) -> Advice {
@@ -265,6 +271,15 @@ impl Claims {
         let round = inquiry.round.as_mut();
         let has_reports = round.is_none_or(|round| round.is_complete(&map.version, contacts, now));
         self.wants_reports |= !has_reports;
+
+        // An arbiter that has stopped will not respond, so the claim goes to its successor.
+        if let Some((asked, _)) = &inquiry.claim
+            && inquiry.response.is_none()
+            && contacts.arbiter(name) != Some(*asked)
+        {
+            self.withdraw(inquiry);
+        }
+
         if inquiry.claim.is_some() {
             return match &inquiry.response {
                 Some(ArbiterResponse::Yes { after })
@@ -273,7 +288,7 @@ impl Claims {
                     Advice::Execute { is_reserved: is_trusted }
                 }
                 _ if is_late => Advice::GiveUp,
-                None => Advice::Wait { until_ms: inquiry.deadline_ms },
+                None => inquiry.await_response(now),
                 // A grant that the arbiter has already removed may still be on its way here, and
                 // would win the conflict with a new grant.
                 Some(ArbiterResponse::Yes { .. }) => inquiry.pause(now),
@@ -293,14 +308,14 @@ impl Claims {
             None => inquiry.pause(now),
             Some(arbiter) => {
                 let queue = self.by_arbiter.entry(arbiter).or_default();
-                let is_silent = |from_ms| !contacts.has_heard_since(arbiter, from_ms, now);
+                let is_silent = |from_ms| !contacts.has_heard_since(arbiter, from_ms);
                 if queue.silent_from_ms.is_some_and(|ms| ms <= now.ms && is_silent(ms)) {
                     return Advice::GiveUp;
                 }
                 queue.wanted.push(Claim { inquiry: inquiry.id, name: name.clone() });
                 inquiry.claim = Some((arbiter, name.clone()));
                 inquiry.response = None;
-                Advice::Wait { until_ms: inquiry.deadline_ms }
+                inquiry.await_response(now)
             }
         }
     }
@@ -335,7 +350,7 @@ impl Claims {
             }
 
             queue.sent_ms = now.ms;
-            if queue.silent_from_ms.is_none_or(|ms| contacts.has_heard_since(*arbiter, ms, now)) {
+            if queue.silent_from_ms.is_none_or(|ms| contacts.has_heard_since(*arbiter, ms)) {
                 queue.silent_from_ms = Some(now.ms + Inquiry::wait_ms(contacts, u64::MAX));
             }
             let wanted = std::mem::take(&mut queue.wanted);

@@ -242,6 +242,33 @@ fn a16_a_silent_arbiter_is_not_asked_again_until_it_responds_to_a_heartbeat() {
 }
 
 #[test]
+fn a16_a_peer_that_refuses_connections_is_no_arbiter_unless_it_is_heard_again() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+    let name = names[0].parse().unwrap();
+
+    // A firewall has refused the connection, so the other nodes still ask node 2.
+    cluster.with(1, |core, now, _| core.refused(2, now));
+    assert_ne!(cluster.nodes[&1].contacts().arbiter(&name), Some(2));
+    assert!(!clients.register(&mut cluster, &names[1], TIMEOUT_MS).is_reserved);
+    cluster.run(250);
+    assert_eq!(cluster.nodes[&1].contacts().arbiter(&name), Some(2));
+
+    // Both requests have already asked node 2 when they learn that it has stopped.
+    cluster.kill(2);
+    for (node, owner) in [(1, "first"), (3, "second")] {
+        clients.begin(&mut cluster, node, register(&names[0], owner, Condition::Free), TIMEOUT_MS);
+    }
+    clients.run(&mut cluster, 10);
+    for node in [1, 3] {
+        cluster.with(node, |core, now, _| core.refused(2, now));
+    }
+    clients.run(&mut cluster, 100);
+    assert!(clients.pending.is_empty());
+    assert_eq!(clients.responses.iter().filter(|it| it.granted.is_some()).count(), 1);
+}
+
+#[test]
 fn a16_a_reservation_ends_with_its_request_or_some_time_after_its_node() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();

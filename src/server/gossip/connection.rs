@@ -49,6 +49,7 @@ impl ConnectionTask {
             Channel::Sync => Purpose::Sync,
         };
         let mut pause = REDIAL_FIRST;
+        let mut was_connected = false;
         loop {
             self.has_dialled.mark_unchanged();
             let began = Instant::now();
@@ -61,6 +62,7 @@ impl ConnectionTask {
             match timeout(DIAL_TIMEOUT, dialling).await {
                 Ok(Ok(link)) => {
                     pause = REDIAL_FIRST;
+                    was_connected = true;
                     let runtime = Arc::clone(&self.runtime);
                     let peer = self.peer;
                     tokio::select! {
@@ -75,7 +77,12 @@ impl ConnectionTask {
                     // Keep waiting after a timeout, because a slow or busy peer may still have
                     // state to send.
                     if self.channel == Channel::Operations && error.is_rejection() {
-                        self.runtime.core().stop_waiting_for(self.peer);
+                        let mut core = self.runtime.core();
+                        core.stop_waiting_for(self.peer);
+                        // Further refusals say nothing new, and a firewall may send them forever.
+                        if std::mem::take(&mut was_connected) {
+                            core.refused(self.peer, self.runtime.now());
+                        }
                     }
                 }
                 Err(_) => tracing::debug!(peer = self.peer, "dialling timed out"),

@@ -140,12 +140,16 @@ impl RunningNode {
         }
         drop(self.api);
         self.rejected_clients.log();
-        self.gossip.stop().await;
+
         // A stuck request may still hold a reference to Raft. The data is durable even without a
         // clean stop.
         if let Some(raft) = self.cp.take().and_then(Arc::into_inner) {
             raft.stop().await;
         }
+
+        // Peers ask this node for reservations until its port refuses connections, so `ap` has to
+        // respond until then (protocol A16).
+        self.gossip.stop().await;
         self.links.close();
     }
 }

@@ -87,3 +87,49 @@ fn a16_a_busy_name_never_has_two_holders_between_healthy_regions() {
         assert_eq!(nodes.status(1).await["ap"]["conflicts"], 0);
     });
 }
+
+/// Lets clients of servers 1 and 2 contest a new name 20 times a second, for five seconds. Returns
+/// the number of names that both got.
+async fn count_double_grants(nodes: &Nodes, round: usize) -> usize {
+    let contests = join_all((0..100).map(async |number| {
+        sleep(Duration::from_millis(50 * number)).await;
+        let path = format!("/v1/ap/names/job-{round}-{number}");
+        let mut statuses = join_all([1, 2].map(async |server| {
+            let body = format!(r#"{{"owner":"client-{server}"}}"#);
+            nodes.call(server, "PUT", &path, &body).await.status
+        }))
+        .await;
+        statuses.sort();
+        assert!(matches!(statuses[..], [201, 201 | 409]), "{statuses:?}");
+        statuses == [201, 201]
+    }));
+    contests.await.into_iter().filter(|is_double| *is_double).count()
+}
+
+#[test]
+fn a16_an_orderly_restart_causes_at_most_one_double_grant() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        sleep(SETTLING_TIME).await;
+
+        // The server returns before or after its peers have marked it as down. With a slow disk,
+        // the stop of `cp` takes longer than a request waits for its arbiter.
+        let cases = [(0, 0), (700, 0), (3_000, 0), (700, 800)];
+        let mut double_grants = Vec::new();
+        for (round, (absence_ms, sync_delay_ms)) in cases.into_iter().enumerate() {
+            let restart = async {
+                sleep(Duration::from_millis(200)).await;
+                nodes.machine(3).change_disk(|disk| disk.sync_delay_ms = sync_delay_ms);
+                nodes.call(1, "PUT", &format!("/v1/cp/names/{round}"), r#"{"owner":"a"}"#).await;
+                nodes.nodes[&3].terminate().await;
+                nodes.machine(3).change_disk(|disk| disk.sync_delay_ms = 0);
+                sleep(Duration::from_millis(absence_ms)).await;
+                nodes.start(3);
+                nodes.wait_ready(3).await;
+            };
+            double_grants.push(tokio::join!(count_double_grants(&nodes, round), restart).0);
+        }
+        println!("double grants of each restart: {double_grants:?}");
+        assert!(double_grants.iter().all(|count| *count <= 1), "{double_grants:?}");
+    });
+}
