@@ -2,8 +2,8 @@
 
 use comfy_table::{Table, presets};
 use quorate_api::{
-    Action, Code, DeleteOutcome, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance,
-    Query, QueryResult, Rejection, Reply, lease, write,
+    Action, Code, Condition, DeleteOutcome, Entry, Holder, LeaseInfo, Mode, Outcome, Problem,
+    Provenance, Query, QueryResult, Rejection, Reply, lease, write,
 };
 
 use super::Exit;
@@ -11,6 +11,10 @@ use super::Exit;
 /// The note that accompanies a response from an unsure node.
 pub(super) const UNSURE_NOTE: &str = "note: entries may be missing: this server is unsure, which \
     is normal for 10 s after a start, and during and after a network partition";
+
+/// The note that accompanies a free name that `ap` has granted without a reservation.
+pub(super) const UNRESERVED_NOTE: &str = "note: the name was granted without a reservation, so \
+    another server may have granted it too; that is normal just after a server has come or gone";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -24,6 +28,13 @@ pub(super) fn print_json(json: &[u8]) {
 
 /// Prints the outcome of a command.
 pub(super) fn print_outcome(action: &Action, reply: &Reply<Outcome>, format: Format) -> Exit {
+    // A takeover never asks for a reservation, so its user needs no note.
+    let wants_free_name =
+        matches!(action, Action::Register { condition: Condition::Free | Condition::Absent, .. });
+    if wants_free_name && reply.provenance.is_reserved == Some(false) {
+        eprintln!("{UNRESERVED_NOTE}");
+    }
+
     if format == Format::Json {
         return print_outcome_json(action, &reply.value);
     }

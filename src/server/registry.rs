@@ -92,6 +92,11 @@ pub trait Registry: Send + Sync + 'static {
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason>;
 }
 
+/// Returns whether a command has created a grant of a name.
+pub fn grants_name(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Granted { entry, .. } if matches!(entry.holder, Holder::Owner(..)))
+}
+
 /// The result of [`Registry::check_history`].
 #[derive(Clone, Debug)]
 pub struct HistoryCheck {

@@ -12,12 +12,12 @@ use jiff::SignedDuration;
 use quorate_api::{
     DeleteOutcome, Entry, Holder, Member, Meta, Mode, TTL_MS_MAX, TTL_MS_MIN, lease, write,
 };
-use quorate_client::{Client, ClientEvent, Election, Error, Group, MoveReason};
+use quorate_client::{Client, ClientEvent, Election, Error, Group, HeldEntry, MoveReason};
 use quorate_server::{STDERR, STDOUT};
 
 use crate::cli::Exit;
 use crate::cli::connect::{Connect, UsageError, explain, explain_wait};
-use crate::cli::output::{Format, describe, print_rejection};
+use crate::cli::output::{Format, UNRESERVED_NOTE, describe, print_rejection};
 use crate::cli::servers::serve::stop_signal;
 
 /// Returns the client for a long-running command. It reports background actions, such as a
@@ -102,10 +102,18 @@ pub(crate) async fn hold_name(election: Election, format: Format) -> Exit {
         }
         Err(error) => return report(&error),
     };
+    note_if_unreserved(&held);
     print_held(&held.granted().entry, format);
     match until_stopped(held.lost()).await {
         Ok(()) => exit(held.resign().await),
         Err(exit) => exit,
+    }
+}
+
+/// Tells the user if another server may have granted the same name.
+pub(crate) fn note_if_unreserved(held: &HeldEntry) {
+    if held.granted().provenance.is_reserved == Some(false) {
+        STDERR.line(UNRESERVED_NOTE);
     }
 }
 

@@ -24,7 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::cli::Exit;
 use crate::cli::connect::{Connect, EndpointOrder, UsageError, explain, explain_wait};
-use crate::cli::entries::hold::{parse_ttl, reporting_client};
+use crate::cli::entries::hold::{note_if_unreserved, parse_ttl, reporting_client};
 use crate::cli::groups::run_check::parse_time;
 use crate::cli::program::{self, ChildProgram, Deadline, ProgramEnd, SignalRelay};
 
@@ -241,7 +241,7 @@ async fn acquire_name(
             election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await
         }
     };
-    held.map(Permit::from).map_err(|error| match holder(&error) {
+    held.inspect(note_if_unreserved).map(Permit::from).map_err(|error| match holder(&error) {
         Some(current) => (
             format!(
                 "{name} is owned by {}, fencing token {}",

@@ -20,7 +20,7 @@ use super::watch;
 use crate::limits::{Budget, Growth, TableAdmission, TableLimits, TableUsage};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
-    WatchFailure, WatchStream,
+    WatchFailure, WatchStream, grants_name,
 };
 
 /// The time reserved for sending the response before the deadline.
@@ -430,10 +430,6 @@ impl GossipRegistry {
         until(&self.runtime.changed, deadline.min(Instant::now() + LEASE_TIMEOUT), all_decided)
             .await;
     }
-}
-
-fn grants_name(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Granted { entry, .. } if matches!(entry.holder, Holder::Owner(..)))
 }
 
 /// Returns the latest time that still allows sending a response before the deadline.

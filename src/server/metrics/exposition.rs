@@ -164,6 +164,9 @@ impl Scrape {
             ap.sure,
         )?;
         page.gauge("quorate_ap_conflicts", "Records of names that had two owners", ap.conflicts)?;
+        let help = "Names that this server granted without a reservation, so that another server \
+            may have granted them too; includes batches, takeovers and reserve=false";
+        page.counter("quorate_ap_unreserved_grants", help, meter.unreserved_grants.get())?;
         let help = "How long the registry took for a command: register, unregister, join, leave, \
             batch, lease";
         page.histograms("quorate_command_duration_seconds", help, by_mode(&meter.commands))?;

@@ -33,6 +33,8 @@ pub struct Meter {
     pub queries: ByMode,
     pub log_syncs: Arc<Histogram>,
     pub leases_expired: Counter,
+    /// Names that `ap` has granted without a reservation (protocol A16).
+    pub unreserved_grants: Counter,
     /// Requests that were rejected with `overloaded`.
     pub overloaded: Counter,
     /// The time that connections have waited for their turns (protocol M6).

@@ -15,6 +15,7 @@ use super::{Service, by_deadline};
 use crate::messages::InboxReader;
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure,
+    grants_name,
 };
 
 /// A command without a response may have been applied.
@@ -57,6 +58,9 @@ impl Service {
             self.registry(mode).execute(action, &options),
         );
         let result = self.meter().commands.of(mode).time(result).await;
+        if result.as_ref().is_ok_and(|reply| reply.provenance.is_reserved == Some(false)) {
+            self.meter().unreserved_grants.inc();
+        }
         if let Some(audited) = audited {
             audited.end_command(result.as_ref().map(|reply| &reply.value));
         }
@@ -81,6 +85,12 @@ impl Service {
             self.registry(mode).batch(actions, &options),
         );
         let result = self.meter().commands.of(mode).time(result).await;
+        if let Ok(reply) = &result
+            && reply.provenance.is_reserved == Some(false)
+        {
+            let grants = reply.value.iter().filter(|outcome| grants_name(outcome));
+            self.meter().unreserved_grants.inc_by(grants.count() as u64);
+        }
         for (at, audited) in audited {
             if let Some(outcome) = result.as_ref().map(|reply| reply.value.get(at)).transpose() {
                 audited.end_command(outcome);

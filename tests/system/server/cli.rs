@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::certificates::Authority;
 use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
+use test_support::until;
 
 pub fn run(port: u16, args: &[&str]) -> Output {
     let mut command = Command::new(quorate_path());
@@ -29,6 +30,29 @@ pub fn expect(port: u16, args: &[&str], code: i32, text: &str) -> String {
     assert_eq!(output.status.code(), Some(code), "{args:?}: {all}");
     assert!(all.contains(text), "{args:?}: {all}");
     stdout(&output)
+}
+
+#[test]
+fn a_free_name_that_is_granted_without_a_reservation_comes_with_a_note() {
+    let mut nodes = Nodes::start(2, &[]);
+    let port = nodes.http_port(0);
+    let has_note = |command: &[&str], rest: &[&str]| {
+        let name = format!("job-{}", rand::random::<u64>());
+        let output = run(port, &[command, &[&name, "--mode", "ap"], rest].concat());
+        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
+        stderr(&output).contains("without a reservation")
+    };
+
+    for (command, rest) in [("register", ["--owner", "a"]), ("lock", ["--", "true"])] {
+        until("names are reserved", || !has_note(&[command], &rest));
+        assert!(!has_note(&["register", "--takeover"], &["--owner", "a"]));
+
+        // No grant is reserved just after a server has gone.
+        nodes.kill(1);
+        until("there is a note", || has_note(&[command], &rest));
+        nodes.restart(1);
+        nodes.wait_ready(1);
+    }
 }
 
 #[test]

@@ -163,6 +163,13 @@ fn each_event_changes_its_metric() {
     until(&nodes, 0, "quorate_cp_leader_changes_total", &[], |count| count > before);
     until(&nodes, next, "quorate_cp_is_leader", &[], |leads| leads == 1.0);
 
+    // A batch never asks for reservations, and a membership needs none.
+    assert_eq!(put(0, "/v1/ap/names/a?reserve=false", r#"{"owner":"o"}"#), 201);
+    let batch = r#"{"commands":[{"register":{"name":"b","owner":"o"}},
+        {"register":{"name":"c","owner":"o"}},{"join":{"group":"g","member":"m"}}]}"#;
+    assert_eq!(post(0, "/v1/ap/batch", batch), 200);
+    assert_eq!(Metrics::of(&nodes, 0).sum("quorate_ap_unreserved_grants_total", &[]), 3.0);
+
     // Both sides of a partition grant the same name.
     assert_eq!(put(0, "/v1/faults", PARTITION), 200);
     assert_eq!(put(2, "/v1/faults", PARTITION), 200);
