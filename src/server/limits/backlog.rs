@@ -13,12 +13,24 @@ use super::table::Reservation;
 /// The size of the backlog. It fits the largest log command, or two group commits: one that is
 /// being collected while the other is written.
 pub const BACKLOG_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The part of the backlog that large commands may fill. The rest is reserved for small ones, and
+/// has the size of a tenant's window.
+const LARGE_BYTES_MAX: usize = BACKLOG_BYTES_MAX - 512 * 1024;
 
 /// One node's proposals whose outcome is not known yet.
-pub struct Backlog(Arc<Semaphore>);
+///
+/// Every proposal needs space in `all`. A large one first needs space in `large`, so a flood of
+/// large proposals queues there, and small ones pass it.
+pub struct Backlog {
+    all: Arc<Semaphore>,
+    large: Arc<Semaphore>,
+}
 
 /// The space reserved for one proposal. It must be held until the entry is applied or discarded.
-pub type BacklogPermit = OwnedSemaphorePermit;
+pub struct BacklogPermit {
+    _all: OwnedSemaphorePermit,
+    _large: Option<OwnedSemaphorePermit>,
+}
 
 /// The space reserved for one proposal in the backlog, and also in the table if that is nearly
 /// full.
@@ -26,26 +38,36 @@ pub type ProposalPermit = (BacklogPermit, Option<Reservation>);
 
 impl Default for Backlog {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)))
+        Self {
+            all: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
+            large: Arc::new(Semaphore::new(LARGE_BYTES_MAX)),
+        }
     }
 }
 
 impl Backlog {
     /// Reserves space for a proposal, if it is available now.
-    pub fn try_reserve(&self, bytes: usize) -> Option<BacklogPermit> {
-        self.0.clone().try_acquire_many_owned(weight(bytes)).ok()
+    pub fn try_reserve(&self, bytes: usize, is_large: bool) -> Option<BacklogPermit> {
+        let take = |part: &Arc<Semaphore>, size: usize| {
+            part.clone().try_acquire_many_owned(bytes.min(size) as u32).ok()
+        };
+        let large = if is_large { Some(take(&self.large, LARGE_BYTES_MAX)?) } else { None };
+        Some(BacklogPermit { _all: take(&self.all, BACKLOG_BYTES_MAX)?, _large: large })
     }
 
-    /// Waits until there is space for a proposal. Proposals are served in order of arrival.
-    pub async fn reserve(&self, bytes: usize) -> BacklogPermit {
-        self.0
-            .clone()
-            .acquire_many_owned(weight(bytes))
-            .await
-            .expect("the semaphore is never closed")
+    /// Waits until there is space for a proposal. Large proposals are served in order of arrival,
+    /// and so are small ones.
+    pub async fn reserve(&self, bytes: usize, is_large: bool) -> BacklogPermit {
+        let large = if is_large {
+            Some(acquire(&self.large, bytes.min(LARGE_BYTES_MAX)).await)
+        } else {
+            None
+        };
+        let all = acquire(&self.all, bytes.min(BACKLOG_BYTES_MAX)).await;
+        BacklogPermit { _all: all, _large: large }
     }
 }
 
-fn weight(bytes: usize) -> u32 {
-    bytes.min(BACKLOG_BYTES_MAX) as u32
+async fn acquire(part: &Arc<Semaphore>, bytes: usize) -> OwnedSemaphorePermit {
+    part.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
 }

@@ -10,7 +10,7 @@
 //! | bytes of request bodies | [`requests`] | as for requests | M5 |
 //! | `cp` commands and relays in progress | [`windows`] | each tenant has its own window | M7 |
 //! | memory and disk for entries | [`table`], [`growth`] | as for requests, in the reserve | M2 |
-//! | the leader's unapplied entries | [`backlog`] | the windows keep its queue short | C17 |
+//! | the leader's unapplied entries | [`backlog`] | large commands wait for small ones | C17 |
 //! | bytes of unsent responses | [`requests`] | as for requests | M5 |
 //!
 //! A full table rejects a request with 507, and all other limits with 429.

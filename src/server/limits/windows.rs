@@ -38,7 +38,7 @@ impl WindowKind {
 
     fn size(self) -> usize {
         match self {
-            // The windows at three servers leave room in the leader's backlog (protocol C17).
+            // The windows at three servers fit into the leader's backlog (protocol C17).
             Self::SmallCommandBytes | Self::LargeCommandBytes => 512 * 1024,
             // One keep-alive round is under way while the next one is collected.
             Self::KeepAliveIds => 20_000,

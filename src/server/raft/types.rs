@@ -9,6 +9,7 @@ use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed}
 use serde::{Deserialize, Serialize};
 
 pub use crate::cluster::ClusterMember;
+use crate::limits::SMALL_COMMAND_BYTES;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::raft::log_command::{CommandResult, LogCommand};
 
@@ -78,6 +79,11 @@ impl Proposal {
     /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`].
     pub fn weight(&self) -> usize {
         1 + self.0.len() / BYTES_PER_WEIGHT
+    }
+
+    /// Returns whether small commands may overtake this one on its way to the log (protocol C17).
+    pub fn is_large(&self) -> bool {
+        self.0.len() > SMALL_COMMAND_BYTES
     }
 
     /// Returns the minimum cluster version that this log command requires.

@@ -29,14 +29,14 @@ impl RaftRegistry {
     ) -> Result<ProposalPermit, CommandFailure> {
         let reserved = self.reserve_room(proposal)?;
         let bytes = proposal.bytes().len() + ENTRY_OVERHEAD_BYTES;
-        match self.backlog.try_reserve(bytes) {
+        match self.backlog.try_reserve(bytes, proposal.is_large()) {
             Some(permit) if self.disk.may_append() => return Ok((permit, reserved)),
             Some(_) | None => drop(reserved),
         }
         let term = self.leadership.current().1;
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
         let reserving = async {
-            let permit = self.backlog.reserve(bytes).await;
+            let permit = self.backlog.reserve(bytes, proposal.is_large()).await;
             self.disk.wait_to_append().await;
             permit
         };

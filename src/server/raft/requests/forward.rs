@@ -130,7 +130,10 @@ impl ForwardRequest {
 #[derive(Clone)]
 pub struct Forwarder {
     connections: Arc<Connections>,
-    commands: Arc<RequestBatcher>,
+    /// The response to an RPC waits for all of its commands, so a small command must not share one
+    /// with a large command that queues at the leader (protocol C17).
+    small_commands: Arc<RequestBatcher>,
+    large_commands: Arc<RequestBatcher>,
     keep_alives: Arc<RequestBatcher>,
     batch_results: Arc<Semaphore>,
 }
@@ -174,11 +177,13 @@ impl Forwarder {
             };
             Arc::new(Batcher::new(limits, move |calls| connections.clone().forward_all(calls)))
         };
-        let commands = batcher(COMMANDS_WEIGHT_MAX, None);
+        let small_commands = batcher(COMMANDS_WEIGHT_MAX, None);
+        let large_commands = batcher(COMMANDS_WEIGHT_MAX, None);
         let keep_alives = batcher(IDS_MAX, Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)));
         Self {
             connections,
-            commands,
+            small_commands,
+            large_commands,
             keep_alives,
             batch_results: Arc::new(Semaphore::new(BATCH_RESULTS_IN_FLIGHT_MAX)),
         }
@@ -197,7 +202,8 @@ impl Forwarder {
         deadline: Instant,
     ) -> Result<ForwardResult, RpcError> {
         let batcher = match request {
-            ForwardRequest::Command { .. } => &self.commands,
+            ForwardRequest::Command { proposal } if proposal.is_large() => &self.large_commands,
+            ForwardRequest::Command { .. } => &self.small_commands,
             ForwardRequest::KeepAlive(_) => &self.keep_alives,
             ForwardRequest::ReadIndex
             | ForwardRequest::TransferLead { .. }

@@ -218,7 +218,7 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
         let writes = (0..8).map(|batch| write_batch(&nodes, batch as NodeId % 3 + 1, batch, 'a'));
         let responses = join_all(writes).await;
         let unknown = responses.iter().filter(|response| response.status == 504).count();
-        assert_eq!(unknown, 4);
+        assert_eq!(unknown, 3);
         // The requests that timed out still count towards the backlog.
         assert_not_applied(&write_batch(&nodes, leader, 8, 'a').await, 429);
 

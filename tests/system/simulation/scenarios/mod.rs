@@ -10,6 +10,7 @@
 //! - [`handovers`]: faults that begin while a leader hands over
 //! - [`regions`]: the round trips that requests take between distant servers
 //! - [`contests`]: busy names of `ap`, and contested ones while a server restarts
+//! - [`thin_links`]: small requests beside another tenant's flood of large ones
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
 //! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
@@ -40,6 +41,7 @@ mod regions;
 mod replacing;
 mod requests;
 mod starts;
+mod thin_links;
 mod upgrades;
 mod watches;
 
