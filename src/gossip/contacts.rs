@@ -14,6 +14,7 @@ use crate::crdt::version_vector::{Fingerprint, Incarnation, VersionVector};
 use crate::effects::{Effect, Effects};
 use crate::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
 use crate::message::{Heartbeat, Message, Ping, Relay, SideId};
+use crate::progress::PushProgress;
 use crate::window::SendWindow;
 
 /// The initial response timeout, unless two round trips take longer. It doubles after each timeout,
@@ -65,6 +66,7 @@ pub struct Peer {
     /// The deadline for the confirmation of the pushes in flight, and their number.
     pub push_due_ms: Option<u64>,
     pub unconfirmed: usize,
+    pub progress: PushProgress,
     pub window: SendWindow,
     /// True if this process has fetched the peer's state, or knows that it cannot.
     pub was_asked: bool,
@@ -352,6 +354,16 @@ impl PeerContacts {
             .filter(|peer| holds(peer) || peer.liveness != Liveness::Down)
             .count();
         (1 + holding, 1 + expected)
+    }
+
+    /// Returns whether this process's operation with this number is still on its way to some peer
+    /// that is making steady progress.
+    pub fn is_in_transit(&self, number: u64, now: Now) -> bool {
+        let lacks = |peer: &&Peer| peer.applied.get(self.me) < number;
+        self.peers.values().filter(lacks).any(|peer| {
+            peer.liveness == Liveness::Alive
+                && peer.progress.is_steady(peer.window.round_trip_ms(), now)
+        })
     }
 
     /// Notes what a peer has applied.

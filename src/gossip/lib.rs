@@ -24,6 +24,7 @@ mod injected_bugs;
 mod leases;
 mod message;
 mod operation_log;
+mod progress;
 mod replica;
 mod reservations;
 mod revision;

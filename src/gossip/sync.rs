@@ -164,6 +164,9 @@ impl SyncHandler<'_> {
         }
         peer.unconfirmed = pushes.len();
         peer.push_due_ms = (!pushes.is_empty()).then_some(due_ms);
+        if !pushes.is_empty() {
+            peer.progress.on_pushed(self.now);
+        }
         peer.window.on_pushed(peer.pushed < last, self.now);
         for operations in pushes {
             self.contacts.post_by_any_route(node, Message::Push { operations }, effects);
@@ -180,6 +183,20 @@ impl SyncHandler<'_> {
                 if last.saturating_sub(confirmed) > RESUME_MAX { last } else { confirmed };
             peer.push_due_ms = None;
             self.push_to(node, effects);
+        }
+    }
+
+    /// Finds out which peers are catching up with this process's operations.
+    fn update_progress(&mut self) {
+        let last = self.replica.own_number();
+        for peer in self.contacts.peers.values_mut() {
+            let lacking = peer.applied.get(self.replica.incarnation)..last;
+            let is_alive = peer.liveness == Liveness::Alive;
+            // A peer that has pulled the pushes in flight will never confirm them.
+            if lacking.is_empty() {
+                peer.progress.on_confirmed();
+            }
+            peer.progress.update(lacking, is_alive, peer.window.round_trip_ms(), self.now);
         }
     }
 
@@ -223,10 +240,13 @@ impl SyncHandler<'_> {
             return;
         }
         if let Some(peer) = self.contacts.peers.get_mut(&from) {
-            peer.applied.raise(last.incarnation, last.number);
             if last.number >= peer.pushed {
                 peer.window.on_confirmed(self.now);
+                peer.progress.on_confirmed();
+            } else if last.number > peer.applied.get(last.incarnation) {
+                peer.progress.on_advanced(self.now);
             }
+            peer.applied.raise(last.incarnation, last.number);
             // Count the responses, because a peer that lacks an earlier operation confirms nothing.
             peer.unconfirmed = peer.unconfirmed.saturating_sub(1);
             if peer.unconfirmed == 0 {
@@ -271,6 +291,7 @@ impl SyncHandler<'_> {
     }
 
     pub fn tick(&mut self, effects: &mut Effects) {
+        self.update_progress();
         self.push_again(effects);
         if let Some(mut pull) =
             self.exchange.pull.take_if(|pull| self.now.ms >= pull.due_ms && !pull.is_merging())

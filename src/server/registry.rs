@@ -12,6 +12,7 @@ use quorate_api::{
     WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 /// A registry of names and groups. Every method returns by its deadline.
@@ -59,6 +60,10 @@ pub trait Registry: Send + Sync + 'static {
         actions: Vec<Action>,
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure>;
+
+    /// Releases the room of a finished request once the commands so far have been replicated
+    /// (protocol M7). A registry that replicates before it responds releases it immediately.
+    fn release_when_replicated(&self, _room: OwnedSemaphorePermit) {}
 
     /// Keeps up to [`KEEP_ALIVE_LEN_MAX`](quorate_api::KEEP_ALIVE_LEN_MAX) leases alive.
     /// Each lease has its own result.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::runtime::GossipRuntime;
 use super::watch;
-use crate::limits::{Budget, Growth, TableAdmission, TableLimits, TableUsage};
+use crate::limits::{Budget, Growth, TableAdmission, TableLimits, TableUsage, WindowPermit};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream, grants_name,
@@ -27,6 +27,8 @@ use crate::registry::{
 const MARGIN: Duration = Duration::from_millis(20);
 /// The retry interval for asking peers what they have applied.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// How often a write that holds room checks whether the peers that lack it have stalled.
+const STALL_CHECK_PERIOD: Duration = Duration::from_millis(50);
 /// How long to wait for a lease that was just created on another node to be replicated here.
 const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// No command adds more bytes to the map than this.
@@ -113,6 +115,21 @@ impl Registry for GossipRegistry {
         reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
         reply.provenance.acks = self.count_acks(operations.into_iter().flatten(), call).await;
         Ok(reply)
+    }
+
+    fn release_when_replicated(&self, room: WindowPermit) {
+        let last = {
+            let core = self.runtime.view();
+            core.version().get(core.incarnation())
+        };
+        let runtime = self.runtime.clone();
+        tokio::spawn(async move {
+            let has_arrived =
+                || (!runtime.view().contacts().is_in_transit(last, runtime.now())).then_some(());
+            let next_check = || Instant::now() + MARGIN + STALL_CHECK_PERIOD;
+            while until(&runtime.confirmed, next_check(), has_arrived).await.is_none() {}
+            drop(room);
+        });
     }
 
     async fn keep_alive(

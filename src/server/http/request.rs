@@ -68,6 +68,19 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
     }
 }
 
+/// `ap` replicates a write after its response. However the request ends, its room has to stay taken
+/// until then, or one tenant could queue writes without limit ahead of all others (protocol M7).
+impl Drop for HttpRequest {
+    fn drop(&mut self) {
+        if self.mode == Mode::Ap
+            && let Ok(room) = self.room.get_mut()
+            && let Some(room) = room.take()
+        {
+            self.service().release_when_replicated(self.mode, room);
+        }
+    }
+}
+
 /// Input that the route has not declared. Ignoring it would apply a request that the client meant
 /// to be conditional.
 impl HttpRequest {
@@ -137,26 +150,33 @@ impl HttpRequest {
         &self.admitted.permit
     }
 
-    /// Waits for room in a window of the tenant, and keeps it until the request ends. `ap` needs
-    /// none, because it does the work within the request's own turn.
+    /// Waits for room in a window of the tenant, and keeps it until the request ends. `ap` does
+    /// its work within the request's own turn, so it needs room only to replicate a large write.
     pub async fn reserve_room(
         &self,
         kind: WindowKind,
         amount: usize,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        if self.mode == Mode::Cp {
-            let windows = &self.context().windows;
-            let room = windows.reserve(kind, self.caller().tenant(), amount, deadline).await;
-            let room = room.ok_or_else(RequestError::congested)?;
-            *self.room.lock().expect("no panic while held") = Some(room);
-        }
+        let kind = match self.mode {
+            Mode::Cp => kind,
+            Mode::Ap if kind == WindowKind::LargeCommandBytes => WindowKind::UnreplicatedBytes,
+            Mode::Ap => return Ok(()),
+        };
+
+        let windows = &self.context().windows;
+        let room = windows.reserve(kind, self.caller().tenant(), amount, deadline).await;
+        let room = room.ok_or_else(RequestError::congested)?;
+        *self.room.lock().expect("no panic while held") = Some(room);
         Ok(())
     }
 
-    /// Takes the request's room, for work that may continue after the response.
+    /// Takes the request's room, for work of `cp` that may continue after the response.
     pub fn take_room(&self) -> Option<WindowPermit> {
-        self.room.lock().expect("no panic while held").take()
+        match self.mode {
+            Mode::Cp => self.room.lock().expect("no panic while held").take(),
+            Mode::Ap => None,
+        }
     }
 
     /// Returns the turns of the request's connection. A request from within the process has none.

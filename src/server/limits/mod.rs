@@ -8,7 +8,7 @@
 //! | requests in progress | [`requests`] | a tenant gets half of what the others leave | M5 |
 //! | CPU time | [`cpu`] | tenants take turns | M6 |
 //! | bytes of request bodies | [`requests`] | as for requests | M5 |
-//! | `cp` commands and relays in progress | [`windows`] | each tenant has its own window | M7 |
+//! | commands and relays in progress | [`windows`] | each tenant has its own window | M7 |
 //! | memory and disk for entries | [`table`], [`growth`] | as for requests, in the reserve | M2 |
 //! | the leader's unapplied entries | [`backlog`] | large commands wait for small ones | C17 |
 //! | bytes of unsent responses | [`requests`] | as for requests | M5 |

@@ -1,7 +1,8 @@
-//! Limits the `cp` commands and large keep-alives that one tenant has in progress (protocol M7).
+//! Limits the commands and large keep-alives that one tenant has in progress (protocol M7).
 //!
-//! Most of their work happens in the leader's queues, where it is served in order of arrival and
-//! takes no turns. A tenant's excess therefore has to wait here, where it delays nobody else.
+//! The queues of the leader, and the operations that `ap` sends to a peer, are served in order of
+//! arrival and take no turns. A tenant's excess therefore has to wait here, where it delays nobody
+//! else.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -23,6 +24,8 @@ pub type WindowPermit = OwnedSemaphorePermit;
 pub enum WindowKind {
     SmallCommandBytes,
     LargeCommandBytes,
+    /// The large writes of `ap`, which must stay available while `cp` cannot commit.
+    UnreplicatedBytes,
     KeepAliveIds,
     /// The requests that are relayed to one member (protocol T14).
     RelayedBytes {
@@ -39,7 +42,9 @@ impl WindowKind {
     fn size(self) -> usize {
         match self {
             // The windows at three servers fit into the leader's backlog (protocol C17).
-            Self::SmallCommandBytes | Self::LargeCommandBytes => 512 * 1024,
+            Self::SmallCommandBytes | Self::LargeCommandBytes | Self::UnreplicatedBytes => {
+                512 * 1024
+            }
             // One keep-alive round is under way while the next one is collected.
             Self::KeepAliveIds => 20_000,
             Self::RelayedBytes { .. } => 128 * 1024,

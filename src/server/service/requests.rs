@@ -12,6 +12,7 @@ use super::audit::AuditedRequest;
 use super::principal::{Forbidden, Principal};
 use super::visibility::{self, VisibleWatch};
 use super::{Service, by_deadline};
+use crate::limits::WindowPermit;
 use crate::messages::InboxReader;
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure,
@@ -97,6 +98,11 @@ impl Service {
             }
         }
         Ok(result)
+    }
+
+    /// Releases the room of a finished request once its commands have been replicated.
+    pub fn release_when_replicated(&self, mode: Mode, room: WindowPermit) {
+        self.registry(mode).release_when_replicated(room);
     }
 
     /// Renews leases. `by` is replaced by the client's credential, and the registry rejects each

@@ -12,6 +12,7 @@ use quorate_api::{
 };
 use tokio::time::{Instant, timeout};
 
+use crate::limits::WindowPermit;
 use crate::raft::RaftRegistry;
 use crate::raft::table::Events;
 use crate::registry::{
@@ -159,6 +160,10 @@ impl Registry for BuggyRegistry {
         };
         self.damage_outcome(&mut reply.value);
         Ok(reply)
+    }
+
+    fn release_when_replicated(&self, room: WindowPermit) {
+        self.inner.release_when_replicated(room);
     }
 
     async fn query(

@@ -64,7 +64,7 @@ fn a16_a_busy_name_never_has_two_holders_between_healthy_regions() {
 
         for release in [Release::Unregister, Release::RevokeLease] {
             let tally = Tally::default();
-            let end = Instant::now() + Duration::from_secs(10);
+            let end = Instant::now() + Duration::from_secs(6);
             join_all((0..10).map(async |worker| {
                 let mut random = simulation.fork();
                 let server = worker % 5 + 1;

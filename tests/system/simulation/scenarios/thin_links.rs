@@ -18,6 +18,8 @@ use crate::machines::{Machine, Process, Simulation};
 const BYTES_PER_MS: u64 = 12_500;
 /// The time in which a flood fills the queues.
 const RAMP_TIME: Duration = Duration::from_millis(1_500);
+const SPREAD_TIME_MAX: Duration = Duration::from_secs(3);
+const LARGE_MEMBER: &str = "/v1/ap/groups/large/members/one";
 
 async fn start_servers(simulation: &Simulation, test: &Process, count: usize) -> Nodes {
     let nodes = Nodes::unstarted(simulation, test, count, |_| {});
@@ -27,6 +29,11 @@ async fn start_servers(simulation: &Simulation, test: &Process, count: usize) ->
     });
     nodes.start_and_wait().await;
     nodes
+}
+
+/// Returns the body of a join with 16 KB of metadata, which differs for each version.
+fn large_join(version: usize) -> String {
+    json!({"meta": {"text": format!("{version:016000}")}}).to_string()
 }
 
 /// Returns a batch in which each join overwrites the 16 KB of the previous one.
@@ -124,4 +131,87 @@ fn c17_another_tenant_gets_its_free_names_beside_a_flood_of_batches() {
             assert!(batches >= 8, "the flood has only written {batches} batches");
         });
     }
+}
+
+/// Joins a group at one server, and returns the time until all servers list the member.
+async fn time_to_spread(nodes: &Nodes, server: NodeId, member: u64) -> Duration {
+    let began = Instant::now();
+    let path = format!("/v1/ap/groups/small/members/{member}");
+    assert_eq!(nodes.call(server, "PUT", &path, "{}").await.status, 201);
+    assert!(began.elapsed() < POLL_PERIOD, "a small write never waits");
+
+    for other in nodes.nodes.keys() {
+        while nodes.call(*other, "GET", &path, "").await.status != 200 {
+            assert!(began.elapsed() <= SPREAD_TIME_MAX, "server {other} lacks member {member}");
+            sleep(POLL_PERIOD).await;
+        }
+    }
+    began.elapsed()
+}
+
+#[test]
+fn m7_the_joins_of_another_tenant_spread_beside_a_flood_of_large_writes() {
+    let single_writes = Flood {
+        target: format!("PUT {LARGE_MEMBER}"),
+        bodies: (0..7).map(large_join).collect(),
+        servers: vec![1; 3],
+        pause: Duration::ZERO,
+    };
+    let batches = Flood {
+        target: "POST /v1/ap/batch".to_owned(),
+        bodies: vec![large_batch(62)],
+        servers: (1..=5).collect(),
+        pause: POLL_PERIOD,
+    };
+    for flood in [single_writes, batches] {
+        simulated(async |simulation, test| {
+            let nodes = start_servers(&simulation, &test, 5).await;
+            let target = flood.target.clone();
+            let flood = flood.start(&nodes);
+            sleep(RAMP_TIME).await;
+
+            let times = join_all((0..10).map(async |member| {
+                sleep(Duration::from_millis(200 * member)).await;
+                time_to_spread(&nodes, 1, member).await
+            }))
+            .await;
+            let slowest = times.into_iter().max().unwrap();
+            let writes = flood.stop();
+
+            println!("{target}: joins spread within {slowest:?}, beside {writes} writes");
+            assert!(writes >= 20, "the flood has only made {writes} writes");
+        });
+    }
+}
+
+/// Sends large writes to server 1 for a while, at half of the rate that its uplink can pass on.
+/// Each of them has to succeed.
+async fn write_steadily(nodes: &Nodes, phase: &str, time: Duration) {
+    const PERIOD: Duration = Duration::from_millis(5);
+
+    join_all((0..time.div_duration_f64(PERIOD) as u32).map(async |version| {
+        sleep(version * PERIOD).await;
+        let response = nodes.call(1, "PUT", LARGE_MEMBER, &large_join(version as usize)).await;
+        assert!(response.status < 300, "{phase}, write {version}: {}", response.body);
+    }))
+    .await;
+}
+
+#[test]
+fn m7_a_peer_that_is_silent_or_catching_up_causes_no_rejection() {
+    const PHASE: Duration = Duration::from_secs(2);
+
+    simulated(async |simulation, test| {
+        let nodes = start_servers(&simulation, &test, 3).await;
+        let peer = nodes.machine(3);
+
+        peer.set_paused(true);
+        write_steadily(&nodes, "paused", PHASE).await;
+        peer.set_paused(false);
+        write_steadily(&nodes, "resumed", 2 * PHASE).await;
+
+        // This peer stays alive, because its heartbeats are small.
+        simulation.change_route(nodes.machine(1), peer, |route| route.drops_large_packets = true);
+        write_steadily(&nodes, "wrong MTU", PHASE).await;
+    });
 }
