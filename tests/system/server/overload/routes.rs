@@ -1,4 +1,5 @@
 //! One tenant floods each route of `/openapi.json`, while another acquires and releases locks.
+//! The floods are repeated with slow disks, and on a thin link between the servers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,10 +10,11 @@ use test_support::nodes::{Nodes, http};
 use test_support::{raw, temporary};
 use tokio::runtime::Builder;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::load::{Load, Pace};
 use super::{LockedCluster, joins, request};
+use crate::firewall::{enter_namespace, run};
 use crate::security::new_credential;
 
 const CONNECTIONS: usize = 900;
@@ -23,6 +25,62 @@ const LOCK_PERIOD: Duration = Duration::from_millis(75);
 const RAMP_TIME: Duration = Duration::from_secs(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_SYNC_MS: u64 = 50;
+/// The servers protect a link only from requests above this size (protocol M7).
+const SMALL_BODY_LEN_MAX: usize = 2 * 1024;
+/// The time in which a join of the honest tenant has to reach all servers in `ap`.
+const SPREAD_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The resource that is scarce during a flood.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bottleneck {
+    Cpu,
+    Disk,
+    /// All servers share one link of 100 Mbit/s, which is less than the documented minimum of that
+    /// much for each of them.
+    Link,
+}
+
+impl Bottleneck {
+    async fn impose(self, cluster: &mut LockedCluster) {
+        match self {
+            Self::Cpu => {}
+            Self::Disk => {
+                let fault = json!({"disk": {"sync_delay_ms": SLOW_SYNC_MS}}).to_string();
+                for _ in 0..cluster.ports.len() {
+                    cluster.ports.rotate_left(1);
+                    cluster.ask(&cluster.honest_token, "PUT", "/v1/faults", &fault).await;
+                }
+            }
+            Self::Link => limit_peer_traffic(&cluster.nodes),
+        }
+    }
+
+    /// Returns whether a flood of this request may use up the resource.
+    fn matters_to(self, RouteRequest { target, body }: &RouteRequest) -> bool {
+        match self {
+            Self::Cpu => true,
+            Self::Disk => {
+                target.contains("self-check")
+                    || (target.contains("/cp/") && !target.starts_with("GET"))
+            }
+            Self::Link => body.len() > SMALL_BODY_LEN_MAX,
+        }
+    }
+}
+
+/// Sends the traffic from and to all peer ports through one queue. Clients bypass it.
+fn limit_peer_traffic(nodes: &Nodes) {
+    let tc = |command: &str| run("tc", &Vec::from_iter(command.split(' ')));
+    tc("qdisc add dev lo root handle 1: htb");
+    tc("class add dev lo parent 1: classid 1:1 htb rate 100mbit quantum 65536");
+    tc("qdisc add dev lo parent 1:1 bfifo limit 1mb");
+    for (_, port) in &nodes.ports {
+        for end in ["sport", "dport"] {
+            let rule = format!("u32 match ip {end} {port} 0xffff flowid 1:1");
+            tc(&format!("filter add dev lo parent 1: protocol ip {rule}"));
+        }
+    }
+}
 
 /// A valid request to one route.
 struct RouteRequest {
@@ -132,6 +190,31 @@ async fn take_locks(ports: Vec<u16>, token: String, mode: &'static str) -> Vec<S
     locks.join_all().await.into_iter().filter_map(Result::err).collect()
 }
 
+/// Joins a group of `ap` at each server in turn. Returns the longest time until all servers listed
+/// a member, or a little more than is allowed if one of them never did.
+async fn time_to_spread(ports: Vec<u16>, token: String) -> Duration {
+    let bearer = format!("Bearer {token}");
+    let succeeds = async |port: u16, method, path: &str| {
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        raw::send(address, method, path, &[("Authorization", &bearer)], b"").await.status < 300
+    };
+
+    let mut slowest = Duration::ZERO;
+    for home in &ports {
+        sleep(RAMP_TIME).await;
+        let began = Instant::now();
+        let path = format!("/v1/ap/groups/honest/members/{}", rand::random::<u64>());
+        succeeds(*home, "PUT", &path).await;
+        for port in &ports {
+            while !succeeds(*port, "GET", &path).await && began.elapsed() <= SPREAD_TIME_MAX {
+                sleep(LOCK_PERIOD).await;
+            }
+        }
+        slowest = slowest.max(began.elapsed());
+    }
+    slowest
+}
+
 /// Floods one route, and returns whether the honest tenant was served meanwhile.
 async fn withstands(cluster: &mut LockedCluster, flood: &RouteRequest) -> bool {
     let RouteRequest { target, body } = flood;
@@ -150,11 +233,13 @@ async fn withstands(cluster: &mut LockedCluster, flood: &RouteRequest) -> bool {
 
     // The honest tenant has its own thread, so that it does not wait for the load generator.
     let locking = take_locks(cluster.ports.clone(), cluster.honest_token.clone(), mode);
-    let locking = spawn_blocking(|| {
-        Builder::new_current_thread().enable_all().build().unwrap().block_on(locking)
+    let joining = time_to_spread(cluster.ports.clone(), cluster.honest_token.clone());
+    let honest = spawn_blocking(|| {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { tokio::join!(locking, joining) })
     });
     let rates = load.run(Pace::Clients(CONNECTIONS), 2 * RAMP_TIME + LOCKS * LOCK_PERIOD).await;
-    let failures = locking.await.unwrap();
+    let (failures, spread) = honest.await.unwrap();
     drop(load);
     sleep(RAMP_TIME).await;
 
@@ -162,37 +247,46 @@ async fn withstands(cluster: &mut LockedCluster, flood: &RouteRequest) -> bool {
     let elections = cluster.term().await - term;
     println!(
         "{target} with {} bytes: {lost} locks lost, {elections} elections, failures {failures:?}, \
-         {rates:.0?}",
+         joins spread within {spread:.0?}, {rates:.0?}",
         body.len()
     );
-    lost == 0 && elections == 0 && failures.len() <= LOCKS as usize / 20
+    let has_locks = lost == 0 && elections == 0 && failures.len() <= LOCKS as usize / 20;
+    has_locks && spread <= SPREAD_TIME_MAX
+}
+
+/// Floods each route to which the bottleneck matters, and returns the harmful requests.
+async fn harmful_floods(bottleneck: Bottleneck) -> Vec<String> {
+    println!("bottleneck: {bottleneck:?}");
+    let selected = env::var("OVERLOAD_ROUTES").unwrap_or_default();
+    let mut cluster = LockedCluster::start("--write=g").await;
+    bottleneck.impose(&mut cluster).await;
+
+    let mut harmful = Vec::new();
+    for flood in all_requests(cluster.ports[0]) {
+        let RouteRequest { target, body } = &flood;
+        let is_selected = target.contains(&selected) && bottleneck.matters_to(&flood);
+        if is_selected && !withstands(&mut cluster, &flood).await {
+            harmful.push(format!("{bottleneck:?}: {target} with {} bytes", body.len()));
+        }
+    }
+    harmful
 }
 
 #[tokio::test]
 #[ignore = "long: takes 12 minutes, and needs the whole machine"]
 async fn no_route_keeps_another_tenant_from_taking_locks() {
-    let selected = env::var("OVERLOAD_ROUTES").unwrap_or_default();
-    let mut failed = Vec::new();
-    for sync_delay_ms in [0, SLOW_SYNC_MS] {
-        println!("syncs are delayed by {sync_delay_ms} ms");
-        let mut cluster = LockedCluster::start("--write=g").await;
-        let fault = json!({"disk": {"sync_delay_ms": sync_delay_ms}}).to_string();
-        for _ in 0..cluster.ports.len() {
-            cluster.ports.rotate_left(1);
-            cluster.ask(&cluster.honest_token, "PUT", "/v1/faults", &fault).await;
-        }
+    let mut harmful = harmful_floods(Bottleneck::Cpu).await;
+    harmful.extend(harmful_floods(Bottleneck::Disk).await);
+    assert!(harmful.is_empty(), "{harmful:#?}");
+}
 
-        for flood in all_requests(cluster.ports[0]) {
-            let target = &flood.target;
-            let may_use_disk = target.contains("self-check")
-                || (target.contains("/cp/") && !target.starts_with("GET"));
-            let is_selected = target.contains(&selected) && (sync_delay_ms == 0 || may_use_disk);
-            if is_selected && !withstands(&mut cluster, &flood).await {
-                failed.push((flood.target, flood.body.len(), sync_delay_ms));
-            }
-        }
+#[tokio::test]
+#[ignore = "long: takes 2 minutes, and needs the whole machine"]
+async fn no_large_request_takes_a_thin_link_from_another_tenant() {
+    if enter_namespace() {
+        let harmful = harmful_floods(Bottleneck::Link).await;
+        assert!(harmful.is_empty(), "{harmful:#?}");
     }
-    assert!(failed.is_empty(), "{failed:?}");
 }
 
 #[tokio::test]
