@@ -61,7 +61,6 @@ fn floods() -> Vec<Flood> {
     let with = |flood, body: Value| Flood { body: body.to_string(), ..flood };
     let leases = json!({"leases": vec!["greedy"; 1_000]});
     let deletion = json!({"prefix": "group-", "target": "members", "dry_run": true});
-    let message = json!({"message": "x".repeat(1_000)});
     vec![
         bulk("cp-lists", "GET /v1/cp/groups/group-0/members?limit=1000"),
         bulk("ap-lists", "GET /v1/ap/groups/group-0/members?limit=1000"),
@@ -75,15 +74,8 @@ fn floods() -> Vec<Flood> {
         with(bulk("deletions", "POST /v1/cp/delete-prefix"), deletion),
         with(bulk("cp-keep-alives", "POST /v1/cp/leases/keepalive"), leases.clone()),
         with(bulk("ap-keep-alives", "POST /v1/ap/leases/keepalive"), leases),
-        with(cheap("messages", "POST /v1/cp/groups/group-0/messages"), message),
         bulk("writes", "PUT /v1/cp/groups/other/members/one"),
-        with(
-            cheap("large-writes", "PUT /v1/cp/groups/other/members/one"),
-            json!({"meta": {"text": "x".repeat(16_000)}}),
-        ),
-        cheap("small-keep-alives", "POST /v1/cp/leases/greedy/keepalive"),
-        cheap("metrics", "GET /metrics"),
-        cheap("status", "GET /v1/cluster"),
+        // Lookups stand for all cheap requests, each of which `routes` floods too.
         cheap("lookups", "GET /v1/cp/names/lock-0"),
         Flood { headers: CLOSE, ..cheap("connections", "GET /v1/credential") },
     ]
@@ -242,7 +234,7 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
 }
 
 #[tokio::test]
-#[ignore = "long: takes 18 minutes, and needs the whole machine"]
+#[ignore = "long: takes 15 minutes, and needs the whole machine"]
 async fn no_kind_of_request_costs_another_credential_its_locks() {
     let seconds = env::var("OVERLOAD_SECONDS").map_or(15, |text| text.parse().unwrap());
     let mut floods = floods();
