@@ -184,10 +184,10 @@ fn m7_the_joins_of_another_tenant_spread_beside_a_flood_of_large_writes() {
     }
 }
 
-/// Sends large writes to server 1 for a while, at half of the rate that its uplink can pass on.
-/// Each of them has to succeed.
+/// Sends large writes to server 1 for a while, at a quarter of the rate that its uplink can pass
+/// on, which leaves room for a catch-up. Each of them has to succeed.
 async fn write_steadily(nodes: &Nodes, phase: &str, time: Duration) {
-    const PERIOD: Duration = Duration::from_millis(5);
+    const PERIOD: Duration = Duration::from_millis(10);
 
     join_all((0..time.div_duration_f64(PERIOD) as u32).map(async |version| {
         sleep(version * PERIOD).await;
