@@ -12,6 +12,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, Semaphore};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::Error::AlertReceived;
 
@@ -280,20 +281,23 @@ fn certificate_mismatch(
     ))
 }
 
-/// Accepts connections from peers until the task is aborted.
+/// Accepts connections from peers until the task is aborted. That also ends the handshakes in
+/// progress, in which a peer would otherwise wait for its timeout.
 pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn StreamListener>>) {
     let mut streams = streams.lock().await;
     let descriptors = shared.transport.descriptors_max() / DESCRIPTOR_PARTS;
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX.min(descriptors)));
     let unproven = UnprovenConnections::new(UNPROVEN_MAX.min(descriptors));
+    let mut handshakes = JoinSet::new();
     loop {
+        while handshakes.try_join_next().is_some() {}
         match streams.accept().await {
             Ok(stream) => {
                 let place = unproven.add(stream.from.ip()).await;
                 let evicted = place.evicted.clone();
                 let permits = permits.clone();
                 let shared = shared.clone();
-                tokio::spawn(contained(async move {
+                handshakes.spawn(contained(async move {
                     let handshake = Box::pin(accept(&shared, stream, place, &permits));
                     let result = tokio::select! {
                         biased;
