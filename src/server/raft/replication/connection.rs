@@ -65,6 +65,12 @@ impl PeerConnection {
         }
     }
 
+    /// Returns another connection to the same peer for the same purpose, which is not open yet.
+    pub fn closed_copy(&self) -> Self {
+        let Self { links, contacts, running, peer, addr, purpose, .. } = self;
+        Self::new(links.clone(), contacts.clone(), running.clone(), *peer, addr, *purpose)
+    }
+
     /// Sends a request under this vote, and returns the response. Cancelling loses only the
     /// response.
     pub async fn call(

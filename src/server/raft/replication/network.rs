@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{CallError, PeerConnection, failed, unexpected};
 use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
-use super::pool::{PeerPool, SharedConnections, call_shared};
+use super::pool::{PeerPool, SharedConnections, lock_within};
 use super::validate;
 use super::window::{SendWindow, SentAppend};
 use crate::net::fault::Direction;
@@ -156,7 +156,9 @@ impl PeerClient {
         option: RPCOption,
     ) -> Result<RaftResponse, CallError> {
         let request = message::encode_small(request);
-        call_shared(&self.shared.election, &request, vote, option.hard_ttl()).await
+        let (mut election, time_left) =
+            lock_within(&self.shared.election, option.hard_ttl()).await?;
+        self.shared.call_election(&mut election, &request, vote, time_left).await
     }
 
     /// Sends a heartbeat, and records what the response says about the peer's disk.
@@ -165,16 +167,15 @@ impl PeerClient {
         let contacts = self.connection.contacts.clone();
         let peer = self.connection.peer;
         let request = message::encode_heartbeat(rpc, contacts.report());
-        let (response, stall_ms) =
-            match call_shared(&self.shared.heartbeat, &request, &rpc.vote, option.hard_ttl())
-                .await?
-            {
-                // openraft uses a heartbeat response only as proof of its leadership.
-                RaftResponse::Alive { stall_ms } => {
-                    (RaftResponse::Append(AppendResponse::Success), stall_ms)
-                }
-                response => (response, 0),
-            };
+        let (mut connection, time_left) =
+            lock_within(&self.shared.heartbeat, option.hard_ttl()).await?;
+        let (response, stall_ms) = match connection.call(&request, &rpc.vote, time_left).await? {
+            // openraft uses a heartbeat response only as proof of its leadership.
+            RaftResponse::Alive { stall_ms } => {
+                (RaftResponse::Append(AppendResponse::Success), stall_ms)
+            }
+            response => (response, 0),
+        };
         contacts.heard_stall(peer, Duration::from_millis(stall_ms));
         self.shared.round_trip().record(sent.sent_at.elapsed());
         self.reply(&sent, response)
@@ -419,7 +420,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let mut connection = self.shared.election.try_lock().map_err(busy)?;
         let yield_count = self.connection.contacts.yield_count();
         let request = message::encode_small(&SmallRequest::PreVote(rpc.into()));
-        match connection.call(&request, &vote, self.election_timeout).await? {
+        let response =
+            self.shared.call_election(&mut connection, &request, &vote, self.election_timeout);
+        match response.await? {
             _ if self.connection.contacts.yield_count() != yield_count => {
                 Err(failed("another candidate goes first"))
             }

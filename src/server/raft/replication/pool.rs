@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::connection::{CallError, PeerConnection, timed_out};
 use super::message::RaftResponse;
@@ -14,6 +14,11 @@ use super::window::RoundTrip;
 use crate::net::links::{Links, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::types::Vote;
+
+/// An election connection that has had no response for this long may have been dropped silently.
+const UNPROVEN_AFTER: Duration = Duration::from_secs(2);
+/// The time for which a request waits on such a connection, before it also tries a new one.
+const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
 /// The shared connections to every peer.
 pub struct PeerPool {
@@ -49,6 +54,7 @@ impl PeerPool {
             heartbeat: new(Purpose::Heartbeat),
             next_replication: new(Purpose::Replication),
             round_trip: Default::default(),
+            election_proven_at: Default::default(),
         });
         peers.insert(peer, shared.clone());
         shared
@@ -81,11 +87,69 @@ pub struct SharedConnections {
     /// one, because a term would then wait for the last request of its predecessor.
     next_replication: Mutex<PeerConnection>,
     round_trip: std::sync::Mutex<RoundTrip>,
+    /// The time of the last response on the election connection.
+    election_proven_at: std::sync::Mutex<Option<Instant>>,
 }
 
 impl SharedConnections {
     pub fn round_trip(&self) -> MutexGuard<'_, RoundTrip> {
         self.round_trip.lock().expect("no panic while held")
+    }
+
+    /// Sends a request over the election connection, which the caller has locked.
+    pub async fn call_election(
+        &self,
+        election: &mut PeerConnection,
+        request: &[u8],
+        vote: &Vote,
+        time_limit: Duration,
+    ) -> Result<RaftResponse, CallError> {
+        let proven_at = || self.election_proven_at.lock().expect("no panic while held");
+        let is_proven = proven_at().is_some_and(|at| at.elapsed() < UNPROVEN_AFTER);
+
+        let response = if is_proven || election.is_closed() {
+            election.call(request, vote, time_limit).await?
+        } else {
+            self.call_hedged(election, request, vote, time_limit).await?
+        };
+        *proven_at() = Some(Instant::now());
+        Ok(response)
+    }
+
+    /// Sends a request over an idle connection, and soon repeats it over a new one. A firewall may
+    /// have forgotten the idle connection, or may drop the new one. All election requests are
+    /// idempotent.
+    async fn call_hedged(
+        &self,
+        idle: &mut PeerConnection,
+        request: &[u8],
+        vote: &Vote,
+        time_limit: Duration,
+    ) -> Result<RaftResponse, CallError> {
+        let mut new = idle.closed_copy();
+        let hedge = async move {
+            sleep(HEDGE_AFTER).await;
+            // The dial finishes in any case, because a peer reports an aborted TLS handshake.
+            let opening = tokio::spawn(async move { new.open().await.is_ok().then_some(new) });
+            let mut new = opening.await.ok()??;
+            let response = new.call(request, vote, time_limit).await.ok()?;
+            Some((new, response))
+        };
+        let (new, response) = tokio::select! {
+            biased;
+            result = idle.call(request, vote, time_limit) => return result,
+            Some(hedged) = hedge => hedged,
+        };
+
+        // The other idle connections to this peer have probably shared the fate of this one.
+        *idle = new;
+        for connection in [&self.heartbeat, &self.next_replication] {
+            if let Ok(mut connection) = connection.try_lock() {
+                connection.close();
+            }
+        }
+        keep_open(&self.heartbeat);
+        Ok(response)
     }
 
     pub fn open_for_votes_and_heartbeats(&self) {
@@ -125,16 +189,14 @@ fn keep_open(connection: &Mutex<PeerConnection>) {
     }
 }
 
-/// Sends a request over a shared connection. The time limit includes the wait for earlier requests,
-/// which would otherwise pile up while the peer is silent.
-pub async fn call_shared(
+/// Waits for a shared connection, and returns it with the rest of the time limit. Without that
+/// limit, requests would pile up while the peer is silent.
+pub async fn lock_within(
     connection: &Mutex<PeerConnection>,
-    request: &[u8],
-    vote: &Vote,
     time_limit: Duration,
-) -> Result<RaftResponse, CallError> {
+) -> Result<(tokio::sync::MutexGuard<'_, PeerConnection>, Duration), CallError> {
     let deadline = Instant::now() + time_limit;
-    let mut connection =
+    let connection =
         timeout_at(deadline, connection.lock()).await.map_err(|_| timed_out(time_limit))?;
-    connection.call(request, vote, deadline - Instant::now()).await
+    Ok((connection, deadline - Instant::now()))
 }

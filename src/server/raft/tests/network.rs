@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::link::Link;
@@ -65,6 +67,23 @@ async fn a_leadership_transfer_reaches_a_restarted_peer() {
         let responded = client.transfer_leader(request, RPCOption::new(SOON)).await;
         assert!(matches!(responded, Ok(Ok(()))), "{round}: {responded:?}");
     }
+}
+
+#[tokio::test]
+async fn c19_a_vote_request_replaces_the_idle_connections_that_a_firewall_has_forgotten() {
+    let two = links(2).await;
+    let mut elections = two.accept(Purpose::Election);
+    let mut heartbeats = two.accept(Purpose::Heartbeat);
+    let (mut client, factory) = client(links(1).await, &two, Purpose::Election).await;
+    factory.pool().shared(2, &two.local_addr().to_string()).open_for_votes_and_heartbeats();
+    let _forgotten = [elections.recv().await, heartbeats.recv().await];
+
+    let vote = Vote::new(1, 1);
+    let granted = RaftResponse::Vote(VoteResponse::new(vote, None, true));
+    tokio::spawn(async move { respond(&mut elections, 1, granted).await });
+    let response = client.vote(VoteRequest::new(vote, None), RPCOption::new(SOON)).await;
+    assert!(response.unwrap().vote_granted);
+    assert!(tokio::time::timeout(SOON, heartbeats.recv()).await.is_ok());
 }
 
 /// A dial takes several round trips. It was once cancelled and restarted with each heartbeat, and
