@@ -35,7 +35,10 @@ impl RequestError {
 
     /// Rejects a request because its client asks for more than its share of the server's time.
     pub fn congested() -> Self {
-        Self::overloaded("too many requests of this client are waiting; try again in a moment")
+        Self::overloaded(
+            "too many requests of this client are waiting, or are still being replicated; try \
+             again in a moment",
+        )
     }
 
     pub fn body_late() -> Self {

@@ -402,7 +402,8 @@ impl Event {
                 ms,
                 slowest_ms,
                 "the disk of {data} is slow: cp writes wait for it while this server is the \
-                 leader; check the disk, or transfer leadership: quorate cluster transfer"
+                 leader; check the disk or, if `quorate cluster` shows no broken link, transfer \
+                 leadership: quorate cluster transfer"
             ),
             Event::FastDisk => info!("the disk of {data} is fast again"),
             Event::DiskSpace(SpaceLevel::Enough) => info!("the disk of {data} has room again"),
