@@ -275,7 +275,10 @@ fn a_killed_run_leaves_neither_a_member_nor_a_program() {
         &format!("echo $$ > {}; exec sleep 1000", pid.display()),
     );
     until("it has joined", || is_member(port));
-    let program = Pid::from_raw(fs::read_to_string(pid).unwrap().trim().parse().unwrap()).unwrap();
+    // The member can be listed before the shell has run its first command.
+    let read_pid = || fs::read_to_string(&pid).ok()?.trim().parse().ok();
+    until("the program has written its id", || read_pid().is_some());
+    let program = Pid::from_raw(read_pid().unwrap()).unwrap();
     drop(run);
     until("it is no longer a member", || !is_member(port));
     if cfg!(target_os = "linux") {
