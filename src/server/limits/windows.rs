@@ -50,6 +50,20 @@ impl WindowKind {
             Self::RelayedBytes { .. } => 128 * 1024,
         }
     }
+
+    /// Returns the most room that one request takes, however large it is.
+    fn charge_max(self) -> usize {
+        match self {
+            // Every server sends its own writes to all peers. On a thin link, confirmations would
+            // wait behind two full batches for so long that the pushes time out and are repeated.
+            Self::UnreplicatedBytes => self.size(),
+            // Any two requests fit, so that one can be parsed while the other is replicated.
+            Self::SmallCommandBytes
+            | Self::LargeCommandBytes
+            | Self::KeepAliveIds
+            | Self::RelayedBytes { .. } => self.size() / 2,
+        }
+    }
 }
 
 /// The windows that are in use.
@@ -66,8 +80,7 @@ impl TenantWindows {
         amount: usize,
         deadline: Instant,
     ) -> Option<WindowPermit> {
-        // Any two requests fit, so that one can be parsed while the other is replicated.
-        let amount = amount.min(kind.size() / 2) as u32;
+        let amount = amount.min(kind.charge_max()) as u32;
         let window = self.window(kind, tenant);
         if let Ok(permit) = window.clone().try_acquire_many_owned(amount) {
             return Some(permit);

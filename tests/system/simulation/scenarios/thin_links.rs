@@ -151,33 +151,36 @@ async fn time_to_spread(nodes: &Nodes, server: NodeId, member: u64) -> Duration 
 
 #[test]
 fn m7_the_joins_of_another_tenant_spread_beside_a_flood_of_large_writes() {
-    check_spread(Flood {
+    let flood = Flood {
         target: format!("PUT {LARGE_MEMBER}"),
         bodies: (0..7).map(large_join).collect(),
         servers: vec![1; 3],
         pause: Duration::ZERO,
-    });
+    };
+    check_spread(flood, 10);
 }
 
 #[test]
-#[ignore = "long: saturates five servers, and some seeds still miss the limit (protocol M7)"]
+#[ignore = "long: saturates five servers for 15 simulated seconds"]
 fn m7_the_joins_of_another_tenant_spread_beside_batches_at_every_server() {
-    check_spread(Flood {
+    let flood = Flood {
         target: "POST /v1/ap/batch".to_owned(),
         bodies: vec![large_batch(62)],
         servers: (1..=5).collect(),
         pause: POLL_PERIOD,
-    });
+    };
+    check_spread(flood, 75);
 }
 
-fn check_spread(flood: Flood) {
+/// Checks that each of five joins a second reaches all servers in time, despite the flood.
+fn check_spread(flood: Flood, joins: u64) {
     simulated(async |simulation, test| {
         let nodes = start_servers(&simulation, &test, 5).await;
         let target = flood.target.clone();
         let flood = flood.start(&nodes);
         sleep(RAMP_TIME).await;
 
-        let times = join_all((0..10).map(async |member| {
+        let times = join_all((0..joins).map(async |member| {
             sleep(Duration::from_millis(200 * member)).await;
             time_to_spread(&nodes, 1, member).await
         }))
