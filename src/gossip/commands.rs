@@ -81,29 +81,46 @@ impl CommandHandler<'_> {
         by: Option<&CredentialName>,
         action: &Action,
     ) -> Attempt {
-        let mut is_reserved = false;
-        if let Action::Register { name, owner, lease, condition, .. } = action
-            && matches!(condition, Condition::Free | Condition::Absent)
-        {
-            let advice = self.advise(claims, inquiry, name, lease.as_ref());
-            let competitors = &mut self.leases.replica.competitors;
-            match advice {
-                Advice::Execute { is_reserved: is_confirmed } => is_reserved = is_confirmed,
-                Advice::Wait { until_ms } => return Attempt::Pending { until_ms },
-                Advice::Defer { until_ms } => {
-                    inquiry.watch(competitors, name, owner);
-                    return Attempt::Pending { until_ms };
-                }
+        let Action::Register { name, owner, lease, condition, .. } = action else {
+            return self.conclude(claims, inquiry, by, action, false);
+        };
+        if !matches!(condition, Condition::Free | Condition::Absent) {
+            return self.conclude(claims, inquiry, by, action, false);
+        }
+
+        let advice = self.advise(claims, inquiry, name, lease.as_ref());
+        let competitors = &mut self.leases.replica.competitors;
+        match advice {
+            Advice::Execute { is_reserved } => {
+                self.conclude(claims, inquiry, by, action, is_reserved)
+            }
+            Advice::Wait { until_ms } => Attempt::Pending { until_ms },
+            Advice::Defer { until_ms } => {
+                inquiry.watch(competitors, name, owner);
+                Attempt::Pending { until_ms }
+            }
+            Advice::GiveUp => {
+                let Some(competitor) = inquiry.unwatch(competitors) else {
+                    return self.conclude(claims, inquiry, by, action, false);
+                };
+
                 // A name that others keep getting is busy, which is no reason to risk a conflict.
-                Advice::GiveUp => {
-                    if let Some(competitor) = inquiry.unwatch(competitors) {
-                        claims.withdraw(inquiry);
-                        let executed = Box::new(lost_to(competitor, condition).into());
-                        return Attempt::Executed { executed, is_reserved };
-                    }
-                }
+                claims.withdraw(inquiry);
+                let executed = Box::new(lost_to(competitor, condition).into());
+                Attempt::Executed { executed, is_reserved: false }
             }
         }
+    }
+
+    /// Executes a command that has nothing more to wait for, and ends its inquiry.
+    fn conclude(
+        &mut self,
+        claims: &mut Claims,
+        inquiry: &mut Inquiry,
+        by: Option<&CredentialName>,
+        action: &Action,
+        is_reserved: bool,
+    ) -> Attempt {
         inquiry.unwatch(&mut self.leases.replica.competitors);
 
         let executed = Box::new(self.execute(by, action));
