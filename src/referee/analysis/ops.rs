@@ -155,23 +155,7 @@ impl<'a> ClientOp<'a> {
     /// Returns whether the operation changed, or may have changed, the state. A rejected operation
     /// never does.
     pub fn changes(&self) -> bool {
-        let ended = |result: &Option<EndResult>| matches!(result, None | Some(EndResult::Now));
-        self.possible()
-            && match self.operation {
-                Operation::Register { result, .. } => {
-                    matches!(result, None | Some(RegisterResult::Granted { .. }))
-                }
-                Operation::Join { result, .. } => {
-                    result.as_ref().is_none_or(|joined| joined.new && !joined.no_lease)
-                }
-                Operation::Unregister { result, .. } | Operation::Leave { result, .. } => {
-                    ended(result)
-                }
-                Operation::Write { .. } => true,
-                Operation::Cas { result, .. } => *result != Some(CasResult::Mismatch),
-                // Grants that end with a lease are counted one by one.
-                _ => false,
-            }
+        self.possible() && self.operation.changes()
     }
 
     pub fn key(&self) -> ObjectKey<'a> {

@@ -332,6 +332,25 @@ impl Operation {
         }
     }
 
+    /// Returns whether the operation changed its key. Without a result, it may have.
+    pub fn changes(&self) -> bool {
+        match self {
+            Operation::Register { result, .. } => {
+                matches!(result, None | Some(RegisterResult::Granted { .. }))
+            }
+            Operation::Join { result, .. } => {
+                result.as_ref().is_none_or(|joined| joined.new && !joined.no_lease)
+            }
+            Operation::Unregister { result, .. } | Operation::Leave { result, .. } => {
+                matches!(result, None | Some(EndResult::Now))
+            }
+            Operation::Write { .. } => true,
+            Operation::Cas { result, .. } => *result != Some(CasResult::Mismatch),
+            // Grants that end with a lease are counted one by one.
+            _ => false,
+        }
+    }
+
     /// Returns whether the operation is read-only, so that it has no effect even if its response is
     /// lost.
     pub fn is_read(&self) -> bool {
