@@ -207,7 +207,7 @@ async fn run_phases(
     tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
-    let RunClients { random, writing, holding, reading } =
+    let RunClients { random, writing, holding, reading, verifying } =
         clients::create_clients(context, capabilities);
     let clients = random.len();
     for caller in holding {
@@ -254,6 +254,9 @@ async fn run_phases(
             PlannedKind::Reads,
             end,
         ));
+    }
+    for caller in verifying {
+        tasks.clients.spawn(clients::make_immediate_reads(context.clone(), caller, end));
     }
     let carried_out = carry_out(context, plan, capabilities, on_phase).await;
     // This also runs after a failure, so that no node stays partitioned or paused.

@@ -5,8 +5,9 @@
 //! simulation lacks. Run them with `.ci/long controls`.
 
 use quorate_referee::Verdict;
+use test_support::temporary;
 
-use crate::comparison::{Run, shown};
+use crate::comparison::{Run, compare_in_child, shown};
 
 /// Checks that this guarantee applies and is violated.
 async fn assert_detects(run: Run, id: &str) {
@@ -42,4 +43,14 @@ async fn cp_with_broken_fencing_tokens_is_detected() {
 #[ignore = "long: a whole comparison"]
 async fn caspaxos_whose_acceptors_forget_free_names_is_detected() {
     assert_detects(run(&["caspaxos-forgets-free"], "halves", 18), "linearizable-names").await;
+}
+
+#[test]
+#[ignore = "long: a default run"]
+fn a_node_whose_replicas_lag_by_a_few_milliseconds_is_detected() {
+    let out = temporary();
+    let system = "lagging=maelstrom:PYTHONPATH=examples/maelstrom python3 -B \
+        tests/system/referee/lagging_node.py";
+    let (code, _, printed) = compare_in_child(out.path(), &["--systems", system]);
+    assert!(code == Some(1) && printed.contains("stale read"), "{printed}");
 }

@@ -371,6 +371,26 @@ async fn the_minority_reads_every_contested_name_although_its_writes_block() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn many_writes_of_each_kind_are_read_immediately_at_another_node() {
+    let events = run_on(&Reference, "none", 20, 1).await.unwrap().events;
+    let is_read_immediately = |write: &&HistoryEvent| {
+        let later = events[write.index as usize..].iter();
+        later.take_while(|event| event.time == write.time).any(|event| {
+            let is_read = event.kind == EventKind::Invoke && event.operation.is_read();
+            is_read && event.operation.key() == write.operation.key() && event.node != write.node
+        })
+    };
+
+    let writes = events.iter().filter(|it| it.kind == EventKind::Ok && it.operation.changes());
+    for kind in ["register", "unregister", "join", "leave"] {
+        let of_kind = writes.clone().filter(|write| serde_json::json!(write)["f"] == kind);
+        let read = of_kind.clone().filter(is_read_immediately).count();
+        let all = of_kind.count();
+        assert!(read * 10 > all, "{kind}: {read} of {all}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_without_a_response_continues_under_a_new_process_number() {
     let fake = FakeSystem { unknown_every: 7, ..FakeSystem::default() };
     let recorded = run_on(&fake, "none", 8, 3).await.unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::contest::PlannedKind;
 use super::context::{ClientProcess, RunContext};
@@ -38,12 +38,14 @@ pub struct RunClients {
     pub holding: Vec<ClientProcess>,
     /// One client on each node for planned reads.
     pub reading: Vec<ClientProcess>,
+    /// One client on each node for the reads that immediately follow a write at another node.
+    pub verifying: Vec<ClientProcess>,
 }
 
 /// Returns the number of all [`RunClients`].
 pub fn count_clients(run: &RunContext, capabilities: Capabilities) -> usize {
     let holders = usize::from(capabilities.leases);
-    let per_node = run.settings.clients_per_node + 2 + holders;
+    let per_node = run.settings.clients_per_node + 3 + holders;
     run.running.nodes().len() * per_node
 }
 
@@ -59,6 +61,7 @@ pub fn create_clients(run: &RunContext, capabilities: Capabilities) -> RunClient
         writing: on_each_node(1),
         holding: on_each_node(usize::from(capabilities.leases)),
         reading: on_each_node(1),
+        verifying: on_each_node(1),
     }
 }
 
@@ -103,13 +106,28 @@ pub async fn make_random_calls(
         let completion = run.call(&mut caller, &operation).await;
         run.generator().learn(&operation, &completion);
         match completion {
-            Completion::Ok(_) => run.throttle().on_success(run.now()),
+            Completion::Ok(acknowledged) => {
+                run.immediate_reads.on_acknowledged(caller.node, &acknowledged);
+                run.throttle().on_success(run.now());
+            }
             _ if run.now() >= sent + run.settings.timeout => {
                 run.throttle().on_timeout(sent, run.now())
             }
             _ => {}
         }
     }
+}
+
+/// Reads the keys that other nodes have just written, until `end`.
+pub async fn make_immediate_reads(
+    run: Arc<RunContext>,
+    mut caller: ClientProcess,
+    end: Duration,
+) -> ClientProcess {
+    while let Ok(read) = timeout_at(run.instant(end), run.immediate_reads.next(caller.node)).await {
+        run.call(&mut caller, &read).await;
+    }
+    caller
 }
 
 /// Performs the reads or writes that are planned for the client's node, until `end`.

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::contest::Contest;
 use super::generator::Generator;
+use super::immediate_reads::ImmediateReads;
 use super::recorder::Recorder;
 use super::resources::Resources;
 use super::throttle::Throttle;
@@ -80,6 +81,7 @@ pub struct RunContext {
     contest: Mutex<Contest>,
     throttle: Mutex<Throttle>,
     pub resources: Resources,
+    pub immediate_reads: ImmediateReads,
 }
 
 impl RunContext {
@@ -99,6 +101,7 @@ impl RunContext {
         let turn = tokio::sync::Mutex::default();
         let dropped = AtomicU64::new(0);
         let resources = Resources::default();
+        let immediate_reads = ImmediateReads::new(&running.nodes());
         let throttle = Mutex::new(Throttle::new(settings.rate));
         Self {
             running,
@@ -114,6 +117,7 @@ impl RunContext {
             contest,
             throttle,
             resources,
+            immediate_reads,
         }
     }
 
