@@ -80,6 +80,18 @@ impl RecordedFault {
         Span { from: self.begin.from, to: self.end.map_or(run_end, |end| end.to) }
     }
 
+    /// Lets a beginning or an end whose outcome was never recorded last until the history stops.
+    /// Otherwise a heal that hung would seem instantaneous, and start the time limits for recovery.
+    fn extend_open_change(&mut self, run_end: u64) {
+        let (change, state) = match &mut self.end {
+            Some(end) => (end, self.end_state),
+            None => (&mut self.begin, self.state),
+        };
+        if change.is_empty() && state == FaultState::Indeterminate {
+            change.to = run_end;
+        }
+    }
+
     /// Returns whether the fault may not have begun, or may not have ended.
     pub fn is_doubtful(&self) -> bool {
         self.state == FaultState::Indeterminate
@@ -128,6 +140,8 @@ impl RecordedFault {
 pub struct RecordedFaults {
     pub all: Vec<RecordedFault>,
     run_end: u64,
+    /// False if the history stops before the end of the run.
+    is_finished: bool,
 }
 
 impl RecordedFaults {
@@ -147,8 +161,12 @@ impl RecordedFaults {
             }
         }
         let mut all: Vec<RecordedFault> = by_id.into_values().collect();
+        let is_finished = events.iter().any(|event| event.operation == Operation::End);
+        if !is_finished {
+            all.iter_mut().for_each(|fault| fault.extend_open_change(run_end));
+        }
         all.sort_by_key(|fault| (fault.begin, fault.id));
-        Self { all, run_end }
+        Self { all, run_end, is_finished }
     }
 
     pub fn run_end(&self) -> u64 {
@@ -219,8 +237,13 @@ impl RecordedFaults {
     }
 
     /// Returns when the last fault was healed or the last permanent fault began, whichever is
-    /// later. Returns `None` if a temporary fault was never healed.
+    /// later. Returns `None` if a temporary fault was never healed, or the run did not finish.
     pub fn last_heal(&self) -> Option<u64> {
+        // The final state is read from this time on. An unfinished run has none: its last views
+        // may lack writes that were still being replicated.
+        if !self.is_finished {
+            return None;
+        }
         self.felt().try_fold(0, |last, fault| {
             let change = if fault.lasts { fault.begin } else { fault.end? };
             Some(last.max(change.to))

@@ -170,7 +170,7 @@ impl<'a> Timeline<'a> {
         self.core.contains(&node)
     }
 
-    /// Returns the time from which the key's state is final. `None` if a fault was never lifted.
+    /// Returns the time from which the key's state is final. `None` if the run has no final state.
     pub fn final_from(&self, key: ObjectKey) -> Option<u64> {
         let healed = self.faults.last_heal()?;
         Some(self.last_write.get(&key).copied().unwrap_or(0).max(healed))

@@ -42,6 +42,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::entry_edits::{hide_name, stays};
     use crate::guarantees::mutations::{Edit, Mutation};
+    use crate::run::history::Operation;
 
     /// Removes a name that should stay from all views of these servers, and drops its reads.
     fn lose(real: &Timeline, edit: &mut Edit, nodes: &[u64]) -> Option<String> {
@@ -58,6 +59,10 @@ pub mod tests {
         }),
         Mutation::harmless("cp", "only one server loses a name", |real, edit| {
             lose(real, edit, &[1])
+        }),
+        Mutation::unknown("cp", "the history stops before the final state", |real, edit| {
+            edit.remove(|event| event.operation == Operation::End);
+            lose(real, edit, &real.run.header.nodes)
         }),
         Mutation::unknown("cp", "nothing is read at the end", |_, edit| {
             edit.remove(|event| event.operation.is_read());

@@ -185,7 +185,6 @@ pub fn check(guarantee: &Guarantee, table: &[Mutation]) {
         let has = table.iter().any(|mutation| mutation.expected == expected);
         assert!(has, "the table of {} has no mutation of the kind {expected:?}", guarantee.id);
     }
-    let places = std::env::var("QUORATE_MUTATIONS").map_or(3, |places| places.parse().unwrap());
     let mut wrong = Vec::new();
     for system in
         table.iter().flat_map(|mutation| mutation.systems.split(',')).collect::<BTreeSet<_>>()
@@ -203,11 +202,15 @@ pub fn check(guarantee: &Guarantee, table: &[Mutation]) {
             table.iter().filter(|mutation| mutation.systems.split(',').any(|other| other == system))
         {
             let errors =
-                (0..places).filter_map(|place| try_at(guarantee, mutation, real, place).err());
+                (0..places()).filter_map(|place| try_at(guarantee, mutation, real, place).err());
             wrong.extend(errors.map(|error| format!("{system}: {}: {error}", mutation.what)));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+fn places() -> u64 {
+    std::env::var("QUORATE_MUTATIONS").map_or(3, |places| places.parse().unwrap())
 }
 
 fn try_at(
@@ -271,6 +274,30 @@ fn no_guarantee_holds_in_an_empty_history() {
             assert_eq!((checked.verdict, checked.cases), (Verdict::Unknown, 0), "{}", checked.id);
         }
     }
+}
+
+#[test]
+fn a_correct_system_violates_nothing_wherever_its_history_stops() {
+    let mut wrong = Vec::new();
+    for run in RUNS.iter() {
+        // Just after a write, the servers differ, and the watchers have not heard of it.
+        let writes =
+            run.events.iter().filter(|it| it.kind == EventKind::Ok && it.operation.changes());
+        for place in 0..places() {
+            let last = writes.clone().choose(&mut Xoshiro256PlusPlus::seed_from_u64(place));
+            let length = last.unwrap().index as usize + 1 + place as usize % 20;
+            let stopped = with_events(run, run.events.iter().take(length).cloned().collect());
+            for checked in super::check_all(&Timeline::of(&stopped)) {
+                if checked.guaranteed
+                    && let Some(violation) = checked.violations.first()
+                {
+                    let system = &run.header.system;
+                    wrong.push(format!("{system}, {length} events: {}: {violation}", checked.id));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
