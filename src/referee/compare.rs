@@ -101,13 +101,17 @@ async fn run_all(
     for at in order {
         let entrant = &comparison.entrants[at];
         let name = entrant.system.name();
+        // A system that cannot start is skipped, so that the others still get their report. If its
+        // verdict counts and no run would be lost, the user gets the error immediately instead.
+        let decides = entrant.decides;
+        let may_skip = !decides || !set.runs.is_empty();
         // Each history lists the systems that were skipped.
         let mut skip = |reason: String| {
-            set.skipped.push(SkippedSystem { system: name.to_owned(), reason });
+            set.skipped.push(SkippedSystem { system: name.to_owned(), reason, decides });
             set.runs.iter().try_for_each(|run| write_history(&comparison.out, run, &set, &systems))
         };
         if let Some(reason) = entrant.system.missing() {
-            if entrant.decides {
+            if !may_skip {
                 return Err(RunnerError::Start {
                     system: name.to_owned(),
                     reason: anyhow::anyhow!(reason),
@@ -137,13 +141,7 @@ async fn run_all(
                 .await
             {
                 Ok(recorded) => recorded,
-                // A system that does not affect the verdict is skipped if it cannot run, so that
-                // the others still run.
-                Err(
-                    reason @ (RunnerError::Start { .. }
-                    | RunnerError::Breakdown { .. }
-                    | RunnerError::Nemesis { .. }),
-                ) if !entrant.decides => {
+                Err(reason @ RunnerError::Start { .. }) if may_skip => {
                     skip(reason.to_string())?;
                     continue;
                 }

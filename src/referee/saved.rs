@@ -137,7 +137,7 @@ pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
         if !has_run && !is_of_one_system && skipped.iter().all(|other| other.system != system) {
             let reason =
                 format!("{system}/{HISTORY_FILE} is missing, so the system was not checked");
-            skipped.push(SkippedSystem { system, reason });
+            skipped.push(SkippedSystem { system, reason, decides: false });
         }
     }
     Ok(RunSet { version, seed, command, started_at, schedule, facts, runs, skipped })

@@ -15,9 +15,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
     ActionName, CheckedRuns, CompareError, Comparison, Entrant, Fact, FactKind, FaultChoice,
-    FaultKind, FaultKinds, FaultPlan, Pace, RunnerError, SCENARIOS, Schedule, Settings,
-    TestEnvironment, Verdict, check_runs, compare, decides, is_in_memory, leftovers, machine_facts,
-    network, plural, shell_word, system_named, terminal_table, unknown_word, write_report,
+    FaultKind, FaultKinds, FaultPlan, FinishedRun, Pace, RunnerError, SCENARIOS, Schedule,
+    Settings, TestEnvironment, Verdict, check_runs, compare, decides, is_in_memory, leftovers,
+    machine_facts, network, plural, shell_word, system_named, terminal_table, unknown_word,
+    write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -176,14 +177,16 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     }
     let made = !out.exists();
     fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
-    let done = run_in(&args, plan, entrants, &out, started);
-    if made && matches!(&done, Ok(Exit::NotDone)) {
+    if let Some(exit) = run_in(&args, plan, entrants, &out, started)? {
+        return Ok(exit);
+    }
+    if made {
         fs::remove_dir_all(&out).with_context(|| format!("cannot remove {}", out.display()))?;
     }
-    done
+    Ok(Exit::NotDone)
 }
 
-/// Runs the comparison in the existing directory `out`. Returns `NotDone` if it was interrupted and
+/// Runs the comparison in the existing directory `out`. Returns `None` if it was interrupted and
 /// produced nothing worth keeping.
 fn run_in(
     args: &CompareArgs,
@@ -191,7 +194,7 @@ fn run_in(
     entrants: Vec<Entrant>,
     out: &Path,
     started: Timestamp,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Option<Exit>> {
     let choice = fault_choice(args, &entrants);
     // `stress` needs many requests in flight, and lin-kv lowers the rate if the nodes fall behind.
     let is_adaptive = choice == FaultChoice::Stress
@@ -226,7 +229,7 @@ fn run_in(
         Err(CompareError::Runner(RunnerError::Interrupted)) => {
             progress.finish();
             eprintln!("quorate: interrupted; all started processes have been stopped");
-            return Ok(Exit::NotDone);
+            return Ok(None);
         }
         Err(error) => {
             progress.finish();
@@ -243,7 +246,7 @@ fn run_in(
     if args.open {
         open(&page);
     }
-    Ok(exit)
+    Ok(Some(exit))
 }
 
 /// Prints the table and the page's path, and returns the exit code of the verdicts.
@@ -252,6 +255,9 @@ pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         for warning in run.facts_of(FactKind::Warning) {
             eprintln!("quorate: {}: {warning}", found.system);
+        }
+        for reason in run.facts_of(FactKind::Unfinished) {
+            eprintln!("quorate: {}: the run could not be finished: {reason}", found.system);
         }
         let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
         if longest >= STALL_SHOWN_MS {
@@ -267,11 +273,14 @@ pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
     }
     println!("The full report, with the timeline and every guarantee and figure:");
     println!("{}", std::path::absolute(page).as_deref().unwrap_or(page).display());
+
+    let is_unfinished = |run: &FinishedRun| run.facts_of(FactKind::Unfinished).next().is_some();
     match checked.verdict() {
-        // Nothing ran, so nothing is known.
-        None if checked.set.runs.is_empty() => Exit::Unknown,
-        Some(Verdict::Holds) | None => Exit::Yes,
         Some(Verdict::Violated) => Exit::No,
+        _ if checked.set.unfinished_reason().is_some() => Exit::NotDone,
+        // No system ran to its end, so nothing is known.
+        None if checked.set.runs.iter().all(is_unfinished) => Exit::Unknown,
+        Some(Verdict::Holds) | None => Exit::Yes,
         Some(Verdict::Unknown) => Exit::Unknown,
     }
 }

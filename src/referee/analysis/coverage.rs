@@ -16,6 +16,10 @@ use crate::run::workload::clients::READ_TRIES;
 /// Returns each reason in one line.
 pub fn doubts(timeline: &Timeline) -> Vec<String> {
     let mut doubts = Vec::new();
+    if let Some(reason) = timeline.run.fact(FactKind::Unfinished) {
+        let summary = reason.lines().next().unwrap_or_default().trim_end_matches(':');
+        doubts.push(format!("the run could not be finished ({summary})"));
+    }
     if timeline.run.events.last().is_none_or(|last| last.operation != Operation::End) {
         doubts.push(format!(
             "the history stops at {}, before the end of the run",

@@ -52,7 +52,10 @@ impl CheckedRuns {
     /// Returns the worst verdict among the systems that affect the exit code, or `None` if none of
     /// them ran.
     pub fn verdict(&self) -> Option<Verdict> {
-        self.findings.iter().filter(|found| found.decides).map(|found| found.verdict).max()
+        let verdicts =
+            self.findings.iter().filter(|found| found.decides).map(|found| found.verdict);
+        let at_best = self.set.unfinished_reason().map(|_| Verdict::Unknown);
+        verdicts.chain(at_best).max()
     }
 }
 

@@ -24,6 +24,8 @@ pub enum FactKind {
     Warning,
     /// A reason why the run tested too little to be a pass.
     Doubt,
+    /// The reason why the run ended early. Lines after the first quote a program's output.
+    Unfinished,
     /// The number of servers, if the other nodes are only their clients.
     Servers,
     /// Servers 1, 2, … are called `n0`, `n1`, ….
@@ -48,6 +50,7 @@ impl Fact {
             FactKind::Interruption { name, owner } => &format!("registration of {name} by {owner}"),
             FactKind::Warning => "the referee warns",
             FactKind::Doubt => "the run is in doubt",
+            FactKind::Unfinished => "the run could not be finished",
             FactKind::Servers => "nodes that run a server",
             FactKind::MaelstromNames => "node names as in Maelstrom",
             FactKind::AdapterTime => "its adapter adds",

@@ -31,6 +31,14 @@ pub struct RunSet {
 }
 
 impl RunSet {
+    /// Returns why a system whose verdict counts was not run to its end, if there is such a system.
+    pub fn unfinished_reason(&self) -> Option<&str> {
+        let deciding = self.runs.iter().filter(|run| run.decides);
+        let ended_early = deciding.filter_map(|run| run.fact(FactKind::Unfinished));
+        let not_started = self.skipped.iter().filter(|skipped| skipped.decides);
+        ended_early.chain(not_started.map(|skipped| skipped.reason.as_str())).next()
+    }
+
     /// Returns a warning about the figures, if a debug build made these runs.
     pub(crate) fn caveat(&self) -> Option<&str> {
         let fact = self.facts.iter().find(|fact| fact.kind == Some(FactKind::DebugBuild))?;
@@ -120,6 +128,9 @@ pub struct SkippedSystem {
     /// it.
     #[serde(rename = "why")]
     pub reason: String,
+    /// True if the system's verdict would have counted, so that the comparison is unfinished.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub decides: bool,
 }
 
 /// Time limits after which a guarantee counts as violated. They are serialised in milliseconds.

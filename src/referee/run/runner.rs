@@ -4,14 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow};
+use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::facts::{Fact, FactKind};
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
-use super::faults::execute::NemesisError;
-use super::faults::nemesis::{carry_out, end_all};
+use super::faults::nemesis::{carry_out, resolved_schedule};
 use super::faults::plan::FaultPlan;
 use super::faults::schedule::Schedule;
 use super::finished::Bounds;
@@ -22,6 +23,9 @@ use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
 use super::workload::generator::Generator;
 use super::workload::{holders, observer, watchers};
+
+const TOO_LONG: &str = "the history exceeds its size limit; lower --seconds-per-system or --rate";
+const TASK_FAILED: &str = "a task of the referee failed";
 
 /// Record of a run, before it is analysed.
 #[derive(Clone, Debug)]
@@ -44,17 +48,12 @@ pub enum RunnerError {
     Interrupted,
     #[error("{system} did not start: {reason:#}")]
     Start { system: String, reason: anyhow::Error },
-    #[error("{system}: {reason:#}")]
-    Breakdown { system: String, reason: anyhow::Error },
-    #[error("{system}: {reason}")]
-    Nemesis { system: String, reason: NemesisError },
-    #[error("{system}: the history exceeds its size limit; lower --seconds-per-system or --rate")]
-    TooLong { system: String },
-    #[error("{system}: a task of the referee failed: {reason}")]
-    Died { system: String, reason: tokio::task::JoinError },
 }
 
 /// Runs a system. `on_phase` is called with the name of each phase as it begins.
+///
+/// Once the workload has begun, a failure ends the run early but is not an error, because the
+/// history may already prove a violation. The record then has a fact [`FactKind::Unfinished`].
 ///
 /// When `stop` becomes true, the run is aborted with [`RunnerError::Interrupted`]. No process or
 /// task outlives the run, regardless of how it ends.
@@ -76,27 +75,38 @@ pub async fn run(
         () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
     };
     let context = Arc::new(create_context(running, system.capabilities(), plan, settings));
+
     let mut tasks = Tasks::default();
     let outcome = tokio::select! {
-        outcome = run_phases(&context, plan, system, &mut tasks, on_phase) => outcome,
-        reason = context.running.breakdown() => {
-            Err(RunnerError::Breakdown { system: name(), reason })
-        }
-        () = wait_for_stop(&mut stop) => Err(RunnerError::Interrupted),
+        outcome = run_phases(&context, plan, system, &mut tasks, on_phase) => Some(outcome),
+        reason = context.running.breakdown() => Some(Err(reason)),
+        () = context.recorder.wait_until_full() => Some(Err(anyhow!(TOO_LONG))),
+        () = wait_for_stop(&mut stop) => None,
     };
-    tasks.clients.shutdown().await;
-    tasks.holders.shutdown().await;
-    tasks.applications.shutdown().await;
-    tasks.watchers.shutdown().await;
-    tasks.observers.shutdown().await;
-    tasks.stalls.shutdown().await;
-    // Their subtasks have been aborted, but keep a reference to the system until they are dropped.
-    let aborted = tokio::time::Instant::now();
-    while Arc::strong_count(&context) > 1 && aborted.elapsed() < Duration::from_secs(2) {
-        tokio::time::sleep(Duration::from_millis(1)).await;
+
+    // The history ends before the tasks are aborted, because an aborted application gives up its
+    // lock without recording that. The tick records a stall that may have caused a failure.
+    tasks.ticks.shutdown().await;
+    context.tick();
+    if let Some(Ok(_)) = outcome {
+        context.recorder.nemesis(Operation::End);
     }
-    let RunOutcome { schedule, mut warnings, doubts } = outcome?;
-    context.recorder.nemesis(Operation::End);
+    let events = context.recorder.take();
+    tasks.shut_down(&context).await;
+    let outcome = outcome.ok_or(RunnerError::Interrupted)?;
+
+    let mut facts = context.running.facts().await;
+    let (mut warnings, failure) = match outcome {
+        // A program may have crashed since it was last polled.
+        Ok(warnings) => (warnings, context.running.breakdown().now_or_never()),
+        Err(reason) => (Vec::new(), Some(reason)),
+    };
+    if let Some(reason) = &failure {
+        facts.push(Fact::of(FactKind::Unfinished, format!("{reason:#}")));
+    }
+    facts.extend(context.doubts().iter().map(|doubt| Fact::of(FactKind::Doubt, doubt)));
+
+    let schedule = resolved_schedule(plan, context.running.nodes(), &events);
     let header = Header {
         format: HISTORY_FORMAT,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -107,16 +117,12 @@ pub async fn run(
         schedule: schedule.hash(),
         concurrency: clients::count_clients(&context, system.capabilities()) as u64,
     };
-    let mut facts = context
-        .running
-        .facts()
-        .await
-        .map_err(|reason| RunnerError::Breakdown { system: name(), reason })?;
-    facts.extend(doubts.into_iter().map(|doubt| Fact::of(FactKind::Doubt, doubt)));
-    let events = context.recorder.take();
+
+    // All tasks have ended, so nobody else holds the context. After a failure, nodes may still be
+    // paused or partitioned, so the system is only dropped, which kills them.
     on_phase("stopping");
-    // All tasks have ended, so nobody else holds the context.
     if let Some(context) = Arc::into_inner(context)
+        && failure.is_none()
         && let Err(reason) = context.running.stop().await
     {
         warnings.push(format!("it did not shut down cleanly: {reason:#}"));
@@ -150,7 +156,23 @@ struct Tasks {
     applications: JoinSet<()>,
     watchers: JoinSet<()>,
     observers: JoinSet<()>,
-    stalls: JoinSet<()>,
+    ticks: JoinSet<()>,
+}
+
+impl Tasks {
+    /// Aborts the workload, and waits until its tasks and subtasks have let go of the system.
+    async fn shut_down(mut self, context: &Arc<RunContext>) {
+        self.clients.shutdown().await;
+        self.holders.shutdown().await;
+        self.applications.shutdown().await;
+        self.watchers.shutdown().await;
+        self.observers.shutdown().await;
+
+        let aborted = tokio::time::Instant::now();
+        while Arc::strong_count(context) > 1 && aborted.elapsed() < Duration::from_secs(2) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
 }
 
 fn create_context(
@@ -181,30 +203,22 @@ fn create_context(
     RunContext::new(running, settings, generator, contest, plan)
 }
 
-/// The outcome of the workload and the faults, apart from the history.
-struct RunOutcome {
-    schedule: Schedule,
-    warnings: Vec<String>,
-    /// Reasons why the run cannot be a pass.
-    doubts: Vec<String>,
-}
-
+/// Runs the workload and the faults, and reads the final state. Returns warnings for the report.
 async fn run_phases(
     context: &Arc<RunContext>,
     plan: &FaultPlan,
     system: &dyn System,
     tasks: &mut Tasks,
     on_phase: &(dyn Fn(&str) + Sync),
-) -> Result<RunOutcome, RunnerError> {
+) -> anyhow::Result<Vec<String>> {
     let capabilities = system.capabilities();
-    let name = || system.name().to_owned();
     on_phase("calm");
     if capabilities.views {
         for node in context.running.nodes() {
             tasks.observers.spawn(observer::observe_forever(context.clone(), node));
         }
     }
-    tasks.stalls.spawn(context.clone().record_stalls());
+    tasks.ticks.spawn(context.clone().tick_forever());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
     let RunClients { random, writing, holding, reading, verifying } =
@@ -258,24 +272,18 @@ async fn run_phases(
     for caller in verifying {
         tasks.clients.spawn(clients::make_immediate_reads(context.clone(), caller, end));
     }
-    let carried_out = carry_out(context, plan, capabilities, on_phase).await;
-    // This also runs after a failure, so that no node stays partitioned or paused.
-    let lifted = end_all(context).await;
-    let nemesis = |reason| RunnerError::Nemesis { system: name(), reason };
-    let schedule = carried_out.map_err(nemesis)?;
-    lifted.map_err(nemesis)?;
+    carry_out(context, plan, capabilities, on_phase).await?;
 
     let mut callers = Vec::new();
     let mut held = UsedKeys::default();
     while let Some(done) = tasks.clients.join_next().await {
-        callers.push(done.map_err(|reason| RunnerError::Died { system: name(), reason })?);
+        callers.push(done.context(TASK_FAILED)?);
     }
     while let Some(done) = tasks.applications.join_next().await {
-        done.map_err(|reason| RunnerError::Died { system: name(), reason })?;
+        done.context(TASK_FAILED)?;
     }
     while let Some(done) = tasks.holders.join_next().await {
-        let (caller, names, groups) =
-            done.map_err(|reason| RunnerError::Died { system: name(), reason })?;
+        let (caller, names, groups) = done.context(TASK_FAILED)?;
         callers.push(caller);
         held.names.extend(names);
         held.groups.extend(groups);
@@ -297,20 +305,17 @@ async fn run_phases(
         clients::read_everything(context, callers, &held, system.guarantees().leader_only).await;
     finish.send_replace(true);
     while let Some(done) = tasks.watchers.join_next().await {
-        done.map_err(|reason| RunnerError::Died { system: name(), reason })?;
+        done.context(TASK_FAILED)?;
     }
-    if context.recorder.is_full() {
-        return Err(RunnerError::TooLong { system: name() });
-    }
+
     let mut warnings = Vec::new();
-    let mut doubts = Vec::new();
     if unread > 0 {
-        doubts.push(format!(
+        context.doubts().insert(format!(
             "the nodes were too slow or unavailable for {unread} of the final reads"
         ));
     }
     if capabilities.registers && outage > plan.length() / 2 {
-        doubts.push(format!(
+        context.doubts().insert(format!(
             "no request succeeded for {} s, which is most of the run. If followers are slow to \
              catch up, lower --rate or raise --seconds-per-system",
             outage.as_secs()
@@ -321,7 +326,7 @@ async fn run_phases(
         warnings
             .push(format!("its servers did not converge within {within} s of the last operation"));
     }
-    Ok(RunOutcome { schedule, warnings, doubts })
+    Ok(warnings)
 }
 
 /// Returns when `stop` becomes true. Never returns if nobody can change it any more.

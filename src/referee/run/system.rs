@@ -301,12 +301,12 @@ pub trait Running: Send + Sync {
     /// Runs applications with the system's own client library until `end`, if it has any.
     async fn run_applications(&self, _host: Arc<dyn ApplicationHost>, _end: Instant) {}
     /// Returns named details for the report, such as the program, its version and unusual settings.
-    /// This is called at the end of a run, and an error aborts the run without a verdict.
-    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
-        Ok(Vec::new())
+    /// This is called at the end of a run, even of one that has failed.
+    async fn facts(&self) -> Vec<Fact> {
+        Vec::new()
     }
-    /// Waits until a program crashes or violates its protocol. The run is then aborted with the
-    /// returned error, and has no verdict.
+    /// Waits until a program crashes or violates its protocol. The run then ends unfinished, with
+    /// the returned error as the reason.
     async fn breakdown(&self) -> anyhow::Error {
         std::future::pending().await
     }

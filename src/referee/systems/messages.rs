@@ -134,7 +134,7 @@ impl PendingRequests {
 pub struct MessageClient {
     name: String,
     node: String,
-    program: Arc<Program>,
+    pub program: Arc<Program>,
     requests: Arc<PendingRequests>,
 }
 

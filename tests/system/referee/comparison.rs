@@ -5,8 +5,8 @@ use std::process::Command;
 
 use quorate_referee::internals::systems::clock;
 use quorate_referee::{
-    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, check_runs,
-    compare, decides, system_named,
+    Comparison, Entrant, FactKind, FaultPlan, Findings, Settings, TestEnvironment, Verdict,
+    check_runs, compare, decides, system_named,
 };
 use serde_json::Value;
 use test_support::temporary;
@@ -33,6 +33,9 @@ impl Run {
         let set = compare(comparison, stop, &|system, phase| eprintln!("{system}: {phase}"))
             .await
             .unwrap();
+        for run in &set.runs {
+            assert_eq!(run.facts_of(FactKind::Unfinished).next(), None);
+        }
         for system in self.systems {
             assert!(
                 !out.path().join(system).join("node-1").exists(),

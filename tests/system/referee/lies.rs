@@ -96,6 +96,7 @@ impl LyingRun {
         let comparison = run.comparison(write_starter(dir.path(), lies), &out);
         let (_keep, stop) = watch::channel(false);
         let set = compare(comparison, stop, &|_, _| {}).await.unwrap();
+        assert_eq!(set.unfinished_reason(), None);
         let found =
             tokio::task::spawn_blocking(|| check_runs(set)).await.unwrap().findings.remove(0);
         let log =

@@ -24,6 +24,7 @@ fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
         test_support::skipped(skipped["why"].as_str().unwrap());
         return None;
     }
+    assert!(!printed.contains("could not be finished"), "{printed}");
     // The verdicts of other systems do not affect the exit code.
     assert_eq!(code, Some(0), "{printed}");
     Some(report)

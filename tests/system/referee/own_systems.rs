@@ -84,10 +84,9 @@ impl Example {
     #[track_caller]
     fn assert_error(&self, systems: &str, flags: &str, parts: &[&str]) {
         let (printed, found) = self.compare(systems, flags, 3);
-        assert!(
-            found.is_null() && parts.iter().all(|part| printed.contains(part)),
-            "{parts:?}: {printed}"
-        );
+        assert!(parts.iter().all(|part| printed.contains(part)), "{parts:?}: {printed}");
+        let has_begun = printed.contains(": calm");
+        assert_eq!(found["verdict"].as_str(), has_begun.then_some("unknown"), "{printed}");
     }
 
     /// Waits for a condition on the lines of `/proc` about the processes in this directory.
@@ -290,6 +289,22 @@ fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
 }
 
 #[test]
+#[ignore = "long: two comparisons"]
+fn a_server_that_does_not_come_back_hides_no_earlier_loss() {
+    for (data, code) in [(":memory:", 1), ("{data}/db", 3)] {
+        let Some(example) = Example::of("my-system") else { return };
+        let starts_twice = "mkdir first || mkdir second; python3 server.py";
+        let example = example.edit("my-system.toml", "python3 server.py", starts_twice);
+        let example = example.edit("my-system.toml", "{data}/db", data);
+        let (printed, _) = example.compare("my-system.toml", "--faults kill --rate 50", code);
+        assert!(printed.contains("the run could not be finished"), "{printed}");
+
+        let checked = Command::new(QUORATE).arg("check").arg(example.0.path().join("run")).output();
+        assert_eq!(checked.unwrap().status.code(), Some(code));
+    }
+}
+
+#[test]
 fn an_invalid_file_or_response_is_an_error_with_its_line_and_never_a_verdict() {
     let Some(example) = Example::of("my-system") else { return };
     let (printed, _) = example.compare("my-system.toml", "", 64);
@@ -314,6 +329,8 @@ fn an_invalid_file_or_response_is_an_error_with_its_line_and_never_a_verdict() {
         ("DELETE FROM", "DELETE", &["\"remove\" has failed", "syntax error"]),
     ] {
         let example = Example::of("my-system").unwrap().edit("adapter.py", from, to);
+        // A single failed request would violate this guarantee.
+        let example = example.edit("my-system.toml", "linearizable", "available");
         example.assert_error("my-system.toml", "--faults none", parts);
     }
 }

@@ -19,6 +19,7 @@ pub fn comparison() -> RunSet {
     set.skipped.push(SkippedSystem {
         system: "etcd".to_owned(),
         reason: "it is not installed".to_owned(),
+        decides: false,
     });
     set
 }

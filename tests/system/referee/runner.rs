@@ -14,12 +14,13 @@ use quorate_referee::{
     ActionName, BrokenLinks, Capabilities, Comparison, Completion, Conflict, Entrant, EventKind,
     FailureCause, FaultPlan, FaultState, Guarantees, Header, HistoryEvent, Operation, Process,
     Reach, RegisterResult, RunRecord, RunnerError, Running, Schedule, Settings, Side, System,
-    SystemClient, Verdict, View, Watcher, check_runs, compare, run, write_report,
+    SystemClient, Verdict, View, Watcher, check_runs, compare, read_runs, run, write_report,
 };
 use test_support::temporary;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::comparison::shown;
 use crate::reference::Reference;
 
 /// Registry that works like the reference, except for what a test changes.
@@ -454,12 +455,45 @@ async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_that_cannot_be_injected_is_the_referees_failure() {
-    let fake =
-        FakeSystem { partition: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
-    let reason = run_on(&fake, "halves", 8, 6).await.unwrap_err();
-    assert!(matches!(reason, RunnerError::Nemesis { .. }));
-    assert!(*fake.stopped.lock().unwrap(), "the system was left running");
+async fn a_fault_that_cannot_begin_or_end_leaves_a_history_that_neither_passes_nor_accuses() {
+    fn fail_from<const FIRST: usize>(so_far: usize) -> anyhow::Result<()> {
+        anyhow::ensure!(so_far < FIRST, "no such device");
+        Ok(())
+    }
+    for partition in [fail_from::<0>, fail_from::<1>, fail_from::<2>, fail_from::<3>] {
+        let out = temporary();
+        let fake = FakeSystem { partition, ..FakeSystem::default() };
+        let stopped = fake.stopped.clone();
+        let mut wanted = comparison(out.path(), "halves");
+        wanted.entrants[0].system = Box::new(fake);
+        // The workload has to go on for longer than any time limit after the failed heal.
+        wanted.plan.length_ms = 20_000;
+        wanted.settings.rate = 50;
+        let (_keep, stop) = watch::channel(false);
+        compare(wanted, stop, &|_, _| {}).await.unwrap();
+        assert!(*stopped.lock().unwrap(), "the system was left running");
+
+        let checked = check_runs(read_runs(out.path()).unwrap());
+        assert!(checked.set.unfinished_reason().unwrap().contains("no such device"));
+        assert_eq!(checked.verdict(), Some(Verdict::Unknown), "{}", shown(&checked.findings[0]));
+        write_report(&checked, out.path()).unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_system_that_does_not_start_leaves_the_earlier_runs_their_report() {
+    let out = temporary();
+    let fake = FakeSystem { missing: Some("no such program"), ..FakeSystem::default() };
+    let entrant = |fake| Entrant { system: Box::new(fake), decides: true };
+    let entrants = vec![entrant(FakeSystem::default()), entrant(fake)];
+    let wanted = Comparison { entrants, ..comparison(out.path(), "none") };
+    let (_keep, stop) = watch::channel(false);
+    compare(wanted, stop, &|_, _| {}).await.unwrap();
+
+    let checked = check_runs(read_runs(out.path()).unwrap());
+    assert_eq!(checked.set.unfinished_reason(), Some("no such program"));
+    assert_eq!(checked.findings[0].verdict, Verdict::Holds);
+    assert_eq!(checked.verdict(), Some(Verdict::Unknown));
 }
 
 #[tokio::test(start_paused = true)]
@@ -605,9 +639,9 @@ async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the
     let checked = check_runs(compare(wanted, stop, &|_, _| {}).await.unwrap());
     let skipped =
         checked.set.skipped.iter().map(|skipped| skipped.reason.as_str()).collect::<Vec<_>>();
-    assert_eq!(skipped[0], "no such program: apt-get install odd");
-    assert!(skipped[1].contains("no such device"), "{skipped:?}");
-    assert_eq!(checked.set.runs.len(), 1);
+    assert_eq!(skipped, ["no such program: apt-get install odd"]);
+    let doubts = &checked.findings[0].doubts;
+    assert!(doubts[0].contains("no such device"), "{doubts:?}");
     assert_eq!(checked.verdict(), Some(Verdict::Holds));
 }
 

@@ -87,7 +87,7 @@ async fn interrupt_registrations(
     running.set_links(&BrokenLinks::default()).await.unwrap();
     assert_eq!(seen().await, after_the_heal, "{system}: node 2, after the heal");
     let node_1 = [whereis(running, 1, "a").await, whereis(running, 1, "b").await];
-    let facts = running.facts().await.unwrap();
+    let facts = running.facts().await;
     let kind = Some(FactKind::interruption("b", "b's"));
     let second = &facts.iter().find(|fact| fact.kind == kind).expect("it was interrupted").value;
     assert!(second.contains("after message 2, so message 3 ("), "{second}");

@@ -147,6 +147,9 @@ async fn run_workload(
         error = check_decisions(&cluster) => return Err(error),
         never = reset_connections(&cluster), if scenario.has_resets => never,
     };
+    if let Some(reason) = set.unfinished_reason() {
+        anyhow::bail!("the run could not be finished: {reason}");
+    }
     if let Some(outages) = &scenario.outages {
         workloads.extend(start_workload(scenario.mode));
         outages.check(&cluster, scenario.memory).await?;

@@ -108,7 +108,8 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
 pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
     match &fault.action {
         FaultAction::Partition(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
-            heal_links(run, fault).await
+            run.active_faults().end(fault.id);
+            set_links(run, "healing").await
         }
         FaultAction::DropResponses(_) => match run.responses_dropped() {
             0 => uncertain("there was no response to drop"),
@@ -134,16 +135,6 @@ pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
         FaultAction::HangDisk(action) => set_disks(run, &action.nodes, DiskFault::default()).await,
         FaultAction::SlowDisk(action) => set_disks(run, &action.nodes, DiskFault::default()).await,
     }
-}
-
-async fn heal_links(run: &RunContext, fault: &Fault) -> ActionResult {
-    run.active_faults().end(fault.id);
-    let result = set_links(run, "healing").await;
-    if result.is_err() {
-        // The links are still broken, and can be repaired at the end of the run.
-        run.active_faults().begin(fault);
-    }
-    result
 }
 
 /// Applies the active faults to all links.

@@ -19,7 +19,7 @@ use super::execute::{self, ActionOutcome, ActionResult, NemesisError, set_links}
 use super::plan::FaultPlan;
 use super::probes::{self, ProbedPartition};
 use super::schedule::{FORMAT, Fault, Schedule};
-use crate::run::history::{FaultEvent, FaultState, Operation};
+use crate::run::history::{FaultEvent, FaultState, HistoryEvent, Operation};
 use crate::run::system::Capabilities;
 use crate::run::workload::context::RunContext;
 
@@ -29,14 +29,14 @@ const LEADER_AFTER: Duration = Duration::from_millis(1_000);
 /// How long to wait for a node that another fault has stopped.
 const UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Begins and ends all faults of the plan, and returns them with their actual targets. Permanent
-/// faults are still active afterwards. `report` is called with the name of each phase.
+/// Begins and ends all faults of the plan. Permanent faults are still active afterwards, and after
+/// an error any fault may be. `report` is called with the name of each phase.
 pub async fn carry_out(
     run: &Arc<RunContext>,
     plan: &FaultPlan,
     capabilities: Capabilities,
     report: &(dyn Fn(&str) + Sync),
-) -> Result<Schedule, NemesisError> {
+) -> Result<(), NemesisError> {
     let (phases, mut new_phases) = unbounded_channel();
     let mut groups = BTreeMap::<u64, Vec<Fault>>::new();
     plan.faults.iter().for_each(|fault| groups.entry(fault.group).or_default().push(fault.clone()));
@@ -58,22 +58,44 @@ pub async fn carry_out(
         ));
     }
     drop(phases);
-    let mut faults = Vec::new();
     loop {
         tokio::select! {
             Some(phase) = new_phases.recv() => report(&phase),
             done = tasks.join_next() => match done {
-                Some(Ok(steps)) => faults.extend(steps?),
+                Some(Ok(outcome)) => outcome?,
                 Some(Err(panic)) => return Err(NemesisError::new("a fault", panic.into())),
-                None => break,
+                None => return Ok(()),
             },
         }
     }
+}
+
+/// Returns the plan's faults, aimed at the leaders that a run found. A fault that the run did not
+/// reach keeps its planned targets.
+pub fn resolved_schedule(
+    plan: &FaultPlan,
+    nodes: Vec<NodeId>,
+    events: &[HistoryEvent],
+) -> Schedule {
+    let mut leader_of_group = BTreeMap::new();
+    for event in events {
+        if let Operation::Fault(FaultEvent { id, leader: Some(leader), .. }) = event.operation
+            && let Some(step) = plan.faults.iter().find(|step| step.id == id)
+        {
+            leader_of_group.insert(step.group, leader);
+        }
+    }
+
+    let resolve = |step: &Fault| match leader_of_group.get(&step.group) {
+        Some(leader) => step.aimed_at(*leader, nodes.len()),
+        None => step.clone(),
+    };
+    let mut faults: Vec<Fault> = plan.faults.iter().map(resolve).collect();
     faults.sort_by_key(|fault| fault.id);
-    let nodes = run.running.nodes();
+
     let length_ms = plan.length_ms;
     let deployment = plan.deployment.clone();
-    Ok(Schedule { format: FORMAT, seed: plan.seed, nodes, length_ms, deployment, faults })
+    Schedule { format: FORMAT, seed: plan.seed, nodes, length_ms, deployment, faults }
 }
 
 /// Aims all steps of one fault at the system's leader, and executes them. The leader is looked up
@@ -85,7 +107,7 @@ async fn carry_out_steps(
     has_leader: bool,
     spares_backlog: bool,
     phases: UnboundedSender<String>,
-) -> Result<Vec<Fault>, NemesisError> {
+) -> Result<(), NemesisError> {
     let first = steps.iter().map(Fault::at).min().unwrap_or_default();
     let search = find_leader(&run, first);
     let leader = match steps[0].leader {
@@ -102,18 +124,16 @@ async fn carry_out_steps(
             Injection { run: &run, fault, leader }
                 .skip("the cluster had not recovered from earlier faults");
         }
-        return Ok(steps);
+        return Ok(());
     }
-    // The schedule keeps the planned nodes, because other systems repeat it.
-    let mut injected = steps.clone();
-    injected
+    steps
         .iter_mut()
         .for_each(|step| step.action.move_to_servers(|node| run.running.server_of(node)));
     try_join_all(
-        injected.iter().map(|fault| Injection { run: &run, fault, leader }.carry_out(&phases)),
+        steps.iter().map(|fault| Injection { run: &run, fault, leader }.carry_out(&phases)),
     )
     .await?;
-    Ok(steps)
+    Ok(())
 }
 
 /// Returns the leader at a time of the run, and waits a little if there is none.
@@ -235,20 +255,6 @@ async fn undo(run: &Arc<RunContext>, fault: &Fault) -> ActionResult {
         set_links(run, "setting the links of restarted or resumed nodes").await?;
     }
     Ok(result)
-}
-
-/// Ends all faults that are still active, except those that are meant to outlast the run.
-///
-/// Faults remain only if the run has failed. Killed nodes then stay down, because the failure may
-/// have been their restart, and another attempt would start some of them twice.
-pub async fn end_all(run: &Arc<RunContext>) -> Result<(), NemesisError> {
-    let active = run.active_faults().all();
-    let has_to_end =
-        |fault: &Fault| fault.until_ms.is_some() && fault.action.name().effect() < NodeEffect::Ends;
-    for fault in active.into_iter().filter(has_to_end) {
-        undo(run, &fault).await?;
-    }
-    Ok(())
 }
 
 /// Waits until no other fault stops this fault's nodes. Like an operator, an orderly restart also

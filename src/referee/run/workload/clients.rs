@@ -90,7 +90,7 @@ pub async fn make_random_calls(
         if next < Instant::now() {
             continue;
         }
-        if next >= end || run.recorder.is_full() {
+        if next >= end {
             return caller;
         }
         sleep_until(next).await;
@@ -160,7 +160,7 @@ pub async fn hold_names(
     let home = caller.node;
     let mut holder =
         HoldingClient::new(caller.process, home, run.running.nodes(), capabilities, seed);
-    while run.now() < end && !run.recorder.is_full() {
+    while run.now() < end {
         match holder.next(run.now()) {
             HolderStep::Wait(long) => sleep(long).await,
             HolderStep::Write { name, owner, token } => {

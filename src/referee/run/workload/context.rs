@@ -1,5 +1,6 @@
 //! State shared by the tasks of one run: the system, history, active faults and workload.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -77,6 +78,8 @@ pub struct RunContext {
     /// Chooses the responses that a fault drops.
     rng: Mutex<Xoshiro256PlusPlus>,
     dropped: AtomicU64,
+    last_tick: Mutex<Duration>,
+    doubts: Mutex<BTreeSet<String>>,
     generator: Mutex<Generator>,
     contest: Mutex<Contest>,
     throttle: Mutex<Throttle>,
@@ -113,6 +116,8 @@ impl RunContext {
             active_faults,
             rng,
             dropped,
+            last_tick: Mutex::default(),
+            doubts: Mutex::default(),
             generator,
             contest,
             throttle,
@@ -137,6 +142,11 @@ impl RunContext {
 
     pub fn throttle(&self) -> MutexGuard<'_, Throttle> {
         self.throttle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the reasons why the run cannot be a pass.
+    pub fn doubts(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn side(&self, node: NodeId) -> Side {
@@ -173,15 +183,21 @@ impl RunContext {
                 .random_ratio(percent.into(), 100)
     }
 
-    /// Records each period in which the referee itself did not run, until the task is aborted.
-    pub async fn record_stalls(self: Arc<Self>) {
-        let mut ran = self.now();
+    /// Calls [`tick`](Self::tick) regularly, until the task is aborted.
+    pub async fn tick_forever(self: Arc<Self>) {
         loop {
             tokio::time::sleep(TICK).await;
-            let since = std::mem::replace(&mut ran, self.now());
-            if ran - since >= TICK + STALL {
-                self.recorder.nemesis(Operation::Stall { since: since.as_nanos() as u64 });
-            }
+            self.tick();
+        }
+    }
+
+    /// Records what has happened since the last tick that no client can notice.
+    pub fn tick(&self) {
+        // A late tick means that the referee itself did not run.
+        let mut last_tick = self.last_tick.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = std::mem::replace(&mut *last_tick, self.now());
+        if *last_tick - since >= TICK + STALL {
+            self.recorder.nemesis(Operation::Stall { since: since.as_nanos() as u64 });
         }
     }
 

@@ -21,7 +21,7 @@ const RETRY_PERIOD: Duration = Duration::from_millis(150);
 pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
     let mut ticks = interval(run.settings.view_period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    while !run.recorder.is_full() {
+    loop {
         ticks.tick().await;
         if run.active_faults().is_up(node) {
             observe(&run, node).await;

@@ -1,9 +1,10 @@
 //! Records events, ordered by a single clock.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use quorate_api::NodeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::run::history::{Conflict, EventKind, HistoryEvent, Operation, Process, Side};
 use crate::run::noticed::Noticed;
@@ -11,8 +12,9 @@ use crate::run::system::Completion;
 use crate::run::watched::WatcherEvent;
 
 /// Maximum weight of a history. Each event weighs 1, plus 1 for each entry that it lists. At the
-/// limit the run fails instead of dropping events, because any event might prove a violation.
+/// limit the run stops instead of dropping events, because any event might prove a violation.
 const WEIGHT_MAX: u64 = 6_000_000;
+const POLL_PERIOD: Duration = Duration::from_secs(1);
 
 pub struct Recorder {
     began: Instant,
@@ -42,8 +44,10 @@ impl Recorder {
         self.began
     }
 
-    pub fn is_full(&self) -> bool {
-        self.recorded().weight >= WEIGHT_MAX
+    pub async fn wait_until_full(&self) {
+        while self.recorded().weight < WEIGHT_MAX {
+            sleep(POLL_PERIOD).await;
+        }
     }
 
     pub fn invoke(

@@ -227,6 +227,13 @@ impl AdapterClient {
 #[async_trait]
 impl SystemClient for AdapterClient {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
-        completion(operation, self.respond(operation.clone(), deadline).await)
+        let result = self.respond(operation.clone(), deadline).await;
+
+        // A broken adapter ends the run in a moment. The operation stays open until then, because
+        // its failure would count against the availability of the server.
+        if result.is_err() && self.client.program.check().is_err() {
+            return std::future::pending().await;
+        }
+        completion(operation, result)
     }
 }

@@ -256,7 +256,7 @@ struct ExternalCluster {
     nodes: BTreeMap<NodeId, ExternalNode>,
     spawner: ChildSpawner,
     /// Before the first disk fault, a server that exits indicates a mistake in the file, so the run
-    /// has no verdict. Afterwards, an exit is part of the result. This applies to all servers for
+    /// ends early. Afterwards, an exit is part of the result. This applies to all servers for
     /// the rest of the run, because damage can be replicated, or be noticed late.
     has_had_disk_fault: AtomicBool,
     /// The first server on which clock skew would have no effect.
@@ -378,11 +378,11 @@ impl Running for ExternalCluster {
     }
 
     /// Merges the facts of all adapters. Numbers are summed, and for texts the first value wins.
-    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
+    async fn facts(&self) -> Vec<Fact> {
         let mut merged = BTreeMap::<String, Value>::new();
         let mut echoes = Vec::new();
         for node in self.running() {
-            echoes.push(node.echo_time().await?);
+            echoes.extend(node.echo_time().await);
             for (what, value) in node.facts().await {
                 match merged.get(&what).and_then(Value::as_u64).zip(value.as_u64()) {
                     Some((sum, more)) => drop(merged.insert(what, sum.saturating_add(more).into())),
@@ -390,7 +390,6 @@ impl Running for ExternalCluster {
                 }
             }
         }
-        self.check_programs()?;
         let mut facts = Vec::from_iter(
             self.system.file.about.clone().map(|about| Fact::of(FactKind::About, about)),
         );
@@ -409,7 +408,7 @@ impl Running for ExternalCluster {
                 .map(|message| format!("server {} is down, because {message}", node.id));
             facts.extend(warning.map(|warning| Fact::of(FactKind::Warning, warning)));
         }
-        Ok(facts)
+        facts
     }
 
     /// Returns the leader if exactly one server claims to be it. A deposed leader keeps claiming

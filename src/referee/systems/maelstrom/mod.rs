@@ -248,7 +248,7 @@ impl Running for MaelstromCluster {
         first_breakdown(self.router.nodes.values().map(Arc::as_ref).collect()).await
     }
 
-    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
+    async fn facts(&self) -> Vec<Fact> {
         let mut facts = vec![
             Fact::new("program", &self.command),
             Fact::of(FactKind::MaelstromNames, "n0 is node 1 in the history and the schedule"),
@@ -271,7 +271,6 @@ impl Running for MaelstromCluster {
             Err(error) => Fact::of(FactKind::Warning, error),
         });
         for (node, program) in &self.router.nodes {
-            program.check()?;
             let silence = self.router.silence(*node);
             if silence >= SILENCE {
                 let error =
@@ -279,7 +278,7 @@ impl Running for MaelstromCluster {
                 facts.push(Fact::of(FactKind::Warning, program.error(error).to_string()));
             }
         }
-        Ok(facts)
+        facts
     }
 
     async fn leader(&self) -> Option<NodeId> {

@@ -231,7 +231,7 @@ impl<P: Protocol> Running for Cluster<P> {
         Box::new(NodeClient { network: self.network.clone(), node })
     }
 
-    async fn facts(&self) -> anyhow::Result<Vec<Fact>> {
+    async fn facts(&self) -> Vec<Fact> {
         let mut facts = vec![Fact::of(
             FactKind::Model,
             format!("{}; in memory, for teaching only", self.about),
@@ -245,7 +245,7 @@ impl<P: Protocol> Running for Cluster<P> {
             );
             facts.push(Fact::of(network.registrations[call].clone(), text));
         }
-        Ok(facts)
+        facts
     }
 
     /// Sets the links, and waits until a new partition has interrupted enough registrations, or has
