@@ -340,8 +340,9 @@ pub trait Running: Send + Sync {
         anyhow::bail!(NOT_DONE)
     }
     /// Restarts a killed node with its old disk and addresses, and waits until it is ready. The
-    /// error is a [`StartFailure`] if the node exits instead.
-    async fn restart(&self, node: NodeId) -> anyhow::Result<()>;
+    /// error is a [`StartFailure`] if the node exits instead. The caller gives up soon after
+    /// `limit`, so a system needs to observe it only to explain why the node is not ready.
+    async fn restart(&self, node: NodeId, limit: Duration) -> anyhow::Result<()>;
     /// Brings nodes to the instant at which a power failure does the most damage, and blocks their
     /// syncs there until [`fail_power`](Self::fail_power). Returns how many nodes have got there.
     async fn block_syncs(&self, _nodes: &[NodeId]) -> anyhow::Result<usize> {

@@ -195,15 +195,14 @@ impl MessageClient {
     }
 
     /// Sends the first request, which tells a node its name and those of all nodes.
-    pub async fn init(&self, names: Vec<String>) -> anyhow::Result<()> {
-        self.require(json!({"type": "init", "node_id": self.node, "node_ids": names})).await
+    pub async fn init(&self, names: Vec<String>, limit: Duration) -> anyhow::Result<()> {
+        self.require(json!({"type": "init", "node_id": self.node, "node_ids": names}), limit).await
     }
 
     /// Sends a request without which the run cannot begin.
-    pub async fn require(&self, body: Value) -> anyhow::Result<()> {
+    pub async fn require(&self, body: Value, limit: Duration) -> anyhow::Result<()> {
         let kind = body["type"].clone();
-        let Err(error) = self.request::<IgnoredAny>(body, Instant::now() + SETUP_TIMEOUT).await
-        else {
+        let Err(error) = self.request::<IgnoredAny>(body, Instant::now() + limit).await else {
             return Ok(());
         };
         self.program.check()?;
@@ -215,10 +214,7 @@ impl MessageClient {
         };
         Err(self.program.error(match error {
             RequestError::TimedOut => {
-                format!(
-                    "it did not respond to {kind} within {} s. {advice}",
-                    SETUP_TIMEOUT.as_secs()
-                )
+                format!("it did not respond to {kind} within {} s. {advice}", limit.as_secs())
             }
             error => format!("{kind} failed with {error}"),
         }))

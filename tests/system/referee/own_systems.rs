@@ -246,6 +246,7 @@ fn a_node_that_crashes_is_silent_or_prints_no_message_gets_an_error_with_its_own
 }
 
 #[test]
+#[ignore = "long: it waits for the timeout of a start"]
 fn the_user_is_not_asked_to_fix_a_built_in_adapter_that_is_slow() {
     let Some(example) = Example::of("maelstrom") else { return };
     let python = example.0.path().join("python3");
@@ -302,6 +303,28 @@ fn a_server_that_does_not_come_back_hides_no_earlier_loss() {
         let checked = Command::new(QUORATE).arg("check").arg(example.0.path().join("run")).output();
         assert_eq!(checked.unwrap().status.code(), Some(code));
     }
+}
+
+#[test]
+#[ignore = "long: it outlasts the usual timeouts"]
+fn an_adapter_may_start_slowly_and_a_restart_may_wait_for_a_later_step() {
+    let Some(example) = Example::of("my-system") else { return };
+    let slow = "mkdir started-{node} && sleep 11; python3 adapter.py";
+    let example = example.edit("my-system.toml", "python3 adapter.py", slow);
+    // Both adapters use server 1, so node 2 cannot be ready before that server is back.
+    let example = example.edit("my-system.toml", "servers = 1", "servers = 2");
+    let example = example.edit(
+        "my-system.toml",
+        "adapter.py {address} {port}",
+        "adapter.py $(echo {peers} | tr :, ' ')",
+    );
+    let steps = r#"["2s kill 1,2", "3s restart 2", "35s restart 1"]"#;
+    fs::write(example.0.path().join("late.toml"), format!("servers = 2\nsteps = {steps}")).unwrap();
+
+    let args = "compare --systems my-system.toml --scenario late.toml --rate 50";
+    let done =
+        Command::new(QUORATE).args(args.split(' ')).current_dir(&example.0).output().unwrap();
+    assert!(done.status.success(), "{done:?}");
 }
 
 #[test]

@@ -121,7 +121,7 @@ impl Running for Cluster {
         Ok(())
     }
 
-    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
+    async fn restart(&self, node: NodeId, _limit: Duration) -> anyhow::Result<()> {
         self.state().stopped.remove(&node);
         Ok(())
     }

@@ -161,8 +161,8 @@ impl Running for RunningFake {
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
         self.inner.kill(node).await
     }
-    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
-        self.inner.restart(node).await
+    async fn restart(&self, node: NodeId, limit: Duration) -> anyhow::Result<()> {
+        self.inner.restart(node, limit).await
     }
     async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
         self.inner.pause(node).await

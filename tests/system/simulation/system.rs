@@ -172,7 +172,7 @@ impl Running for SimulatedSystem {
     }
 
     /// Starts a node, sometimes with another power failure during its crash recovery.
-    async fn restart(&self, id: NodeId) -> anyhow::Result<()> {
+    async fn restart(&self, id: NodeId, _limit: Duration) -> anyhow::Result<()> {
         let node = &self.cluster.nodes[&id];
         if self.is_likely(4) {
             self.cluster.start(id);

@@ -167,7 +167,9 @@ async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 /// so they get only a few more seconds.
 async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     let restart = async |node: NodeId| {
-        (node, within(run.settings.restart_within, run.running.restart(node)).await)
+        // The system's own error comes first, because it may quote the logs.
+        let limit = run.settings.restart_within;
+        (node, within(limit, run.running.restart(node, limit.saturating_sub(TIMEOUT))).await)
     };
     let mut restarts = nodes.iter().copied().map(restart).collect::<FuturesUnordered<_>>();
     let mut failed_starts = Vec::new();

@@ -53,6 +53,10 @@ const NO_NAMESPACES: &str = "needs --net netns: only the kernel can partition th
      slow its links";
 const FAKETIME_ADVICE: &str = "With --faults skew, the servers run with libfaketime, which breaks \
     some programs. See \"Disks and clocks\" in docs/guides/your-system.md";
+/// Timeout for starting a cluster. A JVM or an adapter starts slowly on a busy machine.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// A server that is not ready after this time has rejected its corrupted files.
+const CORRUPTED_START_TIMEOUT: Duration = Duration::from_secs(25);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
@@ -272,7 +276,8 @@ impl ExternalCluster {
         if let Ok(network) = self.network() {
             network.set(&BrokenLinks::default()).await?;
         }
-        try_join_all(self.nodes.values().map(|node| self.start_node(node, false))).await?;
+        try_join_all(self.nodes.values().map(|node| self.start_node(node, false, START_TIMEOUT)))
+            .await?;
         let first = &self.nodes[&1];
         let file = &self.system.file;
         first.echo_time().await?;
@@ -290,17 +295,36 @@ impl ExternalCluster {
         Ok(())
     }
 
-    async fn start_node(&self, node: &ExternalNode, restarted: bool) -> anyhow::Result<()> {
+    async fn start_node(
+        &self,
+        node: &ExternalNode,
+        restarted: bool,
+        limit: Duration,
+    ) -> anyhow::Result<()> {
         node.start(&self.spawner, |command| {
             command.current_dir(&self.system.home);
             if let Ok(network) = self.network() {
                 network.enter(node.id, command);
             }
         })?;
-        match self.has_had_disk_fault.load(Ordering::SeqCst) {
-            true => node.wait_for_recovery(&self.nodes()).await,
-            false => node.wait_until_ready(&self.nodes(), restarted).await,
+
+        // Only an exit is held against the server. A timeout may be due to a slow machine.
+        let nodes = self.nodes();
+        let may_exit = self.has_had_disk_fault.load(Ordering::SeqCst);
+        tokio::select! {
+            ready = node.wait_until_ready(&nodes, restarted, limit) => ready,
+            exit = node.wait_for_exit(), if may_exit => Err(exit.into()),
         }
+    }
+
+    /// Restarts a node whose files were corrupted. Its server may reject them by exiting, or by
+    /// never becoming ready.
+    async fn restart_corrupted(&self, node: NodeId) -> Result<(), StartFailure> {
+        self.restart(node, CORRUPTED_START_TIMEOUT).await.map_err(|error| {
+            let seconds = CORRUPTED_START_TIMEOUT.as_secs();
+            let not_ready = StartFailure(format!("it was not ready within {seconds} s"));
+            error.downcast().unwrap_or(not_ready)
+        })
     }
 
     fn running(&self) -> Vec<&ExternalNode> {
@@ -459,8 +483,8 @@ impl Running for ExternalCluster {
         }
     }
 
-    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
-        self.start_node(&self.nodes[&node], true).await
+    async fn restart(&self, node: NodeId, limit: Duration) -> anyhow::Result<()> {
+        self.start_node(&self.nodes[&node], true, limit).await
     }
 
     async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
@@ -496,10 +520,9 @@ impl Running for ExternalCluster {
 
     async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
         let damage = self.begin_disk_fault(node).damage(seed)?;
-        let Err(error) = self.restart(node).await else {
+        let Err(StartFailure(message)) = self.restart_corrupted(node).await else {
             return Ok(CorruptionOutcome::Runs(format!("{damage}; it still serves requests")));
         };
-        let StartFailure(message) = error.downcast()?;
         Ok(CorruptionOutcome::Rejected(format!("{damage}; {message}")))
     }
 
@@ -508,7 +531,7 @@ impl Running for ExternalCluster {
     async fn repair(&self, node: NodeId) -> anyhow::Result<()> {
         self.kill(node).await?;
         self.nodes[&node].storage.undo_damage()?;
-        self.restart(node).await
+        Ok(self.restart_corrupted(node).await?)
     }
 
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {

@@ -22,11 +22,6 @@ use crate::systems::messages::{Envelope, PendingRequests, RequestError, SETUP_TI
 use crate::systems::process::ChildSpawner;
 use crate::systems::program::{Program, shorten};
 
-/// Timeout for starting a cluster. A JVM starts slowly on a busy machine.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// This is shorter than the nemesis's restart timeout, so that the user gets the error that
-/// includes the logs.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout of requests that are not part of the workload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in which a server has to read its wall clock, so that clock skew counts as a fault.
@@ -82,40 +77,30 @@ impl ExternalNode {
     }
 
     /// Waits until the node serves its clients.
-    pub async fn wait_until_ready(&self, nodes: &[NodeId], restarted: bool) -> anyhow::Result<()> {
+    pub async fn wait_until_ready(
+        &self,
+        nodes: &[NodeId],
+        restarted: bool,
+        limit: Duration,
+    ) -> anyhow::Result<()> {
+        let began = Instant::now();
         let client = &self.client();
-        client.client.init(nodes.iter().copied().map(adapter_name).collect()).await?;
+        client.client.init(nodes.iter().copied().map(adapter_name).collect(), limit).await?;
+
         let ready = |deadline| {
             client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok)
         };
-        self.retry("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready)
-            .await
-            .map(|IgnoredAny| ())
+        self.retry("ready", limit.saturating_sub(began.elapsed()), ready).await.map(|IgnoredAny| ())
     }
 
-    /// Waits until a restarted node serves. The error is a [`StartFailure`] if its server exits
-    /// instead, or does not become ready.
-    pub async fn wait_for_recovery(&self, nodes: &[NodeId]) -> anyhow::Result<()> {
-        let exit = async {
-            loop {
-                match self.exit_message() {
-                    Some(message) => return message,
-                    None => sleep(POLL_PERIOD).await,
-                }
+    /// Waits until the server exits by itself.
+    pub async fn wait_for_exit(&self) -> StartFailure {
+        loop {
+            match self.exit_message() {
+                Some(message) => return StartFailure(message),
+                None => sleep(POLL_PERIOD).await,
             }
-        };
-        let failure = tokio::select! {
-            message = exit => message,
-            ready = self.wait_until_ready(nodes, true) => {
-                if ready.is_ok() {
-                    return Ok(());
-                }
-                // The server must not be blamed for an unresponsive adapter.
-                self.echo_time().await?;
-                format!("it was not ready within {} s", RESTART_TIMEOUT.as_secs())
-            }
-        };
-        Err(StartFailure(failure).into())
+        }
     }
 
     /// Returns the status and the last log line of the server, if it has exited by itself.

@@ -25,6 +25,7 @@ use self::router::{LineRouter, node_name};
 use self::trace::MessageTrace;
 use super::environment::{TestEnvironment, create_dir};
 use super::lock;
+use super::messages::SETUP_TIMEOUT;
 use super::process::{ChildSpawner, shell_word};
 use super::program::{Program, first_breakdown};
 use crate::run::facts::{Fact, FactKind};
@@ -182,7 +183,8 @@ impl MaelstromCluster {
 
     /// Starts the nodes, and waits until they serve.
     async fn start(&self) -> anyhow::Result<()> {
-        try_join_all(self.nodes().into_iter().map(|node| self.start_node(node))).await?;
+        try_join_all(self.nodes().into_iter().map(|node| self.start_node(node, SETUP_TIMEOUT)))
+            .await?;
         self.router.open_links();
         try_join_all(self.nodes().into_iter().map(|node| self.send_topology(node))).await?;
         if self.workload == MaelstromWorkload::LinKv {
@@ -195,17 +197,19 @@ impl MaelstromCluster {
         Ok(())
     }
 
-    async fn start_node(&self, node: NodeId) -> anyhow::Result<()> {
+    async fn start_node(&self, node: NodeId, limit: Duration) -> anyhow::Result<()> {
         let router = Arc::downgrade(&self.router);
         let route = move |line| router.upgrade().map_or((), |router| router.route(node, line));
         self.router.nodes[&node].start(&self.spawner, |_| {}, Some(Box::new(route)))?;
-        self.router.setup_client(node).init(self.nodes().into_iter().map(node_name).collect()).await
+        let names = self.nodes().into_iter().map(node_name).collect();
+        self.router.setup_client(node).init(names, limit).await
     }
 
     async fn send_topology(&self, node: NodeId) -> anyhow::Result<()> {
         match self.workload {
             MaelstromWorkload::Broadcast => {
-                self.router.setup_client(node).require(broadcast::topology(&self.nodes())).await
+                let topology = broadcast::topology(&self.nodes());
+                self.router.setup_client(node).require(topology, SETUP_TIMEOUT).await
             }
             MaelstromWorkload::LinKv => Ok(()),
         }
@@ -306,8 +310,8 @@ impl Running for MaelstromCluster {
         tokio::task::spawn_blocking(move || program.kill()).await?
     }
 
-    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
-        self.start_node(node).await?;
+    async fn restart(&self, node: NodeId, limit: Duration) -> anyhow::Result<()> {
+        self.start_node(node, limit).await?;
         self.send_topology(node).await?;
         self.router.reconnect(node);
         Ok(())

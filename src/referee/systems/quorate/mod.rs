@@ -436,7 +436,7 @@ impl Running for Cluster {
         self.node(node)?.process.terminate().await
     }
 
-    async fn restart(&self, id: NodeId) -> anyhow::Result<()> {
+    async fn restart(&self, id: NodeId, _limit: Duration) -> anyhow::Result<()> {
         let node = self.node(id)?;
         node.start(&self.environment)?;
         let mut knows_links = false;

@@ -287,7 +287,7 @@ impl<P: Protocol> Running for Cluster<P> {
         Ok(())
     }
 
-    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
+    async fn restart(&self, node: NodeId, _limit: Duration) -> anyhow::Result<()> {
         self.start_node(node).await;
         Ok(())
     }
