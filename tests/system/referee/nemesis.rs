@@ -98,3 +98,13 @@ async fn a_second_system_gets_the_same_overlapping_and_lasting_faults() {
     assert_eq!(first.schedule, second.schedule);
     assert_eq!(first.header.schedule, second.header.schedule);
 }
+
+#[tokio::test(start_paused = true)]
+async fn links_that_change_slowly_make_the_run_inconclusive_but_do_not_end_it() {
+    // The referee tries ten times a second.
+    let partition = |so_far| if so_far < 80 { anyhow::bail!("busy") } else { Ok(()) };
+    let found = checked(FakeSystem { partition, ..FakeSystem::default() }, "halves", 20).await;
+    assert_eq!(found.verdict, Verdict::Unknown, "{}", shown(&found));
+    assert!(found.doubts.concat().contains("changing the links took"), "{:?}", found.doubts);
+    assert!(found.faults.iter().all(|fault| fault.to_ms.is_some()), "{:?}", found.faults);
+}

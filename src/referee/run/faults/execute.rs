@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it may take to remove a member and to add another one.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to retry before aborting the run. A busy node may not accept link faults immediately.
-const RETRY_FOR: Duration = Duration::from_secs(5);
+const RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// The outcome of the beginning or the end of an action, as the history records it.
 pub(super) struct ActionOutcome {
@@ -141,15 +141,25 @@ pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
 pub(super) async fn set_links(run: &RunContext, doing: &str) -> ActionResult {
     // Each call sets all links, so concurrent calls could undo each other.
     let _turn = run.turn.lock().await;
-    let end = Instant::now() + RETRY_FOR;
+    let began = Instant::now();
     loop {
         let links = BrokenLinks { latency: run.regions.latency(), ..run.active_faults().links() };
-        match within(TIMEOUT, run.running.set_links(&links)).await {
-            Ok(()) => return installed(""),
-            Err(_) if Instant::now() < end => sleep(Duration::from_millis(100)).await,
+        match within(RETRY_FOR, run.running.set_links(&links)).await {
+            Ok(()) => break,
+            Err(_) if began.elapsed() < RETRY_FOR => sleep(Duration::from_millis(100)).await,
             Err(error) => return Err(NemesisError::new(doing, error)),
         }
     }
+
+    // Liveness is not checked while links change, so a server that hung meanwhile must not pass.
+    if began.elapsed() > TIMEOUT {
+        run.doubts().insert(format!(
+            "changing the links took more than {} s. If the machine is overloaded, lower --rate or \
+             try again when it is idle",
+            TIMEOUT.as_secs()
+        ));
+    }
+    installed("")
 }
 
 /// Kills the nodes concurrently. Otherwise the last ones would have time to flush their data.

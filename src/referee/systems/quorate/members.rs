@@ -22,7 +22,7 @@ impl Cluster {
     /// Returns the node that a majority of all nodes considers the leader of `cp`.
     pub(super) async fn cp_leader(&self) -> Option<NodeId> {
         let leaders = self
-            .call_all(|_, caller| async move {
+            .call_all(|caller| async move {
                 caller
                     .call(Call::cluster(), &CallOptions::with_timeout(REQUEST_TIMEOUT))
                     .await

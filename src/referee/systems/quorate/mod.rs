@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use quorate_api::{Consistency, DiskFault, Faults, LinkFault, Mode, NodeId, PeerState};
 use quorate_client::{Call, CallOptions, ServerClient};
 use tokio::task::JoinSet;
@@ -51,6 +52,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of requests that are not part of the workload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for changing a server's faults. On an overloaded machine, the request waits behind the
+/// workload, and a repetition would wait just as long.
+const SET_FAULTS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the round trip of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -261,10 +265,7 @@ impl Cluster {
     }
 
     /// Applies `call` concurrently to all running nodes, and returns the results by node.
-    async fn call_all<T, F>(
-        &self,
-        call: impl Fn(NodeId, Arc<ServerClient>) -> F,
-    ) -> Vec<(NodeId, T)>
+    async fn call_all<T, F>(&self, call: impl Fn(Arc<ServerClient>) -> F) -> Vec<(NodeId, T)>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
@@ -272,29 +273,39 @@ impl Cluster {
         let mut tasks = JoinSet::new();
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.process.is_running()) {
             let id = *id;
-            let call = call(id, node.caller.clone());
+            let call = call(node.caller.clone());
             tasks.spawn(async move { (id, call.await) });
         }
         tasks.join_all().await
     }
 
     /// Replaces all faults of a node with its share of `links`, and its current disk fault.
-    fn set_faults(
+    async fn set_faults(
         &self,
-        node: NodeId,
-        caller: Arc<ServerClient>,
+        node: &Node,
         links: &BTreeMap<NodeId, Faults>,
-    ) -> impl Future<Output = anyhow::Result<()>> + use<> {
-        let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
-        let wanted = Faults { disk, ..links.get(&node).cloned().unwrap_or_default() };
-        async move {
-            let in_force = caller
-                .call(Call::set_faults(&wanted), &CallOptions::with_timeout(RESPONSE_TIMEOUT))
-                .await
-                .with_context(|| format!("server {node} did not accept its fault settings"))?;
-            ensure!(in_force == wanted, "server {node} applied {in_force:?} instead of {wanted:?}");
-            Ok(())
-        }
+    ) -> anyhow::Result<()> {
+        let id = node.number;
+        let disk = lock(&self.disk_faults).get(&id).copied().unwrap_or_default();
+        let wanted = Faults { disk, ..links.get(&id).cloned().unwrap_or_default() };
+
+        // Another fault may stop the node at any time. The end of that fault sets the links again.
+        let stopped = async {
+            while node.process.is_running() {
+                sleep(POLL_PERIOD).await;
+            }
+        };
+        let options = CallOptions::with_timeout(SET_FAULTS_TIMEOUT);
+        let response = tokio::select! {
+            biased;
+            () = stopped => return Ok(()),
+            response = node.caller.call(Call::set_faults(&wanted), &options) => response,
+        };
+
+        let in_force =
+            response.with_context(|| format!("server {id} did not accept its fault settings"))?;
+        ensure!(in_force == wanted, "server {id} applied {in_force:?} instead of {wanted:?}");
+        Ok(())
     }
 
     /// Returns the link faults that each node has to apply. Both ends block a partitioned link,
@@ -405,8 +416,9 @@ impl Running for Cluster {
         let mut current = self.links.lock().await;
         current.clone_from(links);
         let faults = self.link_faults(links);
-        let replies = self.call_all(|node, caller| self.set_faults(node, caller, &faults)).await;
-        replies.into_iter().try_for_each(|(_, reply)| reply)
+        let replies =
+            join_all(self.nodes.values().map(|node| self.set_faults(node, &faults))).await;
+        replies.into_iter().collect()
     }
 
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
@@ -445,7 +457,7 @@ impl Running for Cluster {
             if !knows_links {
                 let links = self.links.lock().await;
                 let faults = self.link_faults(&links);
-                knows_links = self.set_faults(id, node.caller.clone(), &faults).await.is_ok();
+                knows_links = self.set_faults(node, &faults).await.is_ok();
             }
             // Peers may permanently reject a node that has lost writes. The analysis decides
             // whether that is a violation.
