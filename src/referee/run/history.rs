@@ -265,7 +265,8 @@ pub enum Operation {
         records: Vec<Conflict>,
     },
     /// The referee itself did not run from `since` (nanoseconds of the run) until this event. The
-    /// machine was overloaded or suspended, so the nodes may not have run either.
+    /// machine was overloaded or suspended, so the nodes may not have run either. An adapter counts
+    /// as a part of the referee.
     Stall {
         since: u64,
     },

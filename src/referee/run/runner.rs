@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::adapters::AdapterMonitor;
 use super::facts::{Fact, FactKind};
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
@@ -77,11 +78,13 @@ pub async fn run(
     let context = Arc::new(create_context(running, system.capabilities(), plan, settings));
 
     let mut tasks = Tasks::default();
+    let mut adapters = AdapterMonitor::default();
     let outcome = tokio::select! {
         outcome = run_phases(&context, plan, system, &mut tasks, on_phase) => Some(outcome),
         reason = context.running.breakdown() => Some(Err(reason)),
         () = context.recorder.wait_until_full() => Some(Err(anyhow!(TOO_LONG))),
         () = wait_for_stop(&mut stop) => None,
+        never = adapters.watch(&context) => never,
     };
 
     // The history ends before the tasks are aborted, because an aborted application gives up its
@@ -96,6 +99,7 @@ pub async fn run(
     let outcome = outcome.ok_or(RunnerError::Interrupted)?;
 
     let mut facts = context.running.facts().await;
+    facts.extend(adapters.latency());
     let (mut warnings, failure) = match outcome {
         // A program may have crashed since it was last polled.
         Ok(warnings) => (warnings, context.running.breakdown().now_or_never()),

@@ -310,6 +310,11 @@ pub trait Running: Send + Sync {
     async fn breakdown(&self) -> anyhow::Error {
         std::future::pending().await
     }
+    /// Returns the latency of a request that a node's adapter handles without its server. Returns
+    /// `None` if the node has no adapter, or if the request fails.
+    async fn echo(&self, _node: NodeId) -> Option<Duration> {
+        None
+    }
     /// Returns the leader as most nodes see it now, if there is one. Only for systems with
     /// [`Capabilities::leader`].
     async fn leader(&self) -> Option<NodeId> {

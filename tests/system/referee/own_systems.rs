@@ -359,19 +359,23 @@ fn an_invalid_file_or_response_is_an_error_with_its_line_and_never_a_verdict() {
 }
 
 #[test]
-#[ignore = "long: a whole comparison"]
-fn an_adapter_that_falls_silent_gets_no_verdict() {
-    let Some(example) = Example::of("my-system") else { return };
-    let example = example.edit(
-        "adapter.py",
-        "sys.stdin:",
-        "sys.stdin:\n    'worker-9' in line and printing.acquire()",
-    );
-    example.assert_error(
-        "my-system.toml",
-        "--faults none --seconds-per-system 8",
-        &["does not respond to \"echo\""],
-    );
+#[ignore = "long: three comparisons"]
+fn an_adapter_that_hangs_makes_the_run_inconclusive_but_a_server_that_hangs_is_a_violation() {
+    let hang =
+        |text, seconds| format!("'worker-9' in {text} and __import__('time').sleep({seconds})");
+    let in_adapter = |seconds| format!("sys.stdin:\n    {}", hang("line.split('\"')", seconds));
+    for (file, from, to, code) in [
+        ("adapter.py", "sys.stdin:", in_adapter(8), 2),
+        ("adapter.py", "sys.stdin:", in_adapter(1_000), 2),
+        ("server.py", "*values:", format!("*values: {} or", hang("values", 8)), 1),
+    ] {
+        let Some(example) = Example::of("my-system") else { return };
+        let example = example.edit("my-system.toml", "linearizable", "available");
+        let flags = "--faults none --seconds-per-system 12 --rate 50";
+        let (printed, found) = example.edit(file, from, &to).compare("my-system.toml", flags, code);
+        let blames_adapter = found["doubts"].to_string().contains("an adapter did not respond");
+        assert_eq!(blames_adapter, file == "adapter.py", "{printed}");
+    }
 }
 
 #[test]

@@ -401,12 +401,14 @@ impl Running for ExternalCluster {
         }
     }
 
+    async fn echo(&self, node: NodeId) -> Option<Duration> {
+        self.nodes[&node].echo_time().await.ok()
+    }
+
     /// Merges the facts of all adapters. Numbers are summed, and for texts the first value wins.
     async fn facts(&self) -> Vec<Fact> {
         let mut merged = BTreeMap::<String, Value>::new();
-        let mut echoes = Vec::new();
         for node in self.running() {
-            echoes.extend(node.echo_time().await);
             for (what, value) in node.facts().await {
                 match merged.get(&what).and_then(Value::as_u64).zip(value.as_u64()) {
                     Some((sum, more)) => drop(merged.insert(what, sum.saturating_add(more).into())),
@@ -421,9 +423,6 @@ impl Running for ExternalCluster {
         facts.extend(
             (servers < self.nodes.len()).then(|| Fact::of(FactKind::Servers, servers.to_string())),
         );
-        let least =
-            echoes.iter().min().map(|time| format!("at least {:.2} ms", time.as_secs_f64() * 1e3));
-        facts.extend(least.map(|time| Fact::of(FactKind::AdapterTime, time)));
         let text = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         facts.extend(merged.into_iter().map(|(what, value)| Fact::new(what, text(value))));
         for node in self.servers() {

@@ -27,7 +27,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in which a server has to read its wall clock, so that clock skew counts as a fault.
 const CLOCK_READ_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-const ECHOES: usize = 21;
 
 /// Returns the name of an adapter in messages. Its number is that of the placeholder `{node}`.
 fn adapter_name(node: NodeId) -> String {
@@ -219,27 +218,19 @@ impl ExternalNode {
             .await
     }
 
-    /// Returns the median latency of a request that the adapter handles without its server. Fails
-    /// if the adapter does not respond, which must not be held against the system.
+    /// Returns the latency of a request that the adapter handles without its server.
     pub async fn echo_time(&self) -> anyhow::Result<Duration> {
-        let client = self.client();
-        let mut times = Vec::new();
-        while times.len() < ECHOES {
-            let began = Instant::now();
-            match client.request(json!({"type": "echo"}), began + SETUP_TIMEOUT, Ok).await {
-                Ok(IgnoredAny) | Err(RequestError::Responded { .. }) => times.push(began.elapsed()),
-                Err(error) => {
-                    self.adapter.check()?;
-                    let advice = "Respond to unknown requests with error 10, and handle requests \
-                        concurrently";
-                    return Err(self
-                        .adapter
-                        .error(format!("it does not respond to \"echo\" ({error}). {advice}")));
-                }
+        let began = Instant::now();
+        match self.client().request(json!({"type": "echo"}), began + SETUP_TIMEOUT, Ok).await {
+            Ok(IgnoredAny) | Err(RequestError::Responded { .. }) => Ok(began.elapsed()),
+            Err(error) => {
+                self.adapter.check()?;
+                Err(self.adapter.error(format!(
+                    "it does not respond to \"echo\" ({error}). Respond to unknown requests with \
+                     error 10, and handle requests concurrently"
+                )))
             }
         }
-        times.sort_unstable();
-        Ok(times[ECHOES / 2])
     }
 
     /// Returns the adapter's details for the report, if it has any.
