@@ -269,6 +269,7 @@ impl<'a> ClientOp<'a> {
             | Operation::Probe { .. }
             | Operation::Stall { .. }
             | Operation::Noticed(_)
+            | Operation::LateMismatch { .. }
             | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => self.f().to_owned(),
@@ -336,6 +337,7 @@ pub fn event_word(operation: &Operation) -> &'static str {
         Operation::Fault(_) => "fault",
         Operation::Probe { .. } => "probe",
         Operation::Stall { .. } => "stall",
+        Operation::LateMismatch { .. } => "late-mismatch",
         Operation::End => "end",
         Operation::View(_) => "view",
         Operation::Conflicts { .. } => "conflicts",

@@ -308,6 +308,7 @@ fn op(operation: &Operation) -> Option<Op> {
         | Operation::Probe { .. }
         | Operation::Stall { .. }
         | Operation::Noticed(_)
+        | Operation::LateMismatch { .. }
         | Operation::End
         | Operation::View(_)
         | Operation::Conflicts { .. } => return None,

@@ -5,7 +5,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{FailureCause, Process};
+use crate::run::history::{FailureCause, Operation, Process};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::AnswersFit,
@@ -42,6 +42,12 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             result.add(Some(Violation::new("", text, Span::at(event.time), [])));
         }
     }
+    for event in &timeline.run.events {
+        if let Operation::LateMismatch { description } = &event.operation {
+            let text = format!("at {}, after the timeout, {description}", seconds(event.time));
+            result.add(Some(Violation::new("", text, Span::at(event.time), [])));
+        }
+    }
     result
 }
 
@@ -49,7 +55,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 pub mod tests {
     use super::*;
     use crate::guarantees::mutations::{Edit, Mutation};
-    use crate::run::history::{EventKind, Operation};
+    use crate::run::history::EventKind;
 
     fn fail_read(timeline: &Timeline, edit: &mut Edit, cause: FailureCause) -> Option<String> {
         let reads = timeline

@@ -270,6 +270,10 @@ pub enum Operation {
     Stall {
         since: u64,
     },
+    /// A response arrived after its request had timed out, and did not match that request.
+    LateMismatch {
+        description: String,
+    },
     /// The last event of a run. A history without it is truncated.
     End,
 }
@@ -314,6 +318,7 @@ impl Operation {
             | Operation::Probe { .. }
             | Operation::Stall { .. }
             | Operation::Noticed(_)
+            | Operation::LateMismatch { .. }
             | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => ObjectKey::Other,
@@ -365,6 +370,7 @@ impl Operation {
             | Operation::Probe { .. }
             | Operation::Stall { .. }
             | Operation::Noticed(_)
+            | Operation::LateMismatch { .. }
             | Operation::End => true,
             // A keep-alive without a response may still have renewed the lease.
             Operation::Register { .. }

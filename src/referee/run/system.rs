@@ -310,6 +310,11 @@ pub trait Running: Send + Sync {
     async fn breakdown(&self) -> anyhow::Error {
         std::future::pending().await
     }
+    /// Describes the responses since the last call that did not match their requests, and that no
+    /// client saw because they arrived after the timeout.
+    fn take_late_mismatches(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// Returns the latency of a request that a node's adapter handles without its server. Returns
     /// `None` if the node has no adapter, or if the request fails.
     async fn echo(&self, _node: NodeId) -> Option<Duration> {

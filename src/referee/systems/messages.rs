@@ -98,42 +98,102 @@ impl From<RequestError> for CallError {
     }
 }
 
-/// The requests of all clients that await a response. Any node may respond, because a follower may
-/// forward a request to the leader, which responds to the client directly.
+/// The last `msg_id` of a client, or of several clients that number their requests together.
+pub type LastMessageId = Arc<AtomicU64>;
+
+/// The requests of all clients that have had no response. Any node may respond, because a follower
+/// may forward a request to the leader, which responds to the client directly.
+///
+/// A request stays here after its timeout, so that a late response is still checked. A deposed
+/// leader often sends its wrong responses only when the partition has healed.
 #[derive(Default)]
 pub struct PendingRequests {
-    clients: AtomicU64,
-    /// The last `msg_id`. No two clients use the same one.
-    last_id: AtomicU64,
-    waiting: Mutex<HashMap<u64, oneshot::Sender<(Value, OutputLine)>>>,
+    clients: Mutex<HashMap<String, LastMessageId>>,
+    /// Keyed by the client's name and the `msg_id`.
+    waiting: Mutex<HashMap<(String, u64), SentRequest>>,
+    late_mismatches: Mutex<Vec<String>>,
+}
+
+struct SentRequest {
+    body: Value,
+    client: oneshot::Sender<(Result<Value, RequestError>, OutputLine)>,
 }
 
 impl PendingRequests {
     /// Returns a new client of the node with this name.
-    pub fn client(self: &Arc<Self>, node: String, program: &Arc<Program>) -> MessageClient {
-        let name = format!("c{}", self.clients.fetch_add(1, Ordering::Relaxed));
-        MessageClient { name, node, program: program.clone(), requests: self.clone() }
+    pub fn client(
+        self: &Arc<Self>,
+        node: String,
+        program: &Arc<Program>,
+        last_id: LastMessageId,
+    ) -> MessageClient {
+        let mut clients = lock(&self.clients);
+        let name = format!("c{}", clients.len());
+        clients.insert(name.clone(), last_id.clone());
+        MessageClient { name, node, last_id, program: program.clone(), requests: self.clone() }
     }
 
-    /// Delivers a response to its client. Late and duplicate responses are dropped.
+    /// Checks the type of a response, and delivers the response to the client in its `dest`.
     pub fn respond(&self, message: &Envelope, line: OutputLine) {
+        let Envelope { src, dest, .. } = message;
         let body: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
-        let was_sent = |id: &u64| (1..=self.last_id.load(Ordering::Relaxed)).contains(id);
-        let Some(id) = body["in_reply_to"].as_u64().filter(was_sent) else {
+        let last_id = lock(&self.clients).get(dest).map_or(0, |id| id.load(Ordering::Relaxed));
+        let Some(id) = body["in_reply_to"].as_u64().filter(|id| (1..=last_id).contains(id)) else {
             return line.reject(
-                "does not match any request. Copy the request's msg_id to in_reply_to in the body:",
+                "does not match any request. Copy the request's src to dest, and its msg_id to \
+                 in_reply_to in the body:",
             );
         };
-        if let Some(client) = lock(&self.waiting).remove(&id) {
-            let _ = client.send((body, line));
+
+        // As in Maelstrom, only the first response to a request counts.
+        let Some(request) = lock(&self.waiting).remove(&(dest.clone(), id)) else { return };
+        let result = check_type(&request.body, body, &line);
+
+        // A client that has timed out can no longer record the mismatch.
+        if let Err((Err(RequestError::Mismatched(kind)), _)) = request.client.send((result, line)) {
+            let mismatch =
+                format!("{} responded with {kind} to {} of {dest}", shorten(src), request.body);
+            lock(&self.late_mismatches).push(mismatch);
         }
     }
+
+    /// Describes the late responses of a wrong type that have arrived since the last call.
+    pub fn take_late_mismatches(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.late_mismatches))
+    }
+}
+
+/// Returns the body of a response if it is the kind of success that the request can have.
+fn check_type(request: &Value, response: Value, line: &OutputLine) -> Result<Value, RequestError> {
+    let expected = format!("{}_ok", request["type"].as_str().unwrap_or_default());
+    let is_of_lin_kv = |kind: &str| LIN_KV_RESPONSES.contains(&kind);
+    match (response["type"].as_str(), response["code"].as_u64()) {
+        (Some(kind), _) if kind == expected => Ok(response),
+        (Some(kind), _) if is_of_lin_kv(kind) && is_of_lin_kv(&expected) => {
+            Err(RequestError::Mismatched(kind.to_owned()))
+        }
+        (Some("error"), Some(code)) => {
+            let text = shorten(response["text"].as_str().unwrap_or("no text"));
+            Err(RequestError::Responded { code, text })
+        }
+        (Some("error"), None) => {
+            Err(reject(request, line, "an error needs a number as its `code`"))
+        }
+        _ => Err(reject(request, line, &format!("its `type` has to be {expected} or error"))),
+    }
+}
+
+/// Ends the run because of a malformed response.
+fn reject(request: &Value, response: &OutputLine, reason: &str) -> RequestError {
+    response.reject(format!("is an invalid response to {request}: {}:", shorten(reason)));
+    RequestError::Rejected
 }
 
 /// A client of one node. It never retries a request.
 pub struct MessageClient {
     name: String,
     node: String,
+    last_id: LastMessageId,
     pub program: Arc<Program>,
     requests: Arc<PendingRequests>,
 }
@@ -155,43 +215,23 @@ impl MessageClient {
         deadline: Instant,
         check: impl FnOnce(T) -> Result<U, String>,
     ) -> Result<U, RequestError> {
-        let id = self.requests.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         body["msg_id"] = id.into();
-        let (sender, result) = oneshot::channel();
-        lock(&self.requests.waiting).insert(id, sender);
-        let result = match Envelope::new(self.name.clone(), self.node.clone(), &body)
-            .send_to(&self.program)
-        {
-            true => timeout_at(deadline, result)
-                .await
-                .ok()
-                .and_then(Result::ok)
-                .ok_or(RequestError::TimedOut),
-            false => Err(RequestError::NotSent),
+        let key = (self.name.clone(), id);
+        let (client, response) = oneshot::channel();
+        let request = SentRequest { body: body.clone(), client };
+        lock(&self.requests.waiting).insert(key.clone(), request);
+
+        if !Envelope::new(self.name.clone(), self.node.clone(), &body).send_to(&self.program) {
+            lock(&self.requests.waiting).remove(&key);
+            return Err(RequestError::NotSent);
+        }
+        let Ok(Ok((result, line))) = timeout_at(deadline, response).await else {
+            return Err(RequestError::TimedOut);
         };
-        lock(&self.requests.waiting).remove(&id);
-        let (result, line) = result?;
-        let expected = format!("{}_ok", body["type"].as_str().unwrap_or_default());
-        let read = match (result["type"].as_str(), result["code"].as_u64()) {
-            (Some("error"), Some(code)) => {
-                let text = shorten(result["text"].as_str().unwrap_or("no text"));
-                return Err(RequestError::Responded { code, text });
-            }
-            (Some("error"), None) => Err("an error needs a number as its `code`".to_owned()),
-            (Some(kind), _) if kind == expected => serde_path_to_error::deserialize(result)
-                .map_err(|error| error.to_string())
-                .and_then(check),
-            (Some(kind), _)
-                if [kind, &expected].iter().all(|kind| LIN_KV_RESPONSES.contains(kind)) =>
-            {
-                return Err(RequestError::Mismatched(kind.to_owned()));
-            }
-            _ => Err(format!("its `type` has to be {expected} or error")),
-        };
-        read.map_err(|error| {
-            line.reject(format!("is an invalid response to {body}: {}:", shorten(&error)));
-            RequestError::Rejected
-        })
+
+        let parsed = serde_path_to_error::deserialize(result?).map_err(|error| error.to_string());
+        parsed.and_then(check).map_err(|reason| reject(&body, &line, &reason))
     }
 
     /// Sends the first request, which tells a node its name and those of all nodes.

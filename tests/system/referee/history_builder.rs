@@ -363,6 +363,7 @@ fn without_result(operation: &Operation) -> Operation {
         | Operation::Probe { .. }
         | Operation::Stall { .. }
         | Operation::Noticed(_)
+        | Operation::LateMismatch { .. }
         | Operation::End
         | Operation::View(_)
         | Operation::Conflicts { .. } => {}

@@ -145,6 +145,44 @@ fn a_node_whose_write_ignores_its_value_is_not_linearizable() {
 }
 
 #[test]
+fn a_response_has_to_go_to_the_client_that_asked() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let example = example.edit("node.py", "request[\"src\"]", "'c9999'");
+    let flags = "--faults none --seconds-per-system 8";
+    example.assert_error("maelstrom:./raft.py", flags, &["Copy the request's src to dest"]);
+}
+
+#[test]
+#[ignore = "long: a whole comparison"]
+fn a_node_that_identifies_requests_by_their_msg_id_alone_loses_writes() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let write = "self.table[key] = body[\"value\"]";
+    let once = format!("if self.table.setdefault(str(body['msg_id']), body) is body: {write}");
+    let example = example.edit("raft.py", write, &once);
+    example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 8", 1);
+}
+
+#[test]
+#[ignore = "long: three comparisons"]
+fn a_response_is_checked_even_after_its_timeout() {
+    for (kind, code) in [("read_ok", 1), ("error", 3), ("write_ok", 0)] {
+        let Some(example) = Example::of("maelstrom") else { return };
+        let reply = "self.reply(request, **response)";
+        let late = format!(
+            "if request['body']['key'] < 3 and response['kind'] == 'write_ok':
+                return __import__('threading').Timer(3, self.reply, [request, '{kind}']).start()
+            {reply}"
+        );
+        let example = example.edit("raft.py", reply, &late);
+        // Two threads print, so each line has to be a single write.
+        let example = example.edit("node.py", "}), file=", "}) + '\\n', end='', file=");
+        let flags = "--faults none --seconds-per-system 8";
+        let (printed, found) = example.compare("maelstrom:./raft.py", flags, code);
+        assert_eq!(verdict(&found, "answers-fit") == "violated", code == 1, "{printed}");
+    }
+}
+
+#[test]
 fn a_broadcast_may_acknowledge_first_and_use_n0_as_its_hub() {
     let Some(example) = Example::of("maelstrom") else { return };
     let later = "__import__('threading').Timer(2, self.messages.add, [message]).start()";

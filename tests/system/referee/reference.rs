@@ -377,6 +377,7 @@ impl Table {
             | Operation::Probe { .. }
             | Operation::Stall { .. }
             | Operation::Noticed(_)
+            | Operation::LateMismatch { .. }
             | Operation::End
             | Operation::View(_)
             | Operation::Read { .. }

@@ -199,6 +199,10 @@ impl RunContext {
         if *last_tick - since >= TICK + STALL {
             self.recorder.nemesis(Operation::Stall { since: since.as_nanos() as u64 });
         }
+
+        for description in self.running.take_late_mismatches() {
+            self.recorder.nemesis(Operation::LateMismatch { description });
+        }
     }
 
     pub fn now(&self) -> Duration {

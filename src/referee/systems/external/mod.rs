@@ -182,6 +182,7 @@ impl ExternalSystem {
                     adapter,
                     server,
                     requests: Arc::default(),
+                    last_id: Arc::default(),
                     capabilities,
                     storage,
                     clock,

@@ -18,7 +18,9 @@ use super::storage::NodeStorage;
 use crate::run::history::Operation;
 use crate::run::system::{Capabilities, StartFailure};
 use crate::systems::clock::NodeClock;
-use crate::systems::messages::{Envelope, PendingRequests, RequestError, SETUP_TIMEOUT};
+use crate::systems::messages::{
+    Envelope, LastMessageId, PendingRequests, RequestError, SETUP_TIMEOUT,
+};
 use crate::systems::process::ChildSpawner;
 use crate::systems::program::{Program, shorten};
 
@@ -38,6 +40,9 @@ pub struct ExternalNode {
     pub adapter: Arc<Program>,
     pub server: Option<Program>,
     pub requests: Arc<PendingRequests>,
+    /// All clients share this, because an adapter that mixed up their requests would make its
+    /// server look wrong.
+    pub last_id: LastMessageId,
     pub capabilities: Capabilities,
     pub storage: NodeStorage,
     /// The wall clock of the server. The adapter always has the right time.
@@ -51,7 +56,11 @@ impl ExternalNode {
 
     pub fn client(&self) -> AdapterClient {
         AdapterClient {
-            client: self.requests.client(adapter_name(self.id), &self.adapter),
+            client: self.requests.client(
+                adapter_name(self.id),
+                &self.adapter,
+                self.last_id.clone(),
+            ),
             has_tokens: self.capabilities.tokens,
         }
     }

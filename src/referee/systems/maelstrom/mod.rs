@@ -252,6 +252,10 @@ impl Running for MaelstromCluster {
         first_breakdown(self.router.nodes.values().map(Arc::as_ref).collect()).await
     }
 
+    fn take_late_mismatches(&self) -> Vec<String> {
+        self.router.requests.take_late_mismatches()
+    }
+
     async fn facts(&self) -> Vec<Fact> {
         let mut facts = vec![
             Fact::new("program", &self.command),

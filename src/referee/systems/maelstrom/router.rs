@@ -22,7 +22,8 @@ use crate::run::faults::actions::DirectedLink;
 use crate::run::faults::active::BrokenLinks;
 use crate::systems::lock;
 use crate::systems::messages::{
-    Envelope, MessageClient, NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE, PendingRequests, RequestError,
+    Envelope, LastMessageId, MessageClient, NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE,
+    PendingRequests, RequestError,
 };
 use crate::systems::program::{OutputLine, Program};
 
@@ -71,7 +72,7 @@ pub struct LineRouter {
     /// The node that led when a request last succeeded. Faults are aimed at it, because deposing a
     /// leader that has not served anybody yet cannot lose anything.
     pub serving_leader: Mutex<Option<NodeId>>,
-    requests: Arc<PendingRequests>,
+    pub requests: Arc<PendingRequests>,
     /// Messages that were sent before all nodes had responded to `init`. `None` once the links are
     /// open.
     early: Mutex<Option<Vec<MessageInFlight>>>,
@@ -140,7 +141,8 @@ impl LineRouter {
 
     /// Returns a client for `init` and `topology`.
     pub fn setup_client(&self, node: NodeId) -> MessageClient {
-        self.requests.client(node_name(node), &self.nodes[&node])
+        // As in Maelstrom, each client counts from 1, so a `msg_id` alone identifies no request.
+        self.requests.client(node_name(node), &self.nodes[&node], LastMessageId::default())
     }
 
     pub fn client(self: &Arc<Self>, node: NodeId) -> NodeClient {

@@ -270,6 +270,7 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
         | Operation::Probe { .. }
         | Operation::Stall { .. }
         | Operation::Noticed(_)
+        | Operation::LateMismatch { .. }
         | Operation::End
         | Operation::View(_)
         | Operation::Read { .. }
