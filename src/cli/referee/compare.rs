@@ -81,7 +81,8 @@ pub struct CompareArgs {
     #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
     pub net: Net,
     /// Total requests per second to each system [default: 200, or 20 if a Maelstrom node takes
-    /// part, except for lin-kv under --faults stress]. For lin-kv, this is an upper limit
+    /// part, except for lin-kv under --faults stress; less in a run of several minutes]. For
+    /// lin-kv, this is an upper limit
     #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
     pub rate: Option<u32>,
     /// The directory for the results, which must be on a real disk [default:
@@ -199,7 +200,8 @@ fn run_in(
     // `stress` needs many requests in flight, and lin-kv lowers the rate if the nodes fall behind.
     let is_adaptive = choice == FaultChoice::Stress
         && entrants.iter().any(|entrant| entrant.system.capabilities().registers);
-    let rate = rate(args.rate, if is_adaptive { Pace::default() } else { slowest(&entrants) });
+    let pace = if is_adaptive { Pace::default() } else { slowest(&entrants) };
+    let rate = args.rate.unwrap_or_else(|| default_rate(&entrants, &plan, pace));
     let command = command(args, &plan, &choice, rate);
     let comparison = Comparison {
         entrants,
@@ -397,8 +399,11 @@ fn slowest(entrants: &[Entrant]) -> Pace {
     entrants.iter().map(|entrant| entrant.system.pace()).fold(Pace::default(), Pace::slower)
 }
 
-fn rate(chosen: Option<u32>, pace: Pace) -> u32 {
-    chosen.or(pace.rate).unwrap_or(Settings::default().rate)
+/// Returns the usual rate, or a lower one if the run is too long for that.
+fn default_rate(entrants: &[Entrant], plan: &FaultPlan, pace: Pace) -> u32 {
+    let settings = Settings::default();
+    let limit = |entrant: &Entrant| settings.rate_max(plan, entrant.system.capabilities());
+    entrants.iter().map(limit).fold(pace.rate.unwrap_or(settings.rate), u32::min)
 }
 
 /// Creates an environment in which systems store their data under `out`.

@@ -571,6 +571,17 @@ async fn a_reference_grants_each_token_once() {
     assert_eq!(granted.iter().collect::<BTreeSet<_>>().len(), granted.len());
 }
 
+#[tokio::test(start_paused = true)]
+#[ignore = "long: ten minutes of simulated time"]
+async fn the_longest_scenario_fits_into_a_history_at_its_default_rate() {
+    let plan = FaultPlan::of_scenario("servers = 5\nsteps = ['5s cut 1', '580s heal']", 1).unwrap();
+    let rate = Settings::default().rate_max(&plan, Reference.capabilities());
+    let settings = Settings { rate, ..Settings::default() };
+    let (_keep, stop) = watch::channel(false);
+    let recorded = run(&Reference, &plan, 5, settings, stop, &|_| {}).await.unwrap();
+    assert_eq!(recorded.events.last().unwrap().operation, Operation::End, "{:?}", recorded.facts);
+}
+
 pub fn comparison(out: &std::path::Path, faults: &str) -> Comparison {
     Comparison {
         entrants: vec![Entrant { system: Box::new(Reference), decides: true }],

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::contest::Contest;
 use super::generator::Generator;
 use super::immediate_reads::ImmediateReads;
-use super::recorder::Recorder;
+use super::recorder::{Recorder, WEIGHT_MAX};
 use super::resources::Resources;
 use super::throttle::Throttle;
 use crate::run::deployment::{DEFAULT_TTL_MS, Regions};
@@ -22,7 +22,7 @@ use crate::run::faults::active::ActiveFaults;
 use crate::run::faults::plan::FaultPlan;
 use crate::run::history::{FailureCause, Operation, Process, Side};
 use crate::run::noticed::{ApplicationHost, Noticed};
-use crate::run::system::{Completion, Running, SystemClient};
+use crate::run::system::{Capabilities, Completion, Running, SystemClient};
 
 /// How long the referee waits beyond an operation's deadline for the client to return.
 const MARGIN: Duration = Duration::from_millis(500);
@@ -62,6 +62,31 @@ impl Default for Settings {
             restart_within: Duration::from_secs(30),
             application_ttl: Duration::from_millis(DEFAULT_TTL_MS),
         }
+    }
+}
+
+impl Settings {
+    /// Returns the highest rate at which the history of a run stays well within its size limit.
+    /// Entries accumulate, and every view lists them all, so the size grows with the square of the
+    /// run's length.
+    pub fn rate_max(&self, plan: &FaultPlan, capabilities: Capabilities) -> u32 {
+        if !capabilities.views {
+            return u32::MAX;
+        }
+
+        // A group keeps its members when the workload replaces it, but most names are released.
+        // In a broadcast, every second request adds a member that never leaves.
+        let entries_per_request = match capabilities {
+            Capabilities { names: true, .. } => 0.02,
+            Capabilities { leaves: true, .. } => 0.06,
+            _ => 0.5,
+        };
+        let views = plan.nodes as f64 * plan.length().div_duration_f64(self.view_period);
+        let mean_entries_per_rate = entries_per_request * plan.length().as_secs_f64() / 2.0;
+
+        // The last third is for all other events, and for the keys that faults use up.
+        let budget = WEIGHT_MAX as f64 * 2.0 / 3.0;
+        (budget / (views * mean_entries_per_rate)).max(1.0) as u32
     }
 }
 

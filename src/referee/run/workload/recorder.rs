@@ -13,7 +13,7 @@ use crate::run::watched::WatcherEvent;
 
 /// Maximum weight of a history. Each event weighs 1, plus 1 for each entry that it lists. At the
 /// limit the run stops instead of dropping events, because any event might prove a violation.
-const WEIGHT_MAX: u64 = 6_000_000;
+pub const WEIGHT_MAX: u64 = 6_000_000;
 const POLL_PERIOD: Duration = Duration::from_secs(1);
 
 pub struct Recorder {
