@@ -102,6 +102,11 @@ const SYMPTOMS: &[Symptom] = &[
         wording: Wording::Checked(permanent_loss),
         explains: &[READS, STATE],
     },
+    Symptom {
+        guarantee: NothingLost,
+        wording: Wording::Checked(loss_after_restart),
+        explains: &[READS, STATE],
+    },
     Symptom::always(AnswersFit, "sent a response that does not match its request", &[READS, STATE]),
     Symptom::always(NoEarlyExpiry, "expired a lease too early", &[READS, STATE]),
     Symptom::always(
@@ -283,6 +288,26 @@ fn permanent_loss(timeline: &Timeline, losses: &CheckedGuarantee) -> Option<Evid
          run.",
     );
     Some((words, counterexample))
+}
+
+/// Finds acknowledged writes that were missing after a kill, in a run that has no final state to
+/// prove their loss. Their names get new owners, which would otherwise be called a split brain.
+fn loss_after_restart(timeline: &Timeline, losses: &CheckedGuarantee) -> Option<Evidence> {
+    if timeline.faults.last_heal().is_some() {
+        return None;
+    }
+
+    let spans_restart = |violation: &&Violation| {
+        let acked = violation.calls.first().and_then(|write| timeline.ops[*write].acked());
+        timeline.faults.felt().filter(|fault| fault.kills()).any(|kill| {
+            acked.is_some_and(|acked| acked < kill.begin.to)
+                && kill.end.is_some_and(|restart| restart.from < violation.span.to)
+        })
+    };
+    let lost: Vec<&Violation> = losses.violations.iter().filter(spans_restart).collect();
+    let writes = plural(lost.len(), "acknowledged write");
+    let words = format!("was missing at least {writes} after a restart");
+    Some((words, ShortestCounterexample::among(timeline, lost)?))
 }
 
 fn stale_reads(timeline: &Timeline, reads: &CheckedGuarantee) -> Option<Evidence> {

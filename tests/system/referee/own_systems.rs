@@ -337,6 +337,7 @@ fn a_server_that_does_not_come_back_hides_no_earlier_loss() {
         let example = example.edit("my-system.toml", "{data}/db", data);
         let (printed, _) = example.compare("my-system.toml", "--faults kill --rate 50", code);
         assert!(printed.contains("the run could not be finished"), "{printed}");
+        assert_eq!(printed.starts_with("✗ my-system was missing at least"), code == 1, "{printed}");
 
         let checked = Command::new(QUORATE).arg("check").arg(example.0.path().join("run")).output();
         assert_eq!(checked.unwrap().status.code(), Some(code));
