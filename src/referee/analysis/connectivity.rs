@@ -14,24 +14,33 @@ use crate::run::faults::active::audience;
 pub struct Connectivity<'t> {
     nodes: &'t [NodeId],
     pub faults: Vec<&'t RecordedFault>,
+    /// The servers whose restart is under way. They may already talk to their peers, but count as
+    /// down unless they have `returned`. Only [`steady_periods`] fills in these two sets.
+    pub starting: BTreeSet<NodeId>,
+    /// The starting servers that have acknowledged a write.
+    pub returned: BTreeSet<NodeId>,
 }
 
 impl<'t> Connectivity<'t> {
+    fn new(timeline: &'t Timeline, faults: Vec<&'t RecordedFault>) -> Self {
+        let nodes = &timeline.run.header.nodes;
+        Self { nodes, faults, starting: BTreeSet::new(), returned: BTreeSet::new() }
+    }
+
     /// Returns the state that one fault causes by itself.
     pub fn under(timeline: &'t Timeline, fault: &'t RecordedFault) -> Self {
-        Self { nodes: &timeline.run.header.nodes, faults: vec![fault] }
+        Self::new(timeline, vec![fault])
     }
 
     /// Returns the state under the faults that may have been active at some time within the span.
     fn during(timeline: &'t Timeline, span: Span) -> Self {
         let is_active =
             |fault: &&RecordedFault| fault.felt(timeline.run_end()).meet(span).is_some();
-        let faults = timeline.faults.felt().filter(is_active).collect();
-        Self { nodes: &timeline.run.header.nodes, faults }
+        Self::new(timeline, timeline.faults.felt().filter(is_active).collect())
     }
 
     pub fn is_up(&self, node: NodeId) -> bool {
-        !self.faults.iter().any(|fault| fault.stops_node(node))
+        self.returned.contains(&node) || !self.faults.iter().any(|fault| fault.stops_node(node))
     }
 
     /// Returns whether no partition blocks either direction between the servers.
@@ -56,6 +65,20 @@ impl<'t> Connectivity<'t> {
         self.nodes.iter().any(|node| self.is_up(*node) && self.reaches_majority(*node))
     }
 
+    /// Returns whether starting servers may have given this server a majority, even indirectly.
+    pub fn may_have_gained_majority(&self, node: NodeId) -> bool {
+        let is_starting = |node: NodeId| self.starting.contains(&node);
+        let may_reach = |from: NodeId, to: NodeId| {
+            // Either end can block a link, but a new process has to be told of the partition first.
+            let may_leak = is_starting(from) && is_starting(to);
+            (self.is_up(to) || is_starting(to)) && (self.is_linked(from, to) || may_leak)
+        };
+        let reached = audience(node, |from| {
+            self.nodes.iter().copied().filter(|to| may_reach(from, *to)).collect()
+        });
+        !self.starting.is_empty() && reached.len() * 2 > self.nodes.len()
+    }
+
     /// Returns the servers that are linked to this one, even if only indirectly.
     fn side_of(&self, node: NodeId) -> BTreeSet<NodeId> {
         audience(node, |from| {
@@ -76,21 +99,66 @@ impl<'t> Connectivity<'t> {
 /// Divides the whole run into periods with the same faults. A fault counts from the start of its
 /// injection until it is healed everywhere.
 pub fn periods<'t>(timeline: &'t Timeline) -> Vec<(Span, Connectivity<'t>)> {
-    let end = timeline.run_end();
-    let felt = timeline.faults.felt().map(|fault| fault.felt(end));
-    let times: BTreeSet<u64> = felt.flat_map(|span| [span.from, span.to]).chain([0, end]).collect();
-    let spans =
-        times.iter().zip(times.iter().skip(1)).map(|(from, to)| Span { from: *from, to: *to });
+    let spans = divide_run(timeline, []).into_iter();
     spans.map(|span| (span, Connectivity::during(timeline, span))).collect()
 }
 
-/// Returns the periods in which no fault began or ended, so that the state is certain.
+/// Divides the run at the outer edges of each fault, and at some further times.
+fn divide_run(timeline: &Timeline, further: impl IntoIterator<Item = u64>) -> Vec<Span> {
+    let end = timeline.run_end();
+    let felt = timeline.faults.felt().map(|fault| fault.felt(end));
+    let edges = felt.flat_map(|span| [span.from, span.to]);
+    let times: BTreeSet<u64> = edges.chain([0, end]).chain(further).collect();
+    times.iter().zip(times.iter().skip(1)).map(|(from, to)| Span { from: *from, to: *to }).collect()
+}
+
+/// Returns the periods in which no fault began or ended, so that the state is certain. A restart
+/// has periods of its own, because it leaves only the state of the starting servers in doubt.
 pub fn steady_periods<'t>(timeline: &'t Timeline) -> Vec<(Span, Connectivity<'t>)> {
-    let changes = timeline.faults.felt().flat_map(|fault| [Some(fault.begin), fault.end]).flatten();
-    let changes: Vec<Span> = changes.collect();
-    let steady =
-        periods(timeline).into_iter().flat_map(|(span, _)| spans::difference(&[span], &changes));
-    steady.map(|span| (span, Connectivity::during(timeline, span))).collect()
+    let mut changes = Vec::new();
+    let mut starting = Vec::new();
+    let mut returned = Vec::new();
+    for fault in timeline.faults.felt() {
+        changes.push(fault.begin);
+        let Some(restart) = fault.restart() else {
+            changes.extend(fault.end);
+            continue;
+        };
+
+        // The history records only when the last server of a restart was ready.
+        for node in fault.nodes.iter().copied() {
+            starting.push((node, restart));
+            if let Some(from) = first_write(timeline, node, restart) {
+                returned.push((node, Span { from, ..restart }));
+            }
+        }
+    }
+
+    let servers_within = |all: &[(NodeId, Span)], span: Span| {
+        all.iter().filter(|(_, own)| own.meet(span).is_some()).map(|(node, _)| *node).collect()
+    };
+    let state = |span: Span| Connectivity {
+        starting: servers_within(&starting, span),
+        returned: servers_within(&returned, span),
+        ..Connectivity::during(timeline, span)
+    };
+    let parts = divide_run(timeline, starting.iter().chain(&returned).map(|(_, span)| span.from));
+    let steady = parts.into_iter().flat_map(|span| spans::difference(&[span], &changes));
+    steady.map(|span| (span, state(span))).collect()
+}
+
+/// Returns when a server first acknowledged a change during its restart. Returns `None` for all
+/// servers if any start had failed by its end, because the servers that run are then uncertain.
+fn first_write(timeline: &Timeline, node: NodeId, restart: Span) -> Option<u64> {
+    let mut earlier = timeline.faults.felt().filter(|fault| fault.begin.from < restart.to);
+    if earlier.any(|fault| !fault.failed_starts.is_empty() || fault.is_doubtful()) {
+        return None;
+    }
+
+    let first = timeline.ops.partition_point(|op| op.invoked < restart.from);
+    let during = timeline.ops[first..].iter().take_while(|op| op.invoked < restart.to);
+    let changes = during.filter(|op| op.node == Some(node) && op.changes());
+    changes.filter_map(|op| op.acked()).filter(|acked| *acked < restart.to).min()
 }
 
 /// Returns the periods in which a server may have been stopped.

@@ -110,7 +110,9 @@ fn never_responded_in_faults(timeline: &Timeline) -> Vec<&'static str> {
         true => state.has_majority(),
         false => timeline.run.header.nodes.iter().any(|node| state.is_up(*node)),
     };
+    // The schedule does not plan for the time that restarts take, so it need not contain requests.
     let periods = connectivity::steady_periods(timeline).into_iter();
+    let periods = periods.filter(|(_, state)| state.starting.is_empty());
     let tested = periods.filter(|(_, state)| !state.faults.is_empty() && can_serve(state));
     if tested.map(|(span, _)| span.len()).sum::<u64>() <= ns(timeline.run.bounds.election) {
         return Vec::new();

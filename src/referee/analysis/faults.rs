@@ -92,6 +92,12 @@ impl RecordedFault {
         }
     }
 
+    /// Returns the period in which the nodes were starting again, until the last one was ready.
+    /// Behind a partition, that can last until the heal.
+    pub fn restart(&self) -> Option<Span> {
+        if self.kills() { self.end } else { None }
+    }
+
     /// Returns whether the fault may not have begun, or may not have ended.
     pub fn is_doubtful(&self) -> bool {
         self.state == FaultState::Indeterminate

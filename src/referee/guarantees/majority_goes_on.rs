@@ -11,7 +11,7 @@ use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{FaultState, Side};
+use crate::run::history::{FailureCause, FaultState, Side};
 use crate::run::workload::clients::RECOVERY_TIMEOUT;
 
 pub const GUARANTEE: Guarantee = Guarantee {
@@ -21,7 +21,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         write for longer than the limit. The limit is the time allowed for an election if the \
         latest change was the beginning of a fault, and otherwise the time for a recovery. Stalls \
         of the test machine do not count. Maelstrom nodes need not forward requests, so one server \
-        that acknowledges writes is enough.",
+        that acknowledges writes is enough. A starting server counts as down.",
     case: ("period", "periods"),
     applies: |run| run.guarantees.majority,
     guaranteed: |guarantees| guarantees.majority,
@@ -39,13 +39,13 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut faults = 0;
     let mut faults_checked = 0;
     for (span, state) in connectivity::steady_periods(timeline) {
-        let limit = limit(timeline, span);
+        let limit = limit(timeline, span, &state);
         let is_certain = state.faults.iter().all(|fault| fault.state == FaultState::Installed);
         if !state.has_majority() || !is_certain || span.len() <= limit {
             continue;
         }
 
-        let by_server = requests_by_server(timeline, span);
+        let by_server = requests_by_server(timeline, span, &state);
         let failures = by_server.iter().filter_map(|calls| stuck(timeline, calls, span, limit));
         let failures: Vec<_> = failures.collect();
         let violation = (failures.len() * 2 > by_server.len())
@@ -72,9 +72,11 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 }
 
 /// Returns how long a majority may go without acknowledging a write in a period, in nanoseconds.
-fn limit(timeline: &Timeline, period: Span) -> u64 {
+fn limit(timeline: &Timeline, period: Span, state: &Connectivity) -> u64 {
     let bounds = timeline.run.bounds;
-    ns(if timeline.faults.felt().any(|fault| fault.begin.to == period.from) {
+    let follows_fault = timeline.faults.felt().any(|fault| fault.begin.to == period.from);
+    // A starting server can join at any moment, and cause another election.
+    ns(if follows_fault && state.starting.is_empty() {
         bounds.election
     } else if timeline.run.capabilities.registers {
         // A simple Raft repairs its followers' logs slowly, and the run waits for that.
@@ -87,18 +89,34 @@ fn limit(timeline: &Timeline, period: Span) -> u64 {
 
 /// Returns the requests that each server of the majority completed within the span, in the order of
 /// their invocations. If only the leader serves, all servers count as one.
-fn requests_by_server<'t>(timeline: &'t Timeline, span: Span) -> Vec<Vec<NumberedCall<'t>>> {
+fn requests_by_server<'t>(
+    timeline: &'t Timeline,
+    span: Span,
+    state: &Connectivity,
+) -> Vec<Vec<NumberedCall<'t>>> {
     let first = timeline.ops.partition_point(|op| op.invoked < span.from);
     let during = (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
     let mut by_server = BTreeMap::<Option<NodeId>, Vec<NumberedCall>>::new();
     for (call, op) in during {
-        let has_majority = matches!(op.side, Some(Side::Majority | Side::Whole));
-        if has_majority && op.span().to <= span.to && availability::counts(timeline, op) {
+        if op.span().to <= span.to && is_for_majority(timeline, op, state) {
             let server = if timeline.run.guarantees.leader_only { None } else { op.node };
             by_server.entry(server).or_default().push((call, op));
         }
     }
     by_server.into_values().collect()
+}
+
+/// Returns whether a request shows how well the majority served its clients.
+fn is_for_majority(timeline: &Timeline, op: &ClientOp, state: &Connectivity) -> bool {
+    if state.returned.is_empty() {
+        let has_majority = matches!(op.side, Some(Side::Majority | Side::Whole));
+        return has_majority && availability::counts(timeline, op);
+    }
+
+    // The recorded side still counts the servers that have returned as stopped.
+    let has_majority =
+        op.node.is_some_and(|node| state.is_up(node) && state.reaches_majority(node));
+    has_majority && op.cause != Some(FailureCause::ResponseDropped)
 }
 
 /// Returns the failed requests that show that a server was stuck for longer than the limit. Either

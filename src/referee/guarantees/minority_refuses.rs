@@ -1,8 +1,9 @@
 //! The minority side of a partition acknowledges no write.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
+use crate::analysis::connectivity::{self, Connectivity};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
-use crate::analysis::ops::OpOutcome;
+use crate::analysis::ops::{ClientOp, OpOutcome};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::{FaultState, Side};
@@ -25,28 +26,18 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     let mut rejected = 0;
     let mut unknown = 0;
+    let periods = connectivity::steady_periods(timeline);
     for (call, op) in timeline.ops.iter().enumerate() {
-        // While a fault begins or ends, a node may be on either side.
-        let first_moments =
-            Span { from: op.invoked, to: op.span().to.min(op.invoked + RESPONSE_NS) };
         // Without consensus, a node may respond "taken" from its local state.
         let needs_majority = if timeline.one_order() { op.writes() } else { op.changes() };
-        if op.side != Some(Side::Minority)
-            || !needs_majority
-            || !timeline.faults.steady(first_moments)
-        {
+        if op.side != Some(Side::Minority) || !needs_majority {
             continue;
         }
-        // A partition that the probes did not confirm may have left the node its majority.
-        let is_unconfirmed = timeline.faults.felt().any(|fault| {
-            fault.state == FaultState::Indeterminate && fault.felt(u64::MAX).touches(op.span())
-        });
-        if is_unconfirmed || op.node.is_some_and(|node| can_forward(timeline, node, op.invoked)) {
-            continue;
-        }
+        let Some(until) = isolated_until(timeline, &periods, op) else { continue };
+
         rejected += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
-        let acked = if timeline.faults.steady(op.span()) { op.acked() } else { None };
+        let acked = op.acked().filter(|acked| *acked < until);
         result.add(acked.map(|acked| {
             let text = format!(
                 "{} responded at {} without a majority: {}",
@@ -64,6 +55,28 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             Some("no partition left a server without a majority for a second".to_owned());
     }
     result
+}
+
+/// Returns until when the server of a request certainly had no majority, or `None` if it may have
+/// had one when it received the request.
+fn isolated_until(
+    timeline: &Timeline,
+    steady_periods: &[(Span, Connectivity)],
+    op: &ClientOp,
+) -> Option<u64> {
+    // While a fault begins or ends, a node may be on either side.
+    let received = op.span().to.min(op.invoked + RESPONSE_NS);
+    let (period, state) =
+        steady_periods.iter().find(|(span, _)| span.from < op.invoked && received < span.to)?;
+
+    // A partition that the probes did not confirm may have left the node its majority.
+    let is_unconfirmed = timeline.faults.felt().any(|fault| {
+        fault.state == FaultState::Indeterminate && fault.felt(u64::MAX).touches(op.span())
+    });
+    let may_have_majority = op.node.is_some_and(|node| {
+        can_forward(timeline, node, op.invoked) || state.may_have_gained_majority(node)
+    });
+    (!is_unconfirmed && !may_have_majority).then_some(period.to)
 }
 
 /// Returns whether a node can reach a peer that has a majority, for example across a bridge between

@@ -150,6 +150,14 @@ impl Log {
         }
     }
 
+    /// Adds a kill of servers that are started again at `restart`, and are all ready at `ready`.
+    pub fn slow_restart(&mut self, nodes: &[u64], kill: f64, restart: f64, ready: f64) {
+        self.fault("kill", kill, restart, Vec::new(), nodes.to_vec(), FaultState::Installed);
+        let (at_us, event, _) = self.events.last_mut().unwrap();
+        *at_us = micros(ready);
+        event.time = *at_us * 1_000;
+    }
+
     pub fn view(&mut self, node: u64, at: f64, names: &[(&str, &str, &str)]) {
         self.full_view(node, at, names, &[]);
     }

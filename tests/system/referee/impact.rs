@@ -18,7 +18,7 @@ use crate::report::{comparison, terminal_words};
 
 /// Adds a write at each server every 100 ms for ten seconds. `side` returns the side of a server at
 /// a time, and whether it acknowledges the write.
-fn add_writes(log: &mut Log, side: impl Fn(u64, u32) -> (Side, bool)) {
+pub fn add_writes(log: &mut Log, side: impl Fn(u64, u32) -> (Side, bool)) {
     for at in (50..10_000).step_by(100) {
         for node in 1..=5 {
             let (side, is_served) = side(node, at);
@@ -33,7 +33,7 @@ pub fn region(name: &str, servers: Vec<u64>) -> Region {
     Region { name: name.to_owned(), servers, round_trip_ms: BTreeMap::new() }
 }
 
-fn checked(run: FinishedRun) -> CheckedRuns {
+pub fn checked(run: FinishedRun) -> CheckedRuns {
     check_runs(RunSet { runs: vec![run], skipped: Vec::new(), ..comparison() })
 }
 

@@ -34,6 +34,7 @@ mod run_directories;
 mod runner;
 mod saved_runs;
 mod scenarios;
+mod skipped_periods;
 mod teaching;
 mod timeline_labels;
 mod weak_consistency;

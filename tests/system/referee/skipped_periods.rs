@@ -1,0 +1,62 @@
+//! No check switches itself off in silence, on histories that are written by hand.
+
+use quorate_referee::GuaranteeId::{MajorityGoesOn, MinorityRefuses};
+use quorate_referee::Side::{Majority, Minority, Stopped};
+use quorate_referee::Verdict::{Holds, Unknown, Violated};
+use quorate_referee::analyse;
+
+use crate::history_builder::{CP, LEFT, Log, register};
+use crate::impact::add_writes;
+
+/// Returns a log in which a restart of these servers lasts until a partition has healed.
+fn restart_behind_partition(killed: &[u64]) -> Log {
+    let mut log = Log::default();
+    log.partition(0.0, 10_000.0);
+    log.slow_restart(killed, 10.0, 1_000.0, 10_100.0);
+    log
+}
+
+#[test]
+fn the_majority_has_to_accept_writes_while_other_servers_start() {
+    for (killed, frozen, expected) in [
+        (&[1][..], 3_000..10_000, Violated),
+        (&[1], 3_000..6_000, Holds),
+        // Servers 3 to 5 are back long before the restart is complete.
+        (&[1, 2, 3, 4, 5], 3_000..10_000, Violated),
+        (&[1, 2, 3, 4, 5], 0..3_000, Holds),
+        // The majority needs a server that is still starting.
+        (&[3], 0..10_000, Unknown),
+    ] {
+        let mut log = restart_behind_partition(killed);
+        add_writes(&mut log, |node, at| {
+            let side = match node {
+                _ if killed.contains(&node) => Stopped,
+                _ if LEFT.contains(&node) || killed.contains(&3) => Minority,
+                _ => Majority,
+            };
+            (side, !LEFT.contains(&node) && at > 1_000 && !frozen.contains(&at))
+        });
+
+        let found = analyse(&log.run("db", CP));
+        let verdict = found.guarantee(MajorityGoesOn).unwrap().verdict;
+        assert_eq!(verdict, expected, "{killed:?}, {frozen:?}");
+    }
+}
+
+#[test]
+fn the_minority_has_to_reject_writes_unless_starting_servers_may_give_it_a_majority() {
+    for (killed, writer, expected) in [
+        (&[1][..], 2, Violated),
+        (&[3], 2, Violated),
+        (&[3], 4, Unknown),
+        // Neither end of the link between servers 1 and 3 may know of the partition yet.
+        (&[1, 3], 2, Unknown),
+    ] {
+        let mut log = restart_behind_partition(killed);
+        log.ok(1, writer, Minority, 5_000.0, 5_010.0, register("x", "a", "1"));
+
+        let found = analyse(&log.run("db", CP));
+        let verdict = found.guarantee(MinorityRefuses).unwrap().verdict;
+        assert_eq!(verdict, expected, "{killed:?}, {writer}");
+    }
+}
