@@ -193,7 +193,8 @@ impl<'t> Propagation<'t> {
         self.timeline.run.capabilities.ephemeral
     }
 
-    fn disturbances_from(&self, at: u64) -> &[Span] {
+    /// Returns the periods in which nodes need not agree, except those that ended before `at`.
+    pub fn disturbances_from(&self, at: u64) -> &[Span] {
         &self.disturbances[self.disturbances.partition_point(|span| span.to < at)..]
     }
 }

@@ -39,6 +39,11 @@ pub fn difference(spans: &[Span], removed: &[Span]) -> Vec<Span> {
     intersection(spans, &kept)
 }
 
+/// Returns the times that are in none of the spans.
+pub fn complement(spans: &[Span]) -> Vec<Span> {
+    difference(&[Span { from: 0, to: u64::MAX }], spans)
+}
+
 /// Returns the total length of disjoint spans, in nanoseconds.
 pub fn total(spans: &[Span]) -> u64 {
     spans.iter().map(|span| span.len()).sum()

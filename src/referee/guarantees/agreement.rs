@@ -49,6 +49,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             false => drop(undecided.insert(entry.key)),
         }
     }
+    result.skipped = propagation.disturbances_from(0).to_vec();
     result.untested_reason =
         (timeline.run.header.nodes.len() == 1).then(|| "there is only one server".to_owned());
     result.doubt = match undecided.first() {

@@ -21,7 +21,6 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     let mut in_faults = 0;
-    let mut stalled = 0;
     for (call, op) in
         timeline.ops.iter().enumerate().filter(|(_, op)| availability::counts(timeline, op))
     {
@@ -30,7 +29,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             continue;
         }
         if timeline.stalls.touch(op.span()) {
-            stalled += 1;
+            result.skipped.push(op.span());
             continue;
         }
         in_faults += usize::from(op.side.is_some_and(|side| side != Side::Whole));
@@ -48,6 +47,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     if in_faults == 0 && timeline.faults.leave_a_node_running(timeline.run.header.nodes.len()) {
         result.doubt = Some("no request was sent during a fault".to_owned());
     }
+    let stalled = result.skipped.len();
     result.note = (stalled > 0)
         .then(|| format!("not checked: {} while the machine stalled", plural(stalled, "request")));
     result

@@ -23,9 +23,11 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let reason = "no name was contested while all servers worked".to_owned();
     let mut result = GuaranteeResult { untested_reason: Some(reason), ..Default::default() };
+    let unsettled = unsettled_periods(timeline);
+    let is_near_fault = |span| unsettled.iter().any(|period| period.touches(span));
     for name in timeline.names.keys() {
         let requests = registrations(timeline, name);
-        let is_calm = |span| !is_near_fault(timeline, span) && !admits(timeline, &requests, span);
+        let is_calm = |span| !is_near_fault(span) && !admits(timeline, &requests, span);
         let grants = timeline.names.of(name);
         for (at, grant) in grants.iter().enumerate().filter(|(_, grant)| grant.fresh) {
             let held = timeline.names.surely_held(grant, timeline.run_end());
@@ -56,7 +58,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             }
         }
     }
-    result
+    GuaranteeResult { skipped: unsettled, ..result }
 }
 
 /// Returns the registrations of a name that may have been executed, each with its owner.
@@ -85,11 +87,13 @@ fn collide(timeline: &Timeline, one: &AckedGrant, other: &AckedGrant) -> bool {
             || is_recorded(other, one))
 }
 
-/// Returns whether the servers may not have recovered from a fault or a stall within the span.
-fn is_near_fault(timeline: &Timeline, span: Span) -> bool {
-    let near = reaching_back(span, ns(timeline.run.bounds.convergence));
-    timeline.faults.felt().any(|fault| fault.felt(timeline.run_end()).touches(near))
-        || timeline.stalls.touch(reaching_back(span, ns(timeline.run.bounds.confirmation)))
+/// Returns the periods in which the servers may not have recovered from a fault or a stall.
+fn unsettled_periods(timeline: &Timeline) -> Vec<Span> {
+    let bounds = timeline.run.bounds;
+    let extend = |span: Span, by| Span { to: span.to.saturating_add(ns(by)), ..span };
+    let faults = timeline.faults.felt().map(|fault| fault.felt(timeline.run_end()));
+    let stalls = timeline.stalls.all().iter().map(|stall| extend(*stall, bounds.confirmation));
+    faults.map(|felt| extend(felt, bounds.convergence)).chain(stalls).collect()
 }
 
 /// Returns whether a grant without a reservation may have been on its way within the span. Such a

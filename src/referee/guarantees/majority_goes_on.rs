@@ -9,6 +9,7 @@ use crate::analysis::availability;
 use crate::analysis::connectivity::{self, Connectivity};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::ops::ClientOp;
+use crate::analysis::spans;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{FailureCause, FaultState, Side};
@@ -38,6 +39,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     let mut faults = 0;
     let mut faults_checked = 0;
+    let mut covered = Vec::new();
     for (span, state) in connectivity::steady_periods(timeline) {
         let limit = limit(timeline, span, &state);
         let is_certain = state.faults.iter().all(|fault| fault.state == FaultState::Installed);
@@ -54,10 +56,13 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         let is_checked = violation.is_some() || by_server.iter().flatten().any(has_acked);
         if is_checked {
             result.add(violation);
+            covered.push(span);
         }
         faults += usize::from(!state.faults.is_empty());
         faults_checked += usize::from(!state.faults.is_empty() && is_checked);
     }
+    result.skipped = spans::complement(&covered);
+    result.skipped.extend(timeline.stalls.all());
 
     let election = format!("{:.1} s", ms(ns(timeline.run.bounds.election)) / 1e3);
     if faults == 0 {

@@ -33,7 +33,10 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         if op.side != Some(Side::Minority) || !needs_majority {
             continue;
         }
-        let Some(until) = isolated_until(timeline, &periods, op) else { continue };
+        let Some(until) = isolated_until(timeline, &periods, op) else {
+            result.skipped.push(op.span());
+            continue;
+        };
 
         rejected += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
@@ -48,8 +51,10 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             Violation::of_call(timeline, call, text, [])
         }));
     }
-    result.note = (result.cases > 0)
-        .then(|| format!("{rejected} rejected, {unknown} with an unknown outcome"));
+    let skipped = result.skipped.len();
+    result.note = (result.cases > 0).then(|| {
+        format!("{rejected} rejected, {unknown} with an unknown outcome, {skipped} not checked")
+    });
     if !timeline.faults.all.iter().any(|fault| leaves_minority(timeline, fault)) {
         result.untested_reason =
             Some("no partition left a server without a majority for a second".to_owned());

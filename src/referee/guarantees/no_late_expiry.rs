@@ -62,11 +62,14 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         check_views(timeline, &horizons, timers.as_ref(), &mut lease);
         due.insert(*id, lease);
     }
+    let mut result = GuaranteeResult::default();
     if timeline.one_order() {
         check_responses(timeline, &mut due);
         check_watchers(timeline, &mut due);
+        result.skipped = elections;
     }
-    let mut result = GuaranteeResult::default();
+    result.skipped.extend(timeline.stalls.all());
+
     let mut unseen = 0;
     for DueLease { lease, is_seen, found, .. } in due.into_values() {
         let had_entries = lease.grants.iter().any(|leased| leased.given_up == u64::MAX);

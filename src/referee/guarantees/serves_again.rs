@@ -37,6 +37,7 @@ struct Outage {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let bounds = timeline.run.bounds;
+    let limit = bounds.convergence.max(bounds.election);
     let lasts = |outage: &Outage, bound| {
         let last = outage.calls.last().map_or(0, |call| timeline.ops[*call].invoked);
         outage.calls.len() >= CALLS_MIN && last > timeline.stalls.after(outage.span.from, ns(bound))
@@ -63,7 +64,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         let mut outage = before.unwrap_or(Outage { span, calls: Vec::new() });
         outage.span.to = span.to;
         outage.calls.push(call);
-        if lasts(&outage, bounds.convergence.max(bounds.election)) {
+        if lasts(&outage, limit) {
             found.entry(id).or_insert_with(|| {
                 let text = format!(
                     "{} failed although no fault was active",
@@ -85,6 +86,13 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     if periods.iter().all(|(span, state)| !state.faults.is_empty() || span.len() < TRIED_NS) {
         result.untested_reason = Some("some fault was active throughout the run".to_owned());
     }
+
+    // No outage can exceed the limit in a period that is shorter than the limit.
+    let skipped =
+        periods.iter().filter(|(span, state)| !state.faults.is_empty() || span.len() <= ns(limit));
+    result.skipped = skipped.map(|(span, _)| *span).collect();
+    result.skipped.extend(timeline.stalls.all());
+
     let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
     result.doubt =
         at_end.map(|(id, outage)| format!("the last {} failed", describe(timeline, *id, outage)));

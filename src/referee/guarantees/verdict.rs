@@ -11,6 +11,7 @@ use serde::ser::SerializeStruct;
 
 use super::id::GuaranteeId;
 use crate::analysis::faults::Span;
+use crate::analysis::spans;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 use crate::run::finished::FinishedRun;
@@ -18,6 +19,9 @@ use crate::run::system::Guarantees;
 
 /// Maximum number of violations per guarantee that `report.json` describes.
 const EVIDENCE_MAX: usize = 20;
+
+/// A check that covered a smaller percentage of the run has to say so.
+const MOST_PERCENT: u64 = 50;
 
 /// Verdicts from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -126,6 +130,8 @@ pub(super) struct GuaranteeResult {
     pub untested_reason: Option<String>,
     /// A remark that follows the counts, for example about what was not checked.
     pub note: Option<String>,
+    /// The periods in which the check would not have seen a violation. They may overlap.
+    pub skipped: Vec<Span>,
 }
 
 impl GuaranteeResult {
@@ -156,6 +162,8 @@ pub struct CheckedGuarantee {
     pub verdict: Verdict,
     /// Number of cases in which a violation would have been seen.
     pub cases: usize,
+    /// The part of the run's time that the check did not skip.
+    pub covered_percent: u64,
     /// The counts, or the reason why the verdict is unknown, in one line.
     pub detail: String,
     /// All violations, sorted by end time.
@@ -164,7 +172,7 @@ pub struct CheckedGuarantee {
 
 impl Guarantee {
     pub fn on(&self, timeline: &Timeline) -> CheckedGuarantee {
-        let GuaranteeResult { cases, mut violations, doubt, untested_reason, note } =
+        let GuaranteeResult { cases, mut violations, doubt, untested_reason, note, skipped } =
             (self.check)(timeline);
         violations.sort_by(|a, b| (a.span.to, &a.key, &a.text).cmp(&(b.span.to, &b.key, &b.text)));
         violations.dedup();
@@ -190,14 +198,41 @@ impl Guarantee {
         let detail = detail + &note.map(|note| format!("; {note}")).unwrap_or_default();
         let Self { id, title, rule, .. } = *self;
         let guaranteed = (self.guaranteed)(timeline.run.guarantees);
-        CheckedGuarantee { id, title, rule, guaranteed, tested, verdict, cases, detail, violations }
+        let covered_percent = covered_percent(timeline, &skipped);
+        let mut checked = CheckedGuarantee {
+            id,
+            title,
+            rule,
+            guaranteed,
+            tested,
+            verdict,
+            cases,
+            covered_percent,
+            detail,
+            violations,
+        };
+        if checked.is_partial() {
+            checked.detail += &format!("; the check covered {covered_percent} % of the run");
+        }
+        checked
     }
+}
+
+fn covered_percent(timeline: &Timeline, skipped: &[Span]) -> u64 {
+    let run = Span { from: 0, to: timeline.run_end().max(1) };
+    let covered = spans::total(&spans::difference(&[run], skipped));
+    (covered as f64 / run.len() as f64 * 100.0) as u64
 }
 
 impl CheckedGuarantee {
     /// Returns whether the run's verdict depends on this guarantee.
     pub fn counts(&self) -> bool {
         self.guaranteed && self.tested
+    }
+
+    /// Returns whether the guarantee held, but was not checked during most of the run.
+    pub fn is_partial(&self) -> bool {
+        self.verdict == Verdict::Holds && self.covered_percent < MOST_PERCENT
     }
 
     /// Returns the names, groups and leases that violations are about.
@@ -217,7 +252,7 @@ impl CheckedGuarantee {
 
 impl Serialize for CheckedGuarantee {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut json = serializer.serialize_struct("CheckedGuarantee", 11)?;
+        let mut json = serializer.serialize_struct("CheckedGuarantee", 12)?;
         json.serialize_field("id", &self.id)?;
         json.serialize_field("title", self.title)?;
         json.serialize_field("rule", self.rule)?;
@@ -225,6 +260,7 @@ impl Serialize for CheckedGuarantee {
         json.serialize_field("tested", &self.tested)?;
         json.serialize_field("verdict", &self.verdict)?;
         json.serialize_field("cases", &self.cases)?;
+        json.serialize_field("covered_percent", &self.covered_percent)?;
         json.serialize_field("violations", &self.violations.len())?;
         json.serialize_field("detail", &self.detail)?;
         json.serialize_field("keys", &self.keys())?;

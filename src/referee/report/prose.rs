@@ -6,7 +6,7 @@ use super::figures::{duration, longest_stall};
 use super::findings::Findings;
 use super::opening::{behaviour, join_clauses};
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
-use crate::analysis::words::{plural, servers};
+use crate::analysis::words::{enumerate, plural, servers};
 use crate::guarantees::{CheckedGuarantee, Verdict};
 use crate::run::facts::FactKind;
 use crate::run::finished::FinishedRun;
@@ -48,7 +48,24 @@ pub(super) fn guarantee_counts(found: &Findings) -> String {
         Verdict::Unknown => "?",
         Verdict::Violated => "✗",
     };
-    format!("{sign} {}", parts.join(", "))
+    let counts = format!("{sign} {}", parts.join(", "));
+    match partly_checked(found).count() {
+        0 => counts,
+        partial => format!("{counts} ({partial} checked in under half of the run)"),
+    }
+}
+
+fn partly_checked(found: &Findings) -> impl Iterator<Item = &CheckedGuarantee> {
+    with_verdict(found, Verdict::Holds).filter(|guarantee| guarantee.is_partial())
+}
+
+/// Says how much of the run each check covered that skipped most of it.
+fn coverage(found: &Findings) -> Option<String> {
+    let shares: Vec<String> = partly_checked(found)
+        .map(|guarantee| format!("“{}” ({} %)", guarantee.title, guarantee.covered_percent))
+        .collect();
+    (!shares.is_empty())
+        .then(|| format!("Only a part of the run could test {}.", enumerate(&shares)))
 }
 
 /// Says what a system claims and what it allows, in words that follow its name. Without these, a
@@ -126,7 +143,10 @@ pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
     let adapter = run
         .fact(FactKind::AdapterTime)
         .map(|time| format!("Its adapter adds {time} to a request."));
-    [doubts, stalls, grouping, adapter, interrupted(run, found)].into_iter().flatten().collect()
+    [doubts, coverage(found), stalls, grouping, adapter, interrupted(run, found)]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 pub(super) fn is_teaching_model(run: &FinishedRun) -> bool {

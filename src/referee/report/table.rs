@@ -180,7 +180,7 @@ fn wrap(text: &str, width: usize) -> String {
 
 /// Keeps a line from breaking between a number and its unit.
 fn with_no_break_units(text: &str) -> String {
-    let is_unit = |word: &str| ["s", "ms"].contains(&word.trim_end_matches(['.', ',', ')']));
+    let is_unit = |word: &str| ["s", "ms", "%"].contains(&word.trim_end_matches(['.', ',', ')']));
     let mut joined = String::new();
     for (at, word) in text.split(' ').enumerate() {
         let space = if is_unit(word.lines().next().unwrap_or("")) { NO_BREAK_SPACE } else { ' ' };

@@ -1,12 +1,13 @@
 //! No check switches itself off in silence, on histories that are written by hand.
 
 use quorate_referee::GuaranteeId::{MajorityGoesOn, MinorityRefuses};
-use quorate_referee::Side::{Majority, Minority, Stopped};
+use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::analyse;
 
 use crate::history_builder::{CP, LEFT, Log, register};
-use crate::impact::add_writes;
+use crate::impact::{add_writes, checked};
+use crate::report::terminal_words;
 
 /// Returns a log in which a restart of these servers lasts until a partition has healed.
 fn restart_behind_partition(killed: &[u64]) -> Log {
@@ -59,4 +60,24 @@ fn the_minority_has_to_reject_writes_unless_starting_servers_may_give_it_a_major
         let verdict = found.guarantee(MinorityRefuses).unwrap().verdict;
         assert_eq!(verdict, expected, "{killed:?}, {writer}");
     }
+}
+
+#[test]
+fn a_check_that_skipped_most_of_the_run_says_how_much_it_covered() {
+    let report = |partitions: &[(f64, f64)]| {
+        let mut log = Log::default();
+        for (from, to) in partitions {
+            log.partition(*from, *to);
+        }
+        add_writes(&mut log, |_, _| (Whole, true));
+        terminal_words(&checked(log.run("db", CP)))
+    };
+
+    // Only the first partition is longer than an election may take.
+    let text = report(&[(1_000.0, 4_000.0), (6_000.0, 7_000.0)]);
+    assert!(text.contains("checked in under half of the run"), "{text}");
+    assert!(text.contains("“The majority keeps accepting writes” (30 %)"), "{text}");
+
+    let text = report(&[(6_000.0, 9_000.0)]);
+    assert!(!text.contains("under half") && !text.contains('%'), "{text}");
 }
