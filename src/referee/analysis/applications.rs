@@ -1,12 +1,13 @@
 //! The troubles of the applications, according to their own [events](crate::run::noticed).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate_api::NodeId;
 
 use super::connectivity;
 use super::faults::{Span, ns};
-use super::spans::{SpansByNode, difference, intersection, union};
+use super::spans::{difference, intersection, union};
 use super::timeline::Timeline;
 use crate::run::history::Operation;
 use crate::run::noticed::{ApplicationEvent, Noticed, RequestKind};
@@ -16,12 +17,34 @@ use crate::run::noticed::{ApplicationEvent, Noticed, RequestKind};
 pub struct ApplicationLog<'a> {
     pub ttl_ms: u64,
     end: u64,
-    /// For each lock, the periods in which the candidate beside each server held it.
-    terms: BTreeMap<NodeId, SpansByNode>,
+    /// The terms of each lock, in the order in which they began.
+    terms: BTreeMap<NodeId, Vec<LockTerm>>,
     blocked: BTreeMap<(RequestKind, NodeId), Vec<Span>>,
     instances: BTreeMap<&'a str, Instance>,
     /// The states of the local copy beside each server, each with the time at which it began.
     lists: BTreeMap<NodeId, Vec<(u64, &'a BTreeSet<String>)>>,
+}
+
+/// A period in which the candidate beside one server held a lock.
+struct LockTerm {
+    home: NodeId,
+    /// The time until the holder noticed its loss, or began another term.
+    claimed: Span,
+    /// When it could no longer rely on its lease. Old and truncated histories lack this.
+    deadline: Option<u64>,
+}
+
+impl LockTerm {
+    fn until_deadline(&self) -> Span {
+        Span { to: self.deadline.unwrap_or(self.claimed.to), ..self.claimed }
+    }
+}
+
+/// A period in which the candidates beside two servers held the same lock.
+pub struct DoubleHold {
+    pub lock: NodeId,
+    pub homes: [NodeId; 2],
+    pub span: Span,
 }
 
 struct Instance {
@@ -65,10 +88,17 @@ impl<'a> ApplicationLog<'a> {
                 self.terms.entry(*home).or_default();
             }
             ApplicationEvent::LockAcquired { lock } => {
-                self.terms.entry(*lock).or_default().entry(*home).or_default().push(from_now);
+                self.end_claim(*lock, *home, time);
+                let term = LockTerm { home: *home, claimed: from_now, deadline: None };
+                self.terms.entry(*lock).or_default().push(term);
+            }
+            ApplicationEvent::TermEnded { lock, deadline } => {
+                if let Some(term) = self.last_term(*lock, *home) {
+                    term.deadline = Some(time.min(*deadline));
+                }
             }
             ApplicationEvent::LockLost { lock } => {
-                end_last(self.terms.entry(*lock).or_default().get_mut(home), time);
+                self.end_claim(*lock, *home, time);
             }
             ApplicationEvent::Blocked { request, since } => {
                 let span = Span { from: *since, ..from_now };
@@ -92,6 +122,16 @@ impl<'a> ApplicationLog<'a> {
         }
     }
 
+    fn last_term(&mut self, lock: NodeId, home: NodeId) -> Option<&mut LockTerm> {
+        self.terms.get_mut(&lock)?.iter_mut().rfind(|term| term.home == home)
+    }
+
+    fn end_claim(&mut self, lock: NodeId, home: NodeId, time: u64) {
+        if let Some(term) = self.last_term(lock, home) {
+            term.claimed.to = term.claimed.to.min(time);
+        }
+    }
+
     /// Returns the periods in which the writer or the reader beside a server was blocked.
     pub fn blocked(&self, request: RequestKind, home: NodeId) -> Vec<Span> {
         intersection(self.blocked.get(&(request, home)).map_or(&[], Vec::as_slice), &self.since(0))
@@ -99,21 +139,47 @@ impl<'a> ApplicationLog<'a> {
 
     /// Returns for each lock when nobody held it. The first election counts only if it is late.
     pub fn locks_vacant(&self, timeline: &Timeline) -> impl Iterator<Item = Vec<Span>> {
-        self.terms.values().map(|by_home| {
-            let terms = union(by_home.values().flatten().copied());
+        self.terms.values().map(|terms| {
+            let terms = union(terms.iter().map(LockTerm::until_deadline));
             let elected = terms.first().map_or(0, |term| term.from);
             difference(&self.since(elected.min(ns(timeline.run.bounds.election))), &terms)
         })
     }
 
     /// Returns for each lock when two candidates held it.
-    pub fn locks_held_twice(&self) -> impl Iterator<Item = Vec<Span>> {
-        self.terms.values().map(|by_home| {
-            let overlaps = by_home.iter().flat_map(|(home, own)| {
-                by_home.range(..home).flat_map(|(_, other)| intersection(own, other))
-            });
-            intersection(&union(overlaps), &self.since(0))
+    pub fn locks_held_twice(&self, timeline: &Timeline) -> impl Iterator<Item = Vec<Span>> {
+        let holds = self.double_holds(timeline);
+        self.terms.keys().map(move |lock| {
+            union(holds.iter().filter(|hold| hold.lock == *lock).map(|hold| hold.span))
         })
+    }
+
+    /// Returns every overlap of two terms. Both the figure and the verdict come from this list.
+    pub fn double_holds(&self, timeline: &Timeline) -> Vec<DoubleHold> {
+        let mut holds = Vec::new();
+        for (lock, terms) in &self.terms {
+            for (at, first) in terms.iter().enumerate() {
+                holds.extend(terms[at + 1..].iter().filter_map(|second| {
+                    let span = self.overlap(timeline, first, second)?;
+                    Some(DoubleHold { lock: *lock, homes: [first.home, second.home], span })
+                }));
+            }
+        }
+        holds
+    }
+
+    fn overlap(&self, timeline: &Timeline, first: &LockTerm, second: &LockTerm) -> Option<Span> {
+        let claimed = first.claimed.meet(second.claimed)?.meet(Span { from: 0, to: self.end })?;
+
+        // Without consensus, the library lets a holder work on after its deadline.
+        if !timeline.one_order() {
+            return Some(claimed);
+        }
+
+        // If the deadline is unknown, a short overlap may only show that the holder was slow.
+        let both = claimed.meet(first.until_deadline())?.meet(second.until_deadline())?;
+        let noticed_by = timeline.stalls.after(both.from, ns(Duration::from_millis(self.ttl_ms)));
+        (first.deadline.is_some() || both.to > noticed_by).then_some(both)
     }
 
     pub fn list_errors(&self, timeline: &Timeline, observer: NodeId) -> ListErrors {

@@ -59,7 +59,7 @@ impl LockImpact {
     pub(crate) fn of(timeline: &Timeline, log: &ApplicationLog) -> Self {
         Self {
             vacant: Downtime::worst(log.locks_vacant(timeline)),
-            held_twice: Downtime::worst(log.locks_held_twice()),
+            held_twice: Downtime::worst(log.locks_held_twice(timeline)),
         }
     }
 }

@@ -5,12 +5,14 @@
 use std::collections::HashMap;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
+use crate::analysis::applications::{ApplicationLog, DoubleHold};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
 use crate::analysis::timeline::Timeline;
-use crate::analysis::words::seconds;
+use crate::analysis::words::{seconds, servers};
 use crate::run::history::Operation;
+use crate::run::noticed::lock_name;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::OneCertainOwner,
@@ -18,7 +20,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A client is sure that it owns a name from the response that grants the name until any \
         client requests its release, or until the lease may have expired. Two clients are never \
         sure of the same name at the same time. Each owner that was sure while a competing client \
-        got a response counts as one case.",
+        got a response counts as one case. Nor do two applications ever hold the same lock.",
     case: ("challenged owner", "challenged owners"),
     applies: |run| run.capabilities.names,
     guaranteed: |guarantees| guarantees.one_order,
@@ -73,7 +75,24 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             }));
         }
     }
+
+    // The history lacks the requests of the applications, but has the terms of their locks.
+    if let Some(log) = ApplicationLog::of(timeline) {
+        for hold in log.double_holds(timeline) {
+            result.add(Some(held_twice(hold)));
+        }
+    }
     result
+}
+
+fn held_twice(DoubleHold { lock, homes, span }: DoubleHold) -> Violation {
+    let text = format!(
+        "the applications at {} both held the lock from {} to {}",
+        servers(&homes),
+        seconds(span.from),
+        seconds(span.to)
+    );
+    Violation::new(&lock_name(lock), text, span, [])
 }
 
 #[cfg(test)]

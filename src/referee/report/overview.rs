@@ -60,7 +60,8 @@ const FIGURES: [OverviewFigure; 8] = [
         topic: "Locks",
         title: "A held lock got a second holder",
         rule: "One lock is first held beside each server, and the other candidates wait for \
-            it. A holder works until the Rust client tells it to stop. Two did so for this long.",
+            it. A holder works until the Rust client tells it to stop, which in cp is at its \
+            deadline at the latest. Two did so for this long.",
         measure: |found| Some(split_brain(found.lock.as_ref()?.held_twice.longest_ms)),
     },
     OverviewFigure {
@@ -76,7 +77,8 @@ const FIGURES: [OverviewFigure; 8] = [
     OverviewFigure {
         topic: "Locks",
         title: "A lock was vacant",
-        rule: "No candidate anywhere held a lock, so its job was not done.",
+        rule: "No candidate anywhere held a lock with a lease that it could rely on. In ap, a \
+            holder may choose to work on without one.",
         measure: |found| Some(period(found.lock.as_ref()?.vacant.longest_ms)),
     },
     OverviewFigure {

@@ -16,6 +16,11 @@ use super::watched::{ChangeKind, WatchedChange};
 /// The prefix of all names and groups of the applications.
 pub const APPLICATION_PREFIX: &str = "app-";
 
+/// Returns the name of the lock that is first held beside this server.
+pub fn lock_name(lock: NodeId) -> String {
+    format!("{APPLICATION_PREFIX}lock-{lock}")
+}
+
 /// A run, as its applications see it.
 pub trait ApplicationHost: Send + Sync {
     fn ttl(&self) -> Duration;
@@ -39,6 +44,12 @@ pub enum ApplicationEvent {
     /// A lock has the number of the server beside which it is held first.
     LockAcquired {
         lock: NodeId,
+    },
+    /// The holder can no longer rely on its lease. A slow application notices that only after the
+    /// `deadline` (nanoseconds of the run). In `ap`, another term can follow without a loss.
+    TermEnded {
+        lock: NodeId,
+        deadline: u64,
     },
     /// The client library has reported the loss, so the holder stops.
     LockLost {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_referee::ApplicationEvent::{
-    self, Blocked, InstanceCrashed, InstanceStarted, Listed, LockAcquired, LockLost,
+    self, Blocked, InstanceCrashed, InstanceStarted, Listed, LockAcquired, LockLost, Started,
+    TermEnded,
 };
 use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
@@ -259,4 +260,44 @@ fn a_service_behind_a_partition_is_missing_but_not_reachable() {
     assert_eq!(totals(&run, |it| it.reachable_service_missing), sides(500.0, 0.0));
     assert_eq!(totals(&run, |it| it.new_service_invisible), sides(500.0, 6_501.0));
     assert_eq!(totals(&run, |it| it.dead_listed), sides(6_501.0, 6_501.0));
+}
+
+#[test]
+fn a_second_holder_before_the_deadline_of_the_first_is_a_violation() {
+    for (deadline_ms, noticed, held_twice_ms, vacant_ms) in [
+        (Some(6_100), 6_200, 100.0, 0.0),
+        (Some(5_000), 11_000, 0.0, 1_000.0),
+        // An old history has no deadlines, so its holders get a TTL to notice their loss.
+        (None, 7_000, 0.0, 0.0),
+        (None, 11_000, 5_000.0, 0.0),
+    ] {
+        let mut events = vec![
+            (0, 2, Started { ttl_ms: 3_000 }),
+            (100, 2, LockAcquired { lock: 2 }),
+            (6_000, 3, LockAcquired { lock: 2 }),
+        ];
+        if let Some(ms) = deadline_ms {
+            events.push((noticed, 2, TermEnded { lock: 2, deadline: ms * 1_000_000 }));
+        }
+        events.push((noticed, 2, LockLost { lock: 2 }));
+
+        let found = analyse(&applications("db", events));
+        assert_eq!(found.verdict == Violated, held_twice_ms > 0.0, "{deadline_ms:?}, {noticed}");
+        let lock = found.lock.unwrap();
+        assert_eq!([lock.held_twice.total_ms, lock.vacant.total_ms], [held_twice_ms, vacant_ms]);
+    }
+}
+
+#[test]
+fn without_consensus_a_holder_past_its_deadline_may_either_stop_or_work_on() {
+    let events = vec![
+        (100, 2, LockAcquired { lock: 2 }),
+        (4_100, 2, TermEnded { lock: 2, deadline: 4_000_000_000 }),
+        (6_000, 3, LockAcquired { lock: 2 }),
+        (7_000, 2, LockAcquired { lock: 2 }),
+        (9_000, 2, LockLost { lock: 2 }),
+    ];
+    let run = FinishedRun { guarantees: AP, ..applications("gossip", events) };
+    let lock = analyse(&run).lock.unwrap();
+    assert_eq!([lock.vacant.longest_ms, lock.held_twice.longest_ms], [2_000.0, 3_000.0]);
 }

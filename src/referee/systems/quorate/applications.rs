@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_api::{Meta, Mode, NodeId};
-use quorate_client::{CallOptions, Client, Election, Group, HeldMembership};
+use quorate_client::{CallOptions, Client, Election, Group, HeldEntry, HeldMembership};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::application_network::ApplicationNetwork;
 use crate::run::noticed::{
-    APPLICATION_PREFIX, ApplicationEvent, ApplicationHost, Noticed, RequestKind,
+    APPLICATION_PREFIX, ApplicationEvent, ApplicationHost, Noticed, RequestKind, lock_name,
 };
 
 /// The pause before an application repeats something at which the library has given up.
@@ -28,6 +28,8 @@ const HEAD_START: Duration = Duration::from_secs(1);
 const REQUEST_PAUSE: Duration = Duration::from_millis(200);
 /// A request is overdue after this time, or after four round trips if that is longer.
 const OVERDUE_MIN: Duration = Duration::from_millis(500);
+/// The pause between two looks of a holder at its deadline.
+const DEADLINE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The applications beside one server.
 pub struct Applications {
@@ -38,6 +40,20 @@ pub struct Applications {
     pub options: CallOptions,
 }
 
+/// A holder's current term. Dropping it records its end, so that the last term has a deadline too.
+struct OpenTerm<'a> {
+    holder: &'a Applications,
+    lock: NodeId,
+    deadline: Duration,
+}
+
+impl Drop for OpenTerm<'_> {
+    fn drop(&mut self) {
+        let deadline = self.deadline.as_nanos() as u64;
+        self.holder.record(ApplicationEvent::TermEnded { lock: self.lock, deadline });
+    }
+}
+
 impl Applications {
     pub async fn run_until(self, end: Instant) {
         self.record(ApplicationEvent::Started { ttl_ms: self.run.ttl().as_millis() as u64 });
@@ -45,6 +61,9 @@ impl Applications {
         let writes = self.keep_requesting(RequestKind::Write);
         let reads = self.keep_requesting(RequestKind::Read);
         let all = async { tokio::join!(locks, writes, reads, self.serve(), self.look_up()) };
+
+        // The terms have to outlive the last event, or their locks would seem vacant before it.
+        let all = pin!(all);
         let _ = timeout_at(end, all).await;
         self.record(ApplicationEvent::Stopped);
     }
@@ -87,7 +106,7 @@ impl Applications {
         if lock != self.home {
             sleep(HEAD_START + 4 * self.run.regions().longest_round_trip()).await;
         }
-        let name = format!("{APPLICATION_PREFIX}lock-{lock}");
+        let name = lock_name(lock);
         let election = Election::new(&self.client(), name, format!("candidate-{}", self.home));
         let election = election.expect("the names are valid").ttl(self.run.ttl());
         loop {
@@ -95,9 +114,29 @@ impl Applications {
                 sleep(RETRY_PAUSE).await;
                 continue;
             };
-            self.record(ApplicationEvent::LockAcquired { lock });
-            held.lost().await;
+            self.hold(lock, &held).await;
             self.record(ApplicationEvent::LockLost { lock });
+        }
+    }
+
+    /// Records the terms of a holder, until it has lost the lock.
+    async fn hold(&self, lock: NodeId, held: &HeldEntry) {
+        let mut term: Option<OpenTerm> = None;
+        while held.is_held() {
+            // The clock is read first, so that a stall can only make the deadline earlier.
+            let now = self.run.elapsed();
+            let remaining = held.remaining();
+            let deadline = now + remaining;
+
+            if remaining.is_zero() {
+                term = None;
+            } else if let Some(term) = &mut term {
+                term.deadline = deadline;
+            } else {
+                self.record(ApplicationEvent::LockAcquired { lock });
+                term = Some(OpenTerm { holder: self, lock, deadline });
+            }
+            let _ = timeout(DEADLINE_PAUSE, held.lost()).await;
         }
     }
 
