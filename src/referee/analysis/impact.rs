@@ -70,6 +70,8 @@ pub struct Downtime {
     pub total_ms: f64,
     /// The length of the longest uninterrupted period.
     pub longest_ms: f64,
+    /// The time of the run at which that period began.
+    pub longest_from_ms: f64,
     /// The servers that the longest period affected, if other running servers of the place were
     /// spared. Otherwise this is empty.
     pub only_at: Vec<NodeId>,
@@ -78,13 +80,22 @@ pub struct Downtime {
 impl Downtime {
     fn worst(all: impl Iterator<Item = Vec<Span>>) -> Self {
         let worst = all.max_by_key(|periods| periods.iter().map(|span| span.len()).max());
-        Self::of(&worst.unwrap_or_default())
+        let periods = worst.unwrap_or_default();
+        Self::of(&periods, longest(&periods))
     }
 
-    fn of(periods: &[Span]) -> Self {
-        let longest = periods.iter().map(|span| span.len()).max().unwrap_or(0);
-        Self { total_ms: ms(total(periods)), longest_ms: ms(longest), only_at: Vec::new() }
+    fn of(periods: &[Span], longest: Span) -> Self {
+        Self {
+            total_ms: ms(total(periods)),
+            longest_ms: ms(longest.len()),
+            longest_from_ms: ms(longest.from),
+            only_at: Vec::new(),
+        }
     }
+}
+
+fn longest<'s>(periods: impl IntoIterator<Item = &'s Span>) -> Span {
+    periods.into_iter().copied().max_by_key(|span| span.len()).unwrap_or(Span::at(0))
 }
 
 /// The latency of the requests that were served.
@@ -124,10 +135,8 @@ pub fn find(timeline: &Timeline, applications: Option<&ApplicationLog>) -> Vec<P
     let lists_in_faults = timeline.faults.felt().next().and(lists.as_ref());
 
     let figures = |place: Place| {
-        // Clients keep running while their server is stopped.
-        let of_clients = |spans: &dyn Fn(NodeId) -> Vec<Span>| {
-            place.downtime(&by_node(timeline, spans), &SpansByNode::new())
-        };
+        let of_clients =
+            |spans: &dyn Fn(NodeId) -> Vec<Span>| place.client_downtime(&by_node(timeline, spans));
         let with_failover =
             |request, of_servers: &Option<SpansByNode>| match (applications, of_servers) {
                 (Some(log), _) => Some(of_clients(&|home| log.blocked(request, home))),
@@ -218,32 +227,33 @@ impl Place {
         spans.is_some_and(|spans| spans.iter().any(|span| (span.from..span.to).contains(&at)))
     }
 
+    /// Adds up the times in which a client of the place had the trouble, even while its server was
+    /// stopped. The longest period is that of one client, and never a chain of several.
+    fn client_downtime(&self, troubles: &SpansByNode) -> Downtime {
+        let own = while_present(troubles, &self.members);
+        let periods = union(own.values().flatten().copied());
+        let longest = longest(own.values().flatten());
+        Downtime {
+            only_at: only_at(longest, &own, &self.members),
+            ..Downtime::of(&periods, longest)
+        }
+    }
+
     /// Adds up the times in which a running server of the place had the trouble, and those in which
     /// all its servers had it. The clients of a stopped server would move to one of its neighbours.
     fn downtime(&self, troubles: &SpansByNode, stopped: &SpansByNode) -> Downtime {
-        let running = |node: &NodeId| {
-            difference(&self.members[node], stopped.get(node).map_or(&[], Vec::as_slice))
-        };
-        let own: BTreeMap<NodeId, Vec<Span>> = self
-            .members
-            .keys()
-            .map(|node| (*node, intersection(&troubles[node], &running(node))))
-            .collect();
+        let members = self.members.iter();
+        let running: SpansByNode =
+            members.map(|(node, spans)| (*node, difference(spans, &stopped[node]))).collect();
+        let own = while_present(troubles, &running);
         let anywhere = union(self.members.values().flatten().copied());
         let spared =
             self.members.iter().flat_map(|(node, spans)| difference(spans, &troubles[node]));
         let at_all = difference(&anywhere, &union(spared));
         let periods = union(own.values().flatten().copied().chain(at_all));
 
-        let longest = periods.iter().copied().max_by_key(|span| span.len()).unwrap_or(Span::at(0));
-        let covers_half =
-            |spans: &[Span]| total(&intersection(spans, &[longest])) * 2 > longest.len();
-        let mut only_at: Vec<NodeId> = own.keys().copied().collect();
-        only_at.retain(|node| covers_half(&own[node]));
-        if self.members.keys().filter(|node| covers_half(&running(node))).count() == only_at.len() {
-            only_at.clear();
-        }
-        Downtime { only_at, ..Downtime::of(&periods) }
+        let longest = longest(&periods);
+        Downtime { only_at: only_at(longest, &own, &running), ..Downtime::of(&periods, longest) }
     }
 
     fn latency(
@@ -273,4 +283,18 @@ impl Place {
         };
         found.no_fault.or(found.in_faults).map(|_| found)
     }
+}
+
+fn while_present(troubles: &SpansByNode, present: &SpansByNode) -> SpansByNode {
+    present.iter().map(|(node, spans)| (*node, intersection(&troubles[node], spans))).collect()
+}
+
+/// Returns the servers that had a trouble for most of a period, unless all present servers had it.
+fn only_at(period: Span, troubles: &SpansByNode, present: &SpansByNode) -> Vec<NodeId> {
+    let covers_half = |spans: &[Span]| total(&intersection(spans, &[period])) * 2 > period.len();
+    let mut affected: Vec<NodeId> = troubles.keys().copied().collect();
+    affected.retain(|node| covers_half(&troubles[node]));
+
+    let all = present.values().filter(|spans| covers_half(spans)).count();
+    if affected.len() == all { Vec::new() } else { affected }
 }

@@ -98,7 +98,7 @@ fn cell(run: &FinishedRun, found: &Findings, figure: &ImpactFigure) -> Option<Me
 
 fn time(
     run: &FinishedRun,
-    Downtime { total_ms, longest_ms, only_at }: &Downtime,
+    Downtime { total_ms, longest_ms, only_at, .. }: &Downtime,
 ) -> Option<Measured> {
     if *total_ms == 0.0 {
         return measured("never", "");
@@ -125,7 +125,7 @@ fn latency(
 }
 
 /// Returns "server 2", or "servers 2, 3".
-pub(super) fn server_list(run: &FinishedRun, nodes: &[NodeId]) -> String {
+fn server_list(run: &FinishedRun, nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(|node| run.server_name(*node)).collect();
     let list = names.join(", ");
     match list.strip_prefix("server ") {

@@ -10,9 +10,8 @@ use serde::Serialize;
 use super::CheckedRuns;
 use super::figures::{duration, time_with_two_owners};
 use super::findings::{FaultFound, Findings};
-use super::impact::server_list;
 use super::overview::CLEAR_DIFFERENCE_MS;
-use crate::analysis::impact::{Downtime, EVERYWHERE, LostWrites, NO_MAJORITY};
+use crate::analysis::impact::{Downtime, EVERYWHERE, LatencyChange, LostWrites, NO_MAJORITY};
 use crate::analysis::words::{enumerate, plural};
 use crate::guarantees::{GuaranteeId, Verdict};
 use crate::run::facts::FactKind;
@@ -26,6 +25,9 @@ const FAULTS_DETAILED: usize = 3;
 const KINDS_NAMED: usize = 5;
 /// Faults that begin within this time of each other count as simultaneous.
 const TOGETHER_MS: f64 = 100.0;
+/// A median latency has clearly risen if it has grown by this factor, and by [`SLOWER_MS`].
+const SLOWER_FACTOR: f64 = 1.25;
+const SLOWER_MS: f64 = 10.0;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Opening {
@@ -241,6 +243,7 @@ pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
         clauses.push(format!("was linearizable on all {}", plural(registers.cases, "key")));
     }
     clauses.push(longest_outages(run, found));
+    clauses.extend(slowdown(found));
     let two_owners = time_with_two_owners(found, found.duplicates.acknowledged());
     match found.lost_writes() {
         None | Some(LostWrites { count: 0, .. }) => {}
@@ -272,30 +275,75 @@ pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
 fn longest_outages(run: &FinishedRun, found: &Findings) -> String {
     let measured =
         found.impact.iter().filter_map(|it| Some((&it.place, it.write_outage.as_ref()?)));
-    let (spared, hit): (Vec<_>, Vec<_>) = measured.partition(|(_, time)| time.longest_ms == 0.0);
-    let phrase = |(place, time): &(&String, &Downtime)| {
-        let length = duration(time.longest_ms);
-        match place.as_str() {
-            _ if !time.only_at.is_empty() => {
-                format!("{length} beside {}", server_list(run, &time.only_at))
-            }
-            EVERYWHERE => length,
-            NO_MAJORITY => format!("{length} without a majority"),
-            _ if run.header.regions.is_empty() => format!("{length} in the {place}"),
-            _ => format!("{length} in {place}"),
-        }
-    };
-    let phrases: Vec<String> = hit.iter().map(phrase).collect();
-    let mut lengths = hit.iter().map(|(_, time)| time.longest_ms);
-    let worst = lengths.clone().fold(0.0, f64::max);
-    match (&phrases[..], spared.is_empty()) {
-        ([], true) => "received no write".to_owned(),
-        ([], false) => "kept accepting writes".to_owned(),
-        ([_, _, ..], true) if lengths.all(|ms| ms > worst * 0.75) => {
-            format!("blocked writes everywhere for up to {}", duration(worst))
-        }
-        _ => format!("blocked writes for up to {}", enumerate(&phrases)),
+    let mut outages: Vec<(&String, &Downtime)> = measured.collect();
+    if outages.is_empty() {
+        return "received no write".to_owned();
     }
+
+    // If at some time no side had a majority, the clients of the larger side waited then too. A
+    // shorter time "in the majority" would seem to deny that.
+    let without_majority = outages.iter().find(|(place, _)| *place == NO_MAJORITY);
+    let least_ms = without_majority.map_or(0.0, |(_, time)| time.longest_ms);
+    outages.retain(|(_, time)| time.longest_ms > 0.0 && time.longest_ms >= least_ms);
+    if outages.is_empty() {
+        return "kept accepting writes".to_owned();
+    }
+
+    let phrases = Vec::from_iter(outages.iter().map(|(place, time)| outage(run, place, time)));
+    format!("blocked writes for up to {}", enumerate(&phrases))
+}
+
+/// Says how long an outage lasted and whom it hit, as in "5.2 s at one client in the majority".
+fn outage(run: &FinishedRun, place: &str, time: &Downtime) -> String {
+    let clients = match time.only_at.len() {
+        0 => String::new(),
+        1 => " at one client".to_owned(),
+        count => format!(" at {count} clients"),
+    };
+    let place = match place {
+        EVERYWHERE => String::new(),
+        NO_MAJORITY => " without a majority".to_owned(),
+        side if run.header.regions.is_empty() => format!(" in the {side}"),
+        region => format!(" in {region}"),
+    };
+    format!("{}{clients}{place}", duration(time.longest_ms))
+}
+
+/// Says by how much requests slowed down, in a run with a fault that is meant to slow them. The
+/// table has only outages, and would make such a fault look harmless.
+fn slowdown(found: &Findings) -> Option<String> {
+    let slowing = [ActionName::Delay, ActionName::Lose, ActionName::SlowDisk];
+    if !installed(found).any(|fault| slowing.contains(&fault.action)) {
+        return None;
+    }
+
+    // In `ap`, only a new name waits for another server, which the median of all writes would hide.
+    let places = || found.impact.iter();
+    let mut kinds = vec![
+        ("registration", worst_medians(places().filter_map(|it| it.register_latency))),
+        ("join", worst_medians(places().filter_map(|it| it.join_latency))),
+    ];
+    if !found.has_names() {
+        kinds = vec![("write", worst_medians(places().filter_map(|it| it.write_latency)))];
+    }
+    kinds.push(("read", worst_medians(places().filter_map(|it| it.read_latency))));
+
+    let mut phrases = Vec::new();
+    for (kind, medians) in kinds {
+        if let Some((before, during)) = medians
+            && during > (before * SLOWER_FACTOR).max(before + SLOWER_MS)
+        {
+            phrases.push(format!("{kind} from {} to {}", duration(before), duration(during)));
+        }
+    }
+    (!phrases.is_empty()).then(|| format!("slowed the median {}", enumerate(&phrases)))
+}
+
+/// Returns the medians without a fault and during one, at the place where they differed most.
+fn worst_medians(places: impl Iterator<Item = LatencyChange>) -> Option<(f64, f64)> {
+    let medians = places.filter_map(|it| Some((it.no_fault?.p50_ms, it.in_faults?.p50_ms)));
+    let rise = |(before, during): &(f64, f64)| during - before;
+    medians.max_by(|one, other| rise(one).total_cmp(&rise(other)))
 }
 
 /// Joins phrases that are too long for a bare "and".

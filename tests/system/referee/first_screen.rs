@@ -144,8 +144,9 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
     assert_eq!(
         files.json["summary"],
         "3pc returned data that no accepted request can have written. Inconclusive for 2pc. Five \
-         servers, with a partition into 3 and 2. 2pc blocked writes everywhere for up to 120 ms. \
-         3pc blocked writes everywhere for up to 120 ms, \
+         servers, with a partition into 3 and 2. \
+         2pc blocked writes for up to 120 ms in the majority and 120 ms in the minority. \
+         3pc blocked writes for up to 120 ms in the majority and 120 ms in the minority, \
          and ended with servers that differed on 1 key."
     );
     let terminal = terminal_table(&checked, 120);

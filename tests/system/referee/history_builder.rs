@@ -122,6 +122,7 @@ impl Log {
     ) {
         self.faults += 1;
         let action = match nodes[..] {
+            [] if kind == "delay" => ActionName::Delay,
             [] => ActionName::Partition,
             _ if kind.contains("pause") => ActionName::Pause,
             _ => ActionName::Kill,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_referee::ApplicationEvent::{
     self, Blocked, InstanceCrashed, InstanceStarted, Listed, LockAcquired, LockLost, Started,
-    TermEnded,
+    TermEnded, Unblocked,
 };
 use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
@@ -60,8 +60,9 @@ fn a_server_that_serves_nothing_is_named_but_its_clients_fail_over() {
         _ => (Whole, true),
     });
     let run = log.run("db", CP);
-    let expected = Downtime { total_ms: 3_910.0, longest_ms: 3_910.0, only_at: vec![2] };
-    assert_eq!(by_place(&run, |it| it.no_writes), [("all servers".to_owned(), expected)]);
+    let outages =
+        by_place(&run, |place| place.no_writes.map(|it| (it.total_ms, it.longest_ms, it.only_at)));
+    assert_eq!(outages, [("all servers".to_owned(), (3_910.0, 3_910.0, vec![2]))]);
     let text = terminal_words(&checked(run));
     let summary = "with a partial partition. db kept accepting writes.";
     assert!(text.contains(summary), "{text}");
@@ -300,4 +301,53 @@ fn without_consensus_a_holder_past_its_deadline_may_either_stop_or_work_on() {
     let run = FinishedRun { guarantees: AP, ..applications("gossip", events) };
     let lock = analyse(&run).lock.unwrap();
     assert_eq!([lock.vacant.longest_ms, lock.held_twice.longest_ms], [2_000.0, 3_000.0]);
+}
+
+/// Returns the events of writers that were blocked, from their servers and their periods.
+fn blocked_writers(waits: &[(u64, u32, u32)]) -> Vec<(u32, u64, ApplicationEvent)> {
+    let request = RequestKind::Write;
+    let events = waits.iter().flat_map(|&(home, from, to)| {
+        let since = u64::from(from) * 1_000_000;
+        [(from, home, Blocked { request, since }), (to, home, Unblocked { request })]
+    });
+    events.collect()
+}
+
+#[test]
+fn the_headline_does_not_generalise_from_slow_clients() {
+    for (majority, expected) in [
+        ([(3, 2_000, 7_500), (4, 2_000, 3_000), (5, 2_000, 3_000)], "5.5 s at one client"),
+        ([(3, 2_000, 4_000), (4, 3_900, 5_500), (5, 5_400, 7_000)], "2.0 s at one client"),
+        ([(3, 2_000, 3_100), (4, 2_000, 3_000), (5, 2_000, 3_000)], "1.1 s"),
+    ] {
+        let waits = [&majority[..], &[(1, 2_000, 8_000), (2, 2_000, 8_000)]].concat();
+        let text = terminal_words(&checked(applications("db", blocked_writers(&waits))));
+        let headline = format!("up to {expected} in the majority and 6.0 s in the minority");
+        assert!(text.contains(&headline), "{text}");
+    }
+}
+
+#[test]
+fn the_headline_has_no_short_time_for_a_majority_that_was_down_for_longer() {
+    let mut log = Log::default();
+    log.partition(1_000.0, 9_000.0);
+    log.slow_restart(&[1, 2, 3, 4, 5], 3_000.0, 4_000.0, 9_100.0);
+    add_writes(&mut log, |node, at| match (node, at) {
+        (1 | 2, 1_000..9_000) | (_, 1_000..2_000 | 3_000..8_000) => (Minority, false),
+        _ => (Whole, true),
+    });
+    let text = terminal_words(&checked(log.run("db", CP)));
+    assert!(text.contains("blocked writes for up to 7.9 s without a majority."), "{text}");
+}
+
+#[test]
+fn the_headline_says_by_how_much_a_slow_link_slowed_requests() {
+    let mut log = Log::default();
+    log.fault("delay", 2_000.0, 6_000.0, Vec::new(), Vec::new(), Installed);
+    log.ok(1, 1, Whole, 100.0, 102.0, register("x", "a", "1"));
+    log.ok(1, 1, Whole, 200.0, 201.0, whereis("z", None));
+    log.ok(1, 1, Majority, 3_000.0, 3_125.0, register("y", "a", "2"));
+    log.ok(1, 1, Majority, 4_000.0, 4_002.0, whereis("z", None));
+    let text = terminal_words(&checked(log.run("db", CP)));
+    assert!(text.contains("slowed the median registration from 2.0 ms to 125 ms."), "{text}");
 }
