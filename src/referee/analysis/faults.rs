@@ -92,6 +92,17 @@ impl RecordedFault {
         }
     }
 
+    /// Returns for how long the referee imposed the fault, without the system's recovery.
+    pub fn length(&self, run_end: u64) -> u64 {
+        match self.end {
+            // An orderly restart consists only of its beginning and its end.
+            Some(end) if self.action != ActionName::Terminate => {
+                end.from.saturating_sub(self.begin.from)
+            }
+            _ => self.felt(run_end).len(),
+        }
+    }
+
     /// Returns the period in which the nodes were starting again, until the last one was ready.
     /// Behind a partition, that can last until the heal.
     pub fn restart(&self) -> Option<Span> {

@@ -76,6 +76,9 @@ pub struct FaultFound {
     pub from_ms: f64,
     /// `None` if the fault lasted until the end of the run.
     pub to_ms: Option<f64>,
+    /// The time until the referee began to undo the fault, or else until the end of the run. An
+    /// orderly restart lasts until its servers are ready.
+    pub length_ms: f64,
     #[serde(rename = "cut")]
     pub partition: Vec<(NodeId, NodeId)>,
     /// The groups of nodes that the partition separates, the smallest first. Empty if the nodes
@@ -126,6 +129,11 @@ impl Findings {
         self.faults.iter().any(|fault| fault.state != FaultState::Skipped)
     }
 
+    /// Returns the faults that are known to have taken effect.
+    pub fn installed_faults(&self) -> impl Iterator<Item = &FaultFound> {
+        self.faults.iter().filter(|fault| fault.state == FaultState::Installed)
+    }
+
     pub fn has_names(&self) -> bool {
         self.guarantee(GuaranteeId::OneOwner).is_some()
     }
@@ -170,6 +178,7 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         detail: fault.details(),
         from_ms: ms(fault.begin.from),
         to_ms: fault.end.map(|end| ms(end.to)),
+        length_ms: ms(fault.length(timeline.run_end())),
         partition: fault.partition.clone(),
         sides: Connectivity::under(&timeline, fault).sides(),
         is_one_way: fault

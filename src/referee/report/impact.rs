@@ -15,7 +15,7 @@ enum ImpactFigure {
 }
 
 /// The title of each figure, exactly what it measures, and its value.
-const FIGURES: [(&str, &str, ImpactFigure); 10] = [
+const FIGURES: [(&str, &str, ImpactFigure); 11] = [
     (
         "Writes failed at a single server",
         "The total time in which a running server here acknowledged no write, or no server here \
@@ -62,6 +62,11 @@ const FIGURES: [(&str, &str, ImpactFigure); 10] = [
         "The total time in which an application’s local copy here had lost a running instance, \
          including one behind a partition.",
         ImpactFigure::Time(|place| &place.service_missing),
+    ),
+    (
+        "Reachable service missing",
+        "The same without the time in which a partition separated the two.",
+        ImpactFigure::Time(|place| &place.reachable_service_missing),
     ),
     (
         "Dead service listed",

@@ -3,7 +3,7 @@
 //! - [`check_runs`] analyses all runs once, and `findings` holds the results of one run
 //! - `diagnosis`, `counterexample`: what went wrong, and the few requests that show it
 //! - `opening`, `prose`: the summary, and each system's verdict as text
-//! - `overview`: the table of the first screen
+//! - `overview`: the table of the first screen, in which `growth` marks the harms that last
 //! - `impact`, `figures`: further figures, for each region or side and for the whole run
 //! - `table`: the terminal output
 //! - `json`: `report.json`, for scripts
@@ -16,6 +16,7 @@ mod counterexample;
 mod diagnosis;
 mod figures;
 mod findings;
+mod growth;
 mod impact;
 mod json;
 mod opening;

@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::CheckedRuns;
-use super::figures::{duration, time_with_two_owners};
+use super::figures::{duration, longest, time_with_two_owners};
 use super::findings::{FaultFound, Findings};
 use super::overview::CLEAR_DIFFERENCE_MS;
 use crate::analysis::impact::{Downtime, EVERYWHERE, LatencyChange, LostWrites, NO_MAJORITY};
@@ -43,7 +43,7 @@ impl Opening {
     pub fn of(checked: &CheckedRuns) -> Self {
         let runs = checked.set.runs.iter().zip(&checked.findings);
         let Some((run, most)) =
-            runs.max_by_key(|(_, found)| (installed(found).count(), found.has_faults()))
+            runs.max_by_key(|(_, found)| (found.installed_faults().count(), found.has_faults()))
         else {
             return Self { faults: "Nothing was run.".to_owned(), systems: Vec::new() };
         };
@@ -62,10 +62,11 @@ impl Opening {
         let header = &run.header;
         Self {
             faults: format!(
-                "{}{}, {}.",
+                "{}{}, {}.{}",
                 inconclusive(checked),
                 cluster(header),
-                faults(header, most, &checked.findings)
+                faults(header, most, &checked.findings),
+                fault_lengths(most, &checked.findings).unwrap_or_default()
             ),
             systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
         }
@@ -109,14 +110,24 @@ fn servers(nodes: usize) -> String {
     }
 }
 
-fn installed(found: &Findings) -> impl Iterator<Item = &FaultFound> {
-    found.faults.iter().filter(|fault| fault.state == FaultState::Installed)
+/// Returns a sentence that says how long the faults lasted, because many harms last just as long.
+fn fault_lengths(most: &Findings, all: &[Findings]) -> Option<String> {
+    let lengths = || all.iter().flat_map(Findings::installed_faults).map(|fault| fault.length_ms);
+    let shortest = lengths().reduce(f64::min)?;
+    let longest = lengths().reduce(f64::max)?;
+
+    let subject = if merged_faults(most).len() == 1 { "It" } else { "Each" };
+    Some(if longest - shortest < TOGETHER_MS {
+        format!(" {subject} lasted {}.", duration(longest))
+    } else {
+        format!(" {subject} lasted {} to {}.", duration(shortest), duration(longest))
+    })
 }
 
 /// Returns the installed faults. Servers that were stopped together are one fault, even if they
 /// were started again one by one.
 fn merged_faults(found: &Findings) -> Vec<FaultFound> {
-    let mut faults: Vec<FaultFound> = installed(found).cloned().collect();
+    let mut faults: Vec<FaultFound> = found.installed_faults().cloned().collect();
     faults.dedup_by(|next, last| {
         let is_same =
             last.stops && next.action == last.action && next.from_ms - last.from_ms < TOGETHER_MS;
@@ -161,7 +172,7 @@ fn targets(fault: &FaultFound) -> &[NodeId] {
 /// Returns a name for a fault's targets that is true in all systems, which have different leaders.
 fn name_targets(header: &Header, fault: &FaultFound, all: &[Findings]) -> Option<String> {
     let in_all: Vec<&FaultFound> =
-        all.iter().flat_map(installed).filter(|it| it.id == fault.id).collect();
+        all.iter().flat_map(Findings::installed_faults).filter(|it| it.id == fault.id).collect();
     let is_same =
         in_all.iter().all(|other| targets(other).iter().all(|node| targets(fault).contains(node)));
     let hits_leader = in_all.iter().filter_map(|it| Some(targets(it) == [it.leader?])).min();
@@ -198,10 +209,11 @@ fn describe(header: &Header, fault: &FaultFound, all: &[Findings]) -> (&'static 
                         _ => ("partial partition", String::new()),
                     }
                 }
-                ([small, large], Some(name)) if small.len() < large.len() => {
+                ([small, large], name) if small.len() < large.len() => {
+                    let name = name.unwrap_or_else(|| plural(small.len(), "server"));
                     (noun, format!(" that cut off {name}"))
                 }
-                _ => (noun, format!(" into {}", enumerate(&sizes.collect::<Vec<_>>()))),
+                _ => (noun, format!(" into groups of {}", enumerate(&sizes.collect::<Vec<_>>()))),
             }
         }
         ActionName::Lose => ("message-loss period", String::new()),
@@ -223,11 +235,13 @@ fn describe(header: &Header, fault: &FaultFound, all: &[Findings]) -> (&'static 
 
 /// Returns a caveat if `found` did not experience all the faults of `most`.
 fn fewer_faults(found: &Findings, most: &Findings) -> Option<String> {
-    let met =
-        installed(most).filter(|fault| installed(found).any(|own| own.id == fault.id)).count();
+    let met = most
+        .installed_faults()
+        .filter(|fault| found.installed_faults().any(|own| own.id == fault.id))
+        .count();
     let is_unsure = found.faults.iter().any(|fault| fault.state == FaultState::Indeterminate);
     let qualifier = if is_unsure { "is known to have " } else { "" };
-    match (met, installed(most).count()) {
+    match (met, most.installed_faults().count()) {
         (met, all) if met == all => None,
         (0, _) => Some(format!("{qualifier}experienced none of these faults")),
         (met, all) => Some(format!("{qualifier}experienced only {met} of these {all} faults")),
@@ -264,6 +278,10 @@ pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
     let vacant = found.lock.as_ref().map(|lock| lock.vacant.longest_ms);
     if let Some(ms @ CLEAR_DIFFERENCE_MS..) = vacant {
         clauses.push(format!("left a lock vacant for {}", duration(ms)));
+    }
+    let missing = found.impact.iter().flat_map(|place| &place.reachable_service_missing);
+    if let Some(ms @ CLEAR_DIFFERENCE_MS..) = longest(missing.map(|time| time.longest_ms)) {
+        clauses.push(format!("dropped a reachable service for {}", duration(ms)));
     }
     if let differing @ 1.. = found.convergence.differing_at_end.len() {
         clauses.push(format!("ended with servers that differed on {}", plural(differing, "key")));
@@ -313,7 +331,7 @@ fn outage(run: &FinishedRun, place: &str, time: &Downtime) -> String {
 /// table has only outages, and would make such a fault look harmless.
 fn slowdown(found: &Findings) -> Option<String> {
     let slowing = [ActionName::Delay, ActionName::Lose, ActionName::SlowDisk];
-    if !installed(found).any(|fault| slowing.contains(&fault.action)) {
+    if !found.installed_faults().any(|fault| slowing.contains(&fault.action)) {
         return None;
     }
 

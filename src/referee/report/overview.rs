@@ -3,20 +3,23 @@
 //! It has one point of view: a client that knows all servers, and fails over. A cell is the longest
 //! period at the client that fared worst. It is never a count, which would describe the workload.
 
+use std::ops::Range;
+
 use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::CheckedRuns;
-use super::figures::{duration, longest};
+use super::figures::duration;
 use super::findings::Findings;
+use super::growth::{self, Remedy};
 use crate::analysis::impact::{Downtime, LostWrites, PlaceImpact};
 use crate::analysis::words::enumerate;
 
 /// A period is clearly worse than another if it is this much longer. Smaller differences vary
 /// between runs.
 pub(super) const CLEAR_DIFFERENCE_MS: f64 = 2_000.0;
-/// A join and its event take a few round trips even without a fault, so that time does not count.
-const ORDINARY_JOIN_MS: f64 = 1_000.0;
+/// A join or an expiry needs a few round trips to reach a local copy, even without a fault.
+const ORDINARY_DELAY_MS: f64 = 1_000.0;
 
 struct OverviewFigure {
     /// The use of a registry to which the figure matters.
@@ -24,6 +27,7 @@ struct OverviewFigure {
     title: &'static str,
     /// Exactly what is measured.
     rule: &'static str,
+    remedy: Remedy,
     /// Returns `None` if the system or the run cannot provide the figure.
     measure: fn(&Findings) -> Option<OverviewCell>,
 }
@@ -41,6 +45,11 @@ pub(super) struct OverviewRow {
 pub(super) struct OverviewCell {
     pub text: String,
     pub rating: Rating,
+    /// The words that mark a harm which grew with its fault.
+    pub mark: Option<&'static str>,
+    /// When the harm happened, in milliseconds of the run.
+    #[serde(skip)]
+    period: Range<f64>,
     /// The length of an outage that would be equally bad.
     #[serde(skip)]
     severity_ms: f64,
@@ -62,16 +71,18 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "One lock is first held beside each server, and the other candidates wait for \
             it. A holder works until the Rust client tells it to stop, which in cp is at its \
             deadline at the latest. Two did so for this long.",
-        measure: |found| Some(split_brain(found.lock.as_ref()?.held_twice.longest_ms)),
+        remedy: Remedy::Nothing,
+        measure: |found| Some(split_brain(longest_period(&found.lock.as_ref()?.held_twice))),
     },
     OverviewFigure {
         topic: "Locks",
         title: "Two clients got one free name",
         rule: "Clients at different servers register the same names. A name had two owners for \
             this long.",
+        remedy: Remedy::Nothing,
         measure: |found| {
-            let periods = found.duplicates.acknowledged().map(|it| it.to_ms - it.from_ms);
-            found.has_names().then(|| split_brain(longest(periods).unwrap_or(0.0)))
+            let periods = found.duplicates.acknowledged().map(|it| it.from_ms..it.to_ms);
+            found.has_names().then(|| split_brain(longest(periods).unwrap_or_default()))
         },
     },
     OverviewFigure {
@@ -79,26 +90,30 @@ const FIGURES: [OverviewFigure; 8] = [
         title: "A lock was vacant",
         rule: "No candidate anywhere held a lock with a lease that it could rely on. In ap, a \
             holder may choose to work on without one.",
-        measure: |found| Some(period(found.lock.as_ref()?.vacant.longest_ms)),
+        remedy: Remedy::Expiry,
+        measure: |found| Some(harm(longest_period(&found.lock.as_ref()?.vacant))),
     },
     OverviewFigure {
         topic: "Discovery",
         title: "A new service stayed invisible",
         rule: "When a fault has begun, an instance of a service starts beside each server. This is \
             the time until the local copies of all applications that could reach it had it.",
+        remedy: Remedy::Election,
         measure: |found| {
             let cell = worst_place(found, |place| &place.new_service_invisible)?;
-            let rating =
-                if cell.severity_ms < ORDINARY_JOIN_MS { Rating::Spared } else { Rating::Affected };
-            Some(OverviewCell { rating, ..cell })
+            Some(spared_below(ORDINARY_DELAY_MS, cell))
         },
     },
     OverviewFigure {
         topic: "Discovery",
-        title: "A reachable service went missing",
-        rule: "An application’s local copy had lost a running instance. The time in which a \
-            partition separated the two does not count.",
-        measure: |found| worst_place(found, |place| &place.reachable_service_missing),
+        title: "A crashed service stayed listed",
+        rule: "When a fault has begun, an instance beside each server crashes. An application’s \
+            local copy still had one for this long. Even a perfect registry needs almost one TTL.",
+        remedy: Remedy::Expiry,
+        measure: |found| {
+            let cell = worst_place(found, |place| &place.dead_listed)?;
+            Some(spared_below(found.ttl_ms? as f64 + ORDINARY_DELAY_MS, cell))
+        },
     },
     OverviewFigure {
         topic: "Requests",
@@ -107,12 +122,14 @@ const FIGURES: [OverviewFigure; 8] = [
             request that is lost just before a heal can add a whole timeout of 2 s. Other \
             systems cannot use our client, so their figure is the time in which no reachable \
             server acknowledged a write. It lacks the time that a client needs to fail over.",
+        remedy: Remedy::Election,
         measure: |found| worst_place(found, |place| &place.write_outage),
     },
     OverviewFigure {
         topic: "Requests",
         title: "Reads were blocked",
         rule: "The same for reads. A stale response counts as a read.",
+        remedy: Remedy::Election,
         measure: |found| worst_place(found, |place| &place.read_outage),
     },
     OverviewFigure {
@@ -120,42 +137,86 @@ const FIGURES: [OverviewFigure; 8] = [
         title: "Acknowledged writes were lost",
         rule: "An entry without a lease was gone at the end, although no request had deleted it. \
             “In conflicts” means that each had lost to another owner of its name.",
+        remedy: Remedy::Nothing,
         measure: |found| {
             let text = match found.lost_writes()? {
-                LostWrites { count: 0, .. } => return Some(period(0.0)),
+                LostWrites { count: 0, .. } => return Some(never()),
                 lost if lost.count == lost.in_conflicts => "in conflicts",
                 _ => "yes",
             };
-            Some(OverviewCell { text: text.to_owned(), ..period(CLEAR_DIFFERENCE_MS) })
+            Some(OverviewCell {
+                text: text.to_owned(),
+                rating: Rating::Affected,
+                severity_ms: CLEAR_DIFFERENCE_MS,
+                ..never()
+            })
         },
     },
 ];
 
-fn period(ms: f64) -> OverviewCell {
-    match ms {
-        0.0 => OverviewCell { text: "never".to_owned(), rating: Rating::Spared, severity_ms: ms },
-        _ => OverviewCell { text: duration(ms), rating: Rating::Affected, severity_ms: ms },
+fn never() -> OverviewCell {
+    OverviewCell {
+        text: "never".to_owned(),
+        rating: Rating::Spared,
+        mark: None,
+        period: Range::default(),
+        severity_ms: 0.0,
+    }
+}
+
+fn harm(period: Range<f64>) -> OverviewCell {
+    if period.is_empty() {
+        return never();
+    }
+    let severity_ms = period.end - period.start;
+    OverviewCell {
+        text: duration(severity_ms),
+        rating: Rating::Affected,
+        mark: None,
+        period,
+        severity_ms,
     }
 }
 
 /// Returns the cell of a period that is clearly worse than none, however short it is.
-fn split_brain(ms: f64) -> OverviewCell {
-    let severity_ms = if ms > 0.0 { ms + CLEAR_DIFFERENCE_MS } else { 0.0 };
-    OverviewCell { severity_ms, ..period(ms) }
+fn split_brain(period: Range<f64>) -> OverviewCell {
+    if period.is_empty() {
+        return never();
+    }
+    let cell = harm(period);
+    OverviewCell { severity_ms: cell.severity_ms + CLEAR_DIFFERENCE_MS, ..cell }
+}
+
+fn spared_below(ordinary_ms: f64, cell: OverviewCell) -> OverviewCell {
+    let rating = if cell.severity_ms < ordinary_ms { Rating::Spared } else { Rating::Affected };
+    OverviewCell { rating, ..cell }
+}
+
+fn longest_period(time: &Downtime) -> Range<f64> {
+    time.longest_from_ms..time.longest_from_ms + time.longest_ms
+}
+
+fn longest(periods: impl Iterator<Item = Range<f64>>) -> Option<Range<f64>> {
+    periods.max_by(|one, other| (one.end - one.start).total_cmp(&(other.end - other.start)))
 }
 
 fn worst_place(
     found: &Findings,
     of: fn(&PlaceImpact) -> &Option<Downtime>,
 ) -> Option<OverviewCell> {
-    longest(found.impact.iter().flat_map(of).map(|time| time.longest_ms)).map(period)
+    longest(found.impact.iter().flat_map(of).map(longest_period)).map(harm)
 }
 
 /// Measures all systems, and leaves out the figures that none of them has.
 pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
     let mut rows = Vec::new();
-    for OverviewFigure { topic, title, rule, measure } in FIGURES {
-        let mut cells = Vec::from_iter(checked.findings.iter().map(measure));
+    for OverviewFigure { topic, title, rule, remedy, measure } in FIGURES {
+        let cell = |(run, found)| {
+            let cell = measure(found)?;
+            Some(OverviewCell { mark: growth::mark(run, found, &cell.period, remedy), ..cell })
+        };
+        let mut cells = Vec::from_iter(checked.set.runs.iter().zip(&checked.findings).map(cell));
+
         let Some(best_ms) = cells.iter().flatten().map(|cell| cell.severity_ms).reduce(f64::min)
         else {
             continue;
@@ -170,11 +231,20 @@ pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
     rows
 }
 
-/// Says whose figures the table has, and names the first leaders, on which they depend.
+/// Explains the marks, says whose figures the table has, and names the first leaders, on which the
+/// figures depend.
 pub(super) fn caption(checked: &CheckedRuns) -> String {
+    let mut caption = String::new();
+    if rows(checked).iter().flat_map(|row| &row.cells).flatten().any(|cell| cell.mark.is_some()) {
+        caption += "A harm that lasts until the heal grows with the fault. ";
+    }
+    if let Some(caveat) = growth::caveat(checked) {
+        caption += &format!("{caveat} ");
+    }
+
     let ttl = checked.findings.iter().find_map(|found| found.ttl_ms);
     let ttl = ttl.map(|ms| format!(", with a TTL of {}", duration(ms as f64))).unwrap_or_default();
-    let mut caption = format!(
+    caption += &format!(
         "Each time is the longest for any client that fails over to the servers on its side{ttl}."
     );
 

@@ -96,12 +96,21 @@ fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
 }
 
 fn cell(figure: &Option<OverviewCell>) -> Cell {
-    let Some(OverviewCell { text, rating, .. }) = figure else { return Cell::new("not measured") };
-    let text = with_no_break_units(text);
+    let Some(OverviewCell { text, rating, mark, .. }) = figure else {
+        return Cell::new("not measured");
+    };
+    let mut text = with_no_break_units(text);
+    if *rating == Rating::Worse {
+        text += &format!("{NO_BREAK_SPACE}▲");
+    }
+    if let Some(mark) = mark {
+        text += &format!(" {}", mark.replace(' ', &NO_BREAK_SPACE.to_string()));
+    }
+
     match rating {
         Rating::Spared => Cell::new(text),
         Rating::Affected => Cell::new(text).fg(Color::Yellow),
-        Rating::Worse => Cell::new(format!("{text}{NO_BREAK_SPACE}▲")).fg(Color::Red),
+        Rating::Worse => Cell::new(text).fg(Color::Red),
     }
 }
 

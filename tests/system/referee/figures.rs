@@ -423,15 +423,18 @@ fn the_summary_the_page_and_the_terminal_show_the_figures_of_report_json() {
     let two_owners = time(ap.two_owners().expect("both sides granted names").1);
     let opening = format!(
         "Three servers, with a partition that cut off the leader, a kill of the leader, and a \
-         partition into 2 and 1. cp blocked writes for up to {majority} in the majority and \
+         partition that cut off 1 server. Each lasted LEN. \
+         cp blocked writes for up to {majority} in the majority and \
          {minority} in the minority. ap kept accepting writes, and gave names two owners for up to \
          {two_owners}."
     );
     assert_eq!(page_and_json(checked()).1["summary"], opening);
 
     // These histories have no applications, so their rows are left out.
-    let cells =
-        json!([{ "text": minority, "rating": "worse" }, { "text": "never", "rating": "spared" }]);
+    let cells = json!([
+        { "text": minority, "rating": "worse", "mark": "until the heal" },
+        { "text": "never", "rating": "spared", "mark": null },
+    ]);
     assert_eq!(page["overview"][1]["cells"], cells);
     let [total, longest] = ["total_ms", "longest_ms"].map(|field| outage(1, "no_writes", field));
     let of_servers = page["place_figures"][0]["values"][0]["value"].as_str().unwrap();
@@ -442,7 +445,7 @@ fn the_summary_the_page_and_the_terminal_show_the_figures_of_report_json() {
     let terminal = terminal_words(checked());
     for words in [
         &opening,
-        &format!("Writes were blocked ┆ {minority} ▲ ┆ never"),
+        &format!("Writes were blocked ┆ {minority} ▲ until the heal ┆ never"),
         &format!("one free name ┆ never ┆ {two_owners} ▲"),
         "the leader of cp was server 1.",
         "The run was linearizable. ap is made for discovery.",

@@ -144,7 +144,7 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
     assert_eq!(
         files.json["summary"],
         "3pc returned data that no accepted request can have written. Inconclusive for 2pc. Five \
-         servers, with a partition into 3 and 2. \
+         servers, with a partition that cut off 2 servers. It lasted 3.0 s. \
          2pc blocked writes for up to 120 ms in the majority and 120 ms in the minority. \
          3pc blocked writes for up to 120 ms in the majority and 120 ms in the minority, \
          and ended with servers that differed on 1 key."

@@ -64,7 +64,7 @@ fn a_server_that_serves_nothing_is_named_but_its_clients_fail_over() {
         by_place(&run, |place| place.no_writes.map(|it| (it.total_ms, it.longest_ms, it.only_at)));
     assert_eq!(outages, [("all servers".to_owned(), (3_910.0, 3_910.0, vec![2]))]);
     let text = terminal_words(&checked(run));
-    let summary = "with a partial partition. db kept accepting writes.";
+    let summary = "with a partial partition. It lasted 4.0 s. db kept accepting writes.";
     assert!(text.contains(summary), "{text}");
 }
 
@@ -90,7 +90,7 @@ fn the_headline_and_the_liveness_rule_follow_the_servers_that_were_really_down()
         (
             [between(&[1, 2], &[3, 4, 5]), between(&[3, 4], &[5])].concat(),
             Vec::new(),
-            "Five servers, with a partition into 2, 2 and 1.",
+            "Five servers, with a partition into groups of 2, 2 and 1.",
         ),
     ] {
         let mut log = Log::default();
@@ -261,6 +261,8 @@ fn a_service_behind_a_partition_is_missing_but_not_reachable() {
     assert_eq!(totals(&run, |it| it.reachable_service_missing), sides(500.0, 0.0));
     assert_eq!(totals(&run, |it| it.new_service_invisible), sides(500.0, 6_501.0));
     assert_eq!(totals(&run, |it| it.dead_listed), sides(6_501.0, 6_501.0));
+    let text = terminal_words(&checked(run));
+    assert!(text.contains("A crashed service stayed listed ┆ 6.5 s until the heal"), "{text}");
 }
 
 #[test]
@@ -350,4 +352,27 @@ fn the_headline_says_by_how_much_a_slow_link_slowed_requests() {
     log.ok(1, 1, Majority, 4_000.0, 4_002.0, whereis("z", None));
     let text = terminal_words(&checked(log.run("db", CP)));
     assert!(text.contains("slowed the median registration from 2.0 ms to 125 ms."), "{text}");
+}
+
+#[test]
+fn only_a_harm_that_grows_with_the_partition_is_marked() {
+    for (ttl_ms, lost, acquired, expected) in [
+        (3_000, 8_100, 5_000, "second holder ┆ 3.1 s until the heal │"),
+        (3_000, 4_000, 6_000, "vacant ┆ 2.0 s │"),
+        (3_000, 4_000, 8_100, "vacant ┆ 4.1 s until the heal │"),
+        // The lease would have expired at about this time in a longer partition too.
+        (5_000, 6_000, 8_100, "vacant ┆ 2.1 s │"),
+        (5_000, 6_000, 8_100, "Only a longer fault can show"),
+        (9_000, 11_000, 11_000, "No fault outlasted the TTL"),
+    ] {
+        let events = vec![
+            (0, 2, Started { ttl_ms }),
+            (100, 2, LockAcquired { lock: 2 }),
+            (lost, 2, LockLost { lock: 2 }),
+            (acquired, 3, LockAcquired { lock: 2 }),
+        ];
+        let text = terminal_words(&checked(applications("db", events)));
+        assert!(text.contains(expected), "{expected} is not in {text}");
+        assert!(text.contains("a partition that cut off 2 servers. It lasted 6.0 s."), "{text}");
+    }
 }

@@ -149,7 +149,10 @@ fn a_comparison_prints_a_table_and_the_pages_path_and_saves_its_schedule() {
     let shown = String::from_utf8_lossy(&done.stdout);
     let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(0), "{shown}{error}");
-    assert!(shown.starts_with("Five servers, with 2 partitions into 3 and 2. cp "), "{shown}");
+    assert!(
+        shown.starts_with("Five servers, with 2 partitions that cut off 2 servers. "),
+        "{shown}"
+    );
     let page = std::path::absolute(dir.path().join("run/index.html")).unwrap();
     assert_eq!(shown.lines().last(), page.to_str(), "{shown}");
     let report = std::fs::read_to_string(dir.path().join("run/report.json")).unwrap();

@@ -46,14 +46,19 @@ export function systemHeads() {
   return html("thead", {}, html("tr", {}, html("td"), ...heads));
 }
 
+function overviewCell(cell) {
+  if (!cell) return figureCell(null);
+  const mark = cell.mark ? [" ", html("small", {}, cell.mark)] : [];
+  return html("td", { class: cell.rating }, html("span", {}, withNoBreakUnits(cell.text)), ...mark);
+}
+
 function overviewRow({ topic, title, rule, cells }, at) {
   const beginsTopic = topic !== report.overview[at - 1]?.topic;
-  const cellOf = (cell) => (cell ? html("td", { class: cell.rating }, withNoBreakUnits(cell.text)) : figureCell(null));
   return html(
     "tr",
     { class: beginsTopic ? "topic" : "" },
     html("th", { scope: "row", title: rule }, html("b", {}, beginsTopic ? topic : ""), title),
-    ...cells.map(cellOf),
+    ...cells.map(overviewCell),
   );
 }
 
