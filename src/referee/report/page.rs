@@ -76,6 +76,7 @@ struct Page<'a> {
     opening: Opening,
     overview: Vec<OverviewRow>,
     caption: String,
+    advice: Option<&'static str>,
     caveat: Option<&'a str>,
     /// End of the longest run, in milliseconds.
     end: f64,
@@ -167,6 +168,7 @@ fn page_data(checked: &CheckedRuns) -> Page<'_> {
         opening: Opening::of(checked),
         overview: overview::rows(checked),
         caption: overview::caption(checked),
+        advice: prose::advice(&set.runs),
         caveat: set.caveat(),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,

@@ -75,15 +75,13 @@ pub(super) fn claims(run: &FinishedRun) -> &'static str {
     // Only leases make a name a lock, and a group a list of live services.
     let has_leases = run.capabilities.leases;
     if linearizable && has_leases {
-        "is made for locks. It claims one owner and durable writes, and may stop without a \
-         majority."
+        "claims one owner and durable writes, and may stop without a majority."
     } else if linearizable {
         "claims to be linearizable, and may fail requests during a fault."
     } else if one_order {
         "claims one order of all writes, and may serve stale reads or fail writes."
     } else if available && has_leases {
-        "is made for discovery. It claims that running servers keep serving, and may allow two \
-         owners and lose writes."
+        "claims that running servers keep serving, and may allow two owners and lose writes."
     } else if available {
         "claims that running servers keep serving, and may let them disagree."
     } else if converges {
@@ -91,6 +89,15 @@ pub(super) fn claims(run: &FinishedRun) -> &'static str {
     } else {
         "claims neither consistency nor availability."
     }
+}
+
+/// Returns the advice of the documentation, if the report compares the two modes.
+pub(super) fn advice(runs: &[FinishedRun]) -> Option<&'static str> {
+    let has_run = |system: &str| runs.iter().any(|run| run.header.system == system);
+    (has_run("cp") && has_run("ap")).then_some(
+        "Use cp, unless services must start without a majority, or joins must not leave their \
+         region.",
+    )
 }
 
 /// Says whether the claims held, and whether all reads and writes of the run were linearizable.

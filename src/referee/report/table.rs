@@ -38,6 +38,9 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
         lines.push(table(checked, columns, width));
     }
     lines.extend([wrap(&overview::caption(checked), text_width), String::new()]);
+    if let Some(advice) = prose::advice(&checked.set.runs) {
+        lines.extend([wrap(advice, text_width), String::new()]);
+    }
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         lines.push(wrap(&format!("{} {}", found.system, prose::claims(run)), text_width));
         lines.push(wrap_after(INDENT, &prose::outcome_of_claims(found), text_width));

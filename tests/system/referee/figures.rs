@@ -448,7 +448,7 @@ fn the_summary_the_page_and_the_terminal_show_the_figures_of_report_json() {
         &format!("Writes were blocked ┆ {minority} ▲ until the heal ┆ never"),
         &format!("one free name ┆ never ┆ {two_owners} ▲"),
         "the leader of cp was server 1.",
-        "The run was linearizable. ap is made for discovery.",
+        "The run was linearizable. ap claims that",
     ] {
         assert!(terminal.contains(words), "{words} is not in {terminal}");
     }

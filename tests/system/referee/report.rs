@@ -220,3 +220,19 @@ fn guarantees_that_were_not_tested_are_counted_beside_those_that_were_kept() {
         "all tested guarantees held (1 not tested)"
     );
 }
+
+#[test]
+fn the_report_and_the_documentation_give_the_same_advice() {
+    let (page, _) = page_and_json(checked());
+    let data = data_in(&page);
+    let advice = data["advice"].as_str().expect("a text");
+    assert!(terminal_words(checked()).contains(advice));
+    for text in [
+        include_str!("../../../README.md"),
+        include_str!("../../../docs/guides/recipes.md"),
+        include_str!("../../../docs/start/choosing-a-mode.md"),
+        include_str!("../../../docs/start/concepts.md"),
+    ] {
+        assert!(text.replace('`', "").contains(advice), "{:?}", text.lines().next());
+    }
+}

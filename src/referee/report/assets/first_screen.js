@@ -33,6 +33,7 @@ export function showSummary() {
     faults,
     ...systems.map(([names, result]) => html("span", {}, " ", html("b", {}, names), ` ${withNoBreakUnits(result)}.`)),
   );
+  byId("advice").textContent = report.advice;
   byId("caveat").textContent = report.caveat;
   document.title = `Quorate: ${faults}`;
   byId("impact").append(systemHeads(), html("tbody", {}, ...report.overview.map(overviewRow)));
