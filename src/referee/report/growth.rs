@@ -6,9 +6,10 @@
 
 use std::ops::Range;
 
-use super::CheckedRuns;
+use serde::Serialize;
+
 use super::figures::longest;
-use super::findings::Findings;
+use super::findings::{FaultFound, Findings};
 use crate::analysis::faults::{ms, ns};
 use crate::run::finished::FinishedRun;
 
@@ -16,6 +17,26 @@ use crate::run::finished::FinishedRun;
 const LASTED_MIN_MS: f64 = 500.0;
 /// An outage ends with its last failed request, which can be this long before the heal.
 const REQUEST_GAP_MS: f64 = 200.0;
+
+/// What a run shows about the effect of a longer fault on a harm.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(into = "&str")]
+pub(super) enum Growth {
+    UntilHeal,
+    /// The harm even outlasted the time that the servers get to converge.
+    PastHeal,
+    Unknown,
+}
+
+impl From<Growth> for &str {
+    fn from(growth: Growth) -> Self {
+        match growth {
+            Growth::UntilHeal => "until the heal",
+            Growth::PastHeal => "past the heal",
+            Growth::Unknown => "fault too short",
+        }
+    }
+}
 
 /// What can end a harm while its fault continues.
 #[derive(Clone, Copy)]
@@ -38,38 +59,36 @@ impl Remedy {
     }
 }
 
-/// Returns the words that mark a harm, given in milliseconds of the run, if it grew with a fault.
+/// Returns the mark of a harm, given in milliseconds of the run, if it lasted until a heal.
 pub(super) fn mark(
     run: &FinishedRun,
     found: &Findings,
     harm: &Range<f64>,
     remedy: Remedy,
-) -> Option<&'static str> {
+) -> Option<Growth> {
+    // Any request can be slow at a heal, but a name does not have two owners by chance.
+    let established = match remedy {
+        Remedy::Nothing => harm.start..harm.end,
+        Remedy::Election => harm.start + LASTED_MIN_MS..harm.end + REQUEST_GAP_MS,
+        Remedy::Expiry => harm.start + LASTED_MIN_MS..harm.end,
+    };
+    let heal = |fault: &FaultFound| fault.from_ms + fault.length_ms;
     let healed = found.installed_faults().filter(|fault| fault.to_ms.is_some());
-    let long_enough = healed.filter(|fault| fault.length_ms > remedy.due_ms(run, found));
-    let heals = long_enough.map(|fault| fault.from_ms + fault.length_ms);
+    let outlasted = Vec::from_iter(healed.filter(|fault| established.contains(&heal(fault))));
+    let last_heal = outlasted.iter().map(|fault| heal(fault)).reduce(f64::max)?;
 
-    let established = harm.start + LASTED_MIN_MS..harm.end + REQUEST_GAP_MS;
-    let heal = heals.filter(|heal| established.contains(heal)).reduce(f64::max)?;
+    if outlasted.iter().all(|fault| fault.length_ms <= remedy.due_ms(run, found)) {
+        return Some(Growth::Unknown);
+    }
 
-    let recovered = heal + ms(ns(run.bounds.convergence));
-    Some(if harm.end <= recovered { "until the heal" } else { "past the heal" })
+    let recovered = last_heal + ms(ns(run.bounds.convergence));
+    Some(if harm.end <= recovered { Growth::UntilHeal } else { Growth::PastHeal })
 }
 
-/// Returns a warning if the faults were so short that an unmarked harm may grow too.
-pub(super) fn caveat(checked: &CheckedRuns) -> Option<&'static str> {
-    checked.set.runs.iter().zip(&checked.findings).find_map(|(run, found)| {
-        let breaking = found.installed_faults().filter(|it| it.stops || !it.partition.is_empty());
-        let length = longest(breaking.map(|fault| fault.length_ms))?;
-        if length <= found.ttl_ms? as f64 {
-            Some("No fault outlasted the TTL, so a longer one can do more harm, also to locks.")
-        } else if length <= Remedy::Expiry.due_ms(run, found) {
-            Some(
-                "Only a longer fault can show whether the times of a vacant lock and a crashed \
-                 service grow.",
-            )
-        } else {
-            None
-        }
-    })
+/// Returns whether a system that allows a second holder may have avoided one only because every
+/// partition healed before the lease of the first had expired.
+pub(super) fn may_hide_second_holder(run: &FinishedRun, found: &Findings) -> bool {
+    let partitions = found.installed_faults().filter(|fault| !fault.sides.is_empty());
+    let length = longest(partitions.map(|fault| fault.length_ms));
+    !run.guarantees.one_order && length.is_some_and(|ms| ms <= Remedy::Expiry.due_ms(run, found))
 }

@@ -116,12 +116,14 @@ fn fault_lengths(most: &Findings, all: &[Findings]) -> Option<String> {
     let shortest = lengths().reduce(f64::min)?;
     let longest = lengths().reduce(f64::max)?;
 
-    let subject = if merged_faults(most).len() == 1 { "It" } else { "Each" };
-    Some(if longest - shortest < TOGETHER_MS {
-        format!(" {subject} lasted {}.", duration(longest))
-    } else {
-        format!(" {subject} lasted {} to {}.", duration(shortest), duration(longest))
-    })
+    let is_single = merged_faults(most).len() == 1;
+    if longest - shortest < TOGETHER_MS {
+        let subject = if is_single { "It" } else { "Each" };
+        return Some(format!(" {subject} lasted {}.", duration(longest)));
+    }
+
+    let subject = if is_single { "It" } else { "They" };
+    Some(format!(" {subject} lasted {} to {}.", duration(shortest), duration(longest)))
 }
 
 /// Returns the installed faults. Servers that were stopped together are one fault, even if they

@@ -11,9 +11,10 @@ use serde::Serialize;
 use super::CheckedRuns;
 use super::figures::duration;
 use super::findings::Findings;
-use super::growth::{self, Remedy};
+use super::growth::{self, Growth, Remedy};
 use crate::analysis::impact::{Downtime, LostWrites, PlaceImpact};
 use crate::analysis::words::enumerate;
+use crate::run::finished::FinishedRun;
 
 /// A period is clearly worse than another if it is this much longer. Smaller differences vary
 /// between runs.
@@ -29,7 +30,7 @@ struct OverviewFigure {
     rule: &'static str,
     remedy: Remedy,
     /// Returns `None` if the system or the run cannot provide the figure.
-    measure: fn(&Findings) -> Option<OverviewCell>,
+    measure: fn(&FinishedRun, &Findings) -> Option<OverviewCell>,
 }
 
 #[derive(Serialize)]
@@ -45,8 +46,8 @@ pub(super) struct OverviewRow {
 pub(super) struct OverviewCell {
     pub text: String,
     pub rating: Rating,
-    /// The words that mark a harm which grew with its fault.
-    pub mark: Option<&'static str>,
+    /// `None` if the harm did not last until a heal.
+    pub mark: Option<Growth>,
     /// When the harm happened, in milliseconds of the run.
     #[serde(skip)]
     period: Range<f64>,
@@ -72,7 +73,17 @@ const FIGURES: [OverviewFigure; 8] = [
             it. A holder works until the Rust client tells it to stop, which in cp is at its \
             deadline at the latest. Two did so for this long.",
         remedy: Remedy::Nothing,
-        measure: |found| Some(split_brain(longest_period(&found.lock.as_ref()?.held_twice))),
+        measure: |run, found| {
+            let period = longest_period(&found.lock.as_ref()?.held_twice);
+            if period.is_empty() && growth::may_hide_second_holder(run, found) {
+                return Some(OverviewCell {
+                    text: "not yet".to_owned(),
+                    mark: Some(Growth::Unknown),
+                    ..never()
+                });
+            }
+            Some(split_brain(period))
+        },
     },
     OverviewFigure {
         topic: "Locks",
@@ -80,7 +91,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "Clients at different servers register the same names. A name had two owners for \
             this long.",
         remedy: Remedy::Nothing,
-        measure: |found| {
+        measure: |_, found| {
             let periods = found.duplicates.acknowledged().map(|it| it.from_ms..it.to_ms);
             found.has_names().then(|| split_brain(longest(periods).unwrap_or_default()))
         },
@@ -91,7 +102,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "No candidate anywhere held a lock with a lease that it could rely on. In ap, a \
             holder may choose to work on without one.",
         remedy: Remedy::Expiry,
-        measure: |found| Some(harm(longest_period(&found.lock.as_ref()?.vacant))),
+        measure: |_, found| Some(harm(longest_period(&found.lock.as_ref()?.vacant))),
     },
     OverviewFigure {
         topic: "Discovery",
@@ -99,7 +110,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "When a fault has begun, an instance of a service starts beside each server. This is \
             the time until the local copies of all applications that could reach it had it.",
         remedy: Remedy::Election,
-        measure: |found| {
+        measure: |_, found| {
             let cell = worst_place(found, |place| &place.new_service_invisible)?;
             Some(spared_below(ORDINARY_DELAY_MS, cell))
         },
@@ -110,7 +121,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "When a fault has begun, an instance beside each server crashes. An application’s \
             local copy still had one for this long. Even a perfect registry needs almost one TTL.",
         remedy: Remedy::Expiry,
-        measure: |found| {
+        measure: |_, found| {
             let cell = worst_place(found, |place| &place.dead_listed)?;
             Some(spared_below(found.ttl_ms? as f64 + ORDINARY_DELAY_MS, cell))
         },
@@ -123,14 +134,14 @@ const FIGURES: [OverviewFigure; 8] = [
             systems cannot use our client, so their figure is the time in which no reachable \
             server acknowledged a write. It lacks the time that a client needs to fail over.",
         remedy: Remedy::Election,
-        measure: |found| worst_place(found, |place| &place.write_outage),
+        measure: |_, found| worst_place(found, |place| &place.write_outage),
     },
     OverviewFigure {
         topic: "Requests",
         title: "Reads were blocked",
         rule: "The same for reads. A stale response counts as a read.",
         remedy: Remedy::Election,
-        measure: |found| worst_place(found, |place| &place.read_outage),
+        measure: |_, found| worst_place(found, |place| &place.read_outage),
     },
     OverviewFigure {
         topic: "Requests",
@@ -138,7 +149,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "An entry without a lease was gone at the end, although no request had deleted it. \
             “In conflicts” means that each had lost to another owner of its name.",
         remedy: Remedy::Nothing,
-        measure: |found| {
+        measure: |_, found| {
             let text = match found.lost_writes()? {
                 LostWrites { count: 0, .. } => return Some(never()),
                 lost if lost.count == lost.in_conflicts => "in conflicts",
@@ -212,8 +223,11 @@ pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
     let mut rows = Vec::new();
     for OverviewFigure { topic, title, rule, remedy, measure } in FIGURES {
         let cell = |(run, found)| {
-            let cell = measure(found)?;
-            Some(OverviewCell { mark: growth::mark(run, found, &cell.period, remedy), ..cell })
+            let mut cell = measure(run, found)?;
+            if cell.rating != Rating::Spared {
+                cell.mark = growth::mark(run, found, &cell.period, remedy);
+            }
+            Some(cell)
         };
         let mut cells = Vec::from_iter(checked.set.runs.iter().zip(&checked.findings).map(cell));
 
@@ -234,12 +248,15 @@ pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
 /// Explains the marks, says whose figures the table has, and names the first leaders, on which the
 /// figures depend.
 pub(super) fn caption(checked: &CheckedRuns) -> String {
+    let cells = rows(checked).into_iter().flat_map(|row| row.cells).flatten();
+    let marks = Vec::from_iter(cells.filter_map(|cell| cell.mark));
     let mut caption = String::new();
-    if rows(checked).iter().flat_map(|row| &row.cells).flatten().any(|cell| cell.mark.is_some()) {
+    if marks.iter().any(|mark| *mark != Growth::Unknown) {
         caption += "A harm that lasts until the heal grows with the fault. ";
     }
-    if let Some(caveat) = growth::caveat(checked) {
-        caption += &format!("{caveat} ");
+    if marks.contains(&Growth::Unknown) {
+        caption +=
+            "Where the fault was too short, only a longer one can show whether the harm grows. ";
     }
 
     let ttl = checked.findings.iter().find_map(|found| found.ttl_ms);

@@ -106,8 +106,8 @@ fn cell(figure: &Option<OverviewCell>) -> Cell {
     if *rating == Rating::Worse {
         text += &format!("{NO_BREAK_SPACE}▲");
     }
-    if let Some(mark) = mark {
-        text += &format!(" {}", mark.replace(' ', &NO_BREAK_SPACE.to_string()));
+    if let Some(mark) = mark.map(<&str>::from) {
+        text += &format!(" ({})", mark.replace(' ', &NO_BREAK_SPACE.to_string()));
     }
 
     match rating {

@@ -423,7 +423,7 @@ fn the_summary_the_page_and_the_terminal_show_the_figures_of_report_json() {
     let two_owners = time(ap.two_owners().expect("both sides granted names").1);
     let opening = format!(
         "Three servers, with a partition that cut off the leader, a kill of the leader, and a \
-         partition that cut off 1 server. Each lasted LEN. \
+         partition that cut off 1 server. Each lasted 3.2 s. \
          cp blocked writes for up to {majority} in the majority and \
          {minority} in the minority. ap kept accepting writes, and gave names two owners for up to \
          {two_owners}."
@@ -445,7 +445,7 @@ fn the_summary_the_page_and_the_terminal_show_the_figures_of_report_json() {
     let terminal = terminal_words(checked());
     for words in [
         &opening,
-        &format!("Writes were blocked ┆ {minority} ▲ until the heal ┆ never"),
+        &format!("Writes were blocked ┆ {minority} ▲ (until the heal) ┆ never"),
         &format!("one free name ┆ never ┆ {two_owners} ▲"),
         "the leader of cp was server 1.",
         "The run was linearizable. ap claims that",

@@ -262,7 +262,7 @@ fn a_service_behind_a_partition_is_missing_but_not_reachable() {
     assert_eq!(totals(&run, |it| it.new_service_invisible), sides(500.0, 6_501.0));
     assert_eq!(totals(&run, |it| it.dead_listed), sides(6_501.0, 6_501.0));
     let text = terminal_words(&checked(run));
-    assert!(text.contains("A crashed service stayed listed ┆ 6.5 s until the heal"), "{text}");
+    assert!(text.contains("A crashed service stayed listed ┆ 6.5 s (until the heal)"), "{text}");
 }
 
 #[test]
@@ -357,13 +357,14 @@ fn the_headline_says_by_how_much_a_slow_link_slowed_requests() {
 #[test]
 fn only_a_harm_that_grows_with_the_partition_is_marked() {
     for (ttl_ms, lost, acquired, expected) in [
-        (3_000, 8_100, 5_000, "second holder ┆ 3.1 s until the heal │"),
+        (3_000, 8_100, 5_000, "second holder ┆ 3.1 s (until the heal) │"),
         (3_000, 4_000, 6_000, "vacant ┆ 2.0 s │"),
-        (3_000, 4_000, 8_100, "vacant ┆ 4.1 s until the heal │"),
+        (3_000, 4_000, 8_100, "vacant ┆ 4.1 s (until the heal) │"),
         // The lease would have expired at about this time in a longer partition too.
-        (5_000, 6_000, 8_100, "vacant ┆ 2.1 s │"),
-        (5_000, 6_000, 8_100, "Only a longer fault can show"),
-        (9_000, 11_000, 11_000, "No fault outlasted the TTL"),
+        (5_000, 6_000, 8_100, "vacant ┆ 2.1 s (fault too short) │"),
+        (5_000, 9_000, 7_900, "second holder ┆ 1.1 s (until the heal) │"),
+        (5_000, 11_000, 11_000, "second holder ┆ not yet (fault too short) │"),
+        (3_000, 11_000, 11_000, "second holder ┆ never │"),
     ] {
         let events = vec![
             (0, 2, Started { ttl_ms }),
@@ -371,7 +372,8 @@ fn only_a_harm_that_grows_with_the_partition_is_marked() {
             (lost, 2, LockLost { lock: 2 }),
             (acquired, 3, LockAcquired { lock: 2 }),
         ];
-        let text = terminal_words(&checked(applications("db", events)));
+        let run = FinishedRun { guarantees: AP, ..applications("db", events) };
+        let text = terminal_words(&checked(run));
         assert!(text.contains(expected), "{expected} is not in {text}");
         assert!(text.contains("a partition that cut off 2 servers. It lasted 6.0 s."), "{text}");
     }

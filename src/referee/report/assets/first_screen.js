@@ -49,7 +49,7 @@ export function systemHeads() {
 
 function overviewCell(cell) {
   if (!cell) return figureCell(null);
-  const mark = cell.mark ? [" ", html("small", {}, cell.mark)] : [];
+  const mark = cell.mark ? [" ", html("small", {}, `(${cell.mark})`)] : [];
   return html("td", { class: cell.rating }, html("span", {}, withNoBreakUnits(cell.text)), ...mark);
 }
 
