@@ -30,10 +30,14 @@ fn not_tested(found: &Findings) -> usize {
 /// Returns the verdict's symbol and the counts of guarantees, as in `✓ 18 held, 2 not tested`.
 pub(super) fn guarantee_counts(found: &Findings) -> String {
     let of = |verdict| with_verdict(found, verdict).count();
+    let held = match partly_checked(found).count() {
+        0 => "held".to_owned(),
+        partial => format!("held ({partial} checked in under half of the run)"),
+    };
     let counts = [
         (of(Verdict::Violated), "violated"),
         (of(Verdict::Unknown), "unknown"),
-        (of(Verdict::Holds), "held"),
+        (of(Verdict::Holds), held.as_str()),
         (not_tested(found), "not tested"),
     ];
     let mut parts: Vec<String> =
@@ -48,11 +52,7 @@ pub(super) fn guarantee_counts(found: &Findings) -> String {
         Verdict::Unknown => "?",
         Verdict::Violated => "✗",
     };
-    let counts = format!("{sign} {}", parts.join(", "));
-    match partly_checked(found).count() {
-        0 => counts,
-        partial => format!("{counts} ({partial} checked in under half of the run)"),
-    }
+    format!("{sign} {}", parts.join(", "))
 }
 
 fn partly_checked(found: &Findings) -> impl Iterator<Item = &CheckedGuarantee> {

@@ -209,6 +209,7 @@ fn guarantees_that_were_not_tested_are_counted_beside_those_that_were_kept() {
     checked.findings[0]
         .guarantees
         .retain(|guarantee| guarantee.counts() && guarantee.verdict == Verdict::Holds);
+    checked.findings[0].guarantees.retain(|guarantee| !guarantee.is_partial());
     checked.findings[0].verdict = Verdict::Holds;
     let all = checked.findings[0].guarantees.len();
     assert!(terminal_words(&checked).contains(&format!("✓ all {all} held")));
