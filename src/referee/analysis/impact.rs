@@ -94,8 +94,8 @@ impl Downtime {
     }
 }
 
-fn longest<'s>(periods: impl IntoIterator<Item = &'s Span>) -> Span {
-    periods.into_iter().copied().max_by_key(|span| span.len()).unwrap_or(Span::at(0))
+fn longest(periods: &[Span]) -> Span {
+    periods.iter().copied().max_by_key(|span| span.len()).unwrap_or(Span::at(0))
 }
 
 /// The latency of the requests that were served.
@@ -228,11 +228,14 @@ impl Place {
     }
 
     /// Adds up the times in which a client of the place had the trouble, even while its server was
-    /// stopped. The longest period is that of one client, and never a chain of several.
+    /// stopped. The longest period is one trouble of one client, and never a chain of several.
     fn client_downtime(&self, troubles: &SpansByNode) -> Downtime {
         let own = while_present(troubles, &self.members);
         let periods = union(own.values().flatten().copied());
-        let longest = longest(own.values().flatten());
+        let singly = self.members.iter().flat_map(|(node, present)| {
+            troubles[node].iter().flat_map(|trouble| intersection(&[*trouble], present))
+        });
+        let longest = longest(&Vec::from_iter(singly));
         Downtime {
             only_at: only_at(longest, &own, &self.members),
             ..Downtime::of(&periods, longest)

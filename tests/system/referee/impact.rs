@@ -378,3 +378,18 @@ fn only_a_harm_that_grows_with_the_partition_is_marked() {
         assert!(text.contains("a partition that cut off 2 servers. It lasted 6.0 s."), "{text}");
     }
 }
+
+#[test]
+fn the_times_of_two_crashed_services_do_not_add_up() {
+    let mut events = vec![
+        (100, 1, Listed { instances: ["a".to_owned(), "b".to_owned()].into() }),
+        (6_000, 1, Listed { instances: ["b".to_owned()].into() }),
+        (8_000, 1, Listed { instances: [].into() }),
+    ];
+    for (name, crashed) in [("a", 2_000), ("b", 5_000)] {
+        events.push((0, 1, InstanceStarted { instance: name.to_owned(), in_fault: false }));
+        events.push((crashed, 1, InstanceCrashed { instance: name.to_owned() }));
+    }
+    let longest = by_place(&applications("db", events), |it| Some(it.dead_listed?.longest_ms));
+    assert_eq!(longest, sides(0.0, 4_000.0));
+}
