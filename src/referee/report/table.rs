@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use comfy_table::presets::UTF8_FULL_CONDENSED;
-use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table};
+use comfy_table::{Attribute, Cell, Color, ColumnConstraint, ContentArrangement, Table};
 
 use super::counterexample::CitedRequest;
 use super::diagnosis::Problem;
@@ -16,9 +16,11 @@ use crate::guarantees::Verdict;
 /// Maximum length of a line of text, regardless of the terminal's width.
 const TEXT_MAX: u16 = 100;
 /// Minimum width of a column. Systems that do not fit go into another table.
-const COLUMN_MIN: u16 = 16;
+const COLUMN_MIN: u16 = 20;
 /// The width of the column with the titles.
 const TITLES_WIDTH: u16 = 47;
+/// The part of that width that the topics take.
+const TOPICS_WIDTH: u16 = 11;
 const NO_BREAK_SPACE: char = '\u{a0}';
 const INDENT: &str = "  ";
 
@@ -90,6 +92,11 @@ fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
         last_topic = topic;
         table
             .add_row([Cell::new(label)].into_iter().chain(cells[systems.clone()].iter().map(cell)));
+    }
+
+    // A mark below its figure is easier to read than a title on two lines.
+    if width >= TITLES_WIDTH - TOPICS_WIDTH + 2 * COLUMN_MIN {
+        table.set_constraints([ColumnConstraint::ContentWidth]);
     }
     if std::env::var_os("NO_COLOR").is_some() {
         // Without this, the table would leave out colours but not bold text.

@@ -128,6 +128,7 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
         for words in ["Shortest counterexample to ", summary, "etcd: skipped"] {
             assert!(flat.contains(words), "{words} is not in\n{text}");
         }
+        assert!(width < 80 || text.contains("Two clients got one free name"), "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= width.into()), "{text}");
     }
 }
