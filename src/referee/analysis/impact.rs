@@ -68,7 +68,8 @@ impl LockImpact {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Downtime {
     pub total_ms: f64,
-    /// The length of the longest uninterrupted period.
+    /// The length of the longest uninterrupted period. A client's period counts in full for the
+    /// side on which it spent most of that time.
     pub longest_ms: f64,
     /// The time of the run at which that period began.
     pub longest_from_ms: f64,
@@ -232,10 +233,20 @@ impl Place {
     fn client_downtime(&self, troubles: &SpansByNode) -> Downtime {
         let own = while_present(troubles, &self.members);
         let periods = union(own.values().flatten().copied());
-        let singly = self.members.iter().flat_map(|(node, present)| {
-            troubles[node].iter().flat_map(|trouble| intersection(&[*trouble], present))
-        });
-        let longest = longest(&Vec::from_iter(singly));
+
+        // The next fault can move a client to the other side, which does not end its trouble.
+        let mut candidates = Vec::new();
+        for (node, present) in &self.members {
+            for trouble in troubles[node].iter().copied() {
+                if covers_half(present, trouble) {
+                    candidates.push(trouble);
+                } else {
+                    candidates.extend(intersection(present, &[trouble]));
+                }
+            }
+        }
+
+        let longest = longest(&candidates);
         Downtime {
             only_at: only_at(longest, &own, &self.members),
             ..Downtime::of(&periods, longest)
@@ -294,10 +305,13 @@ fn while_present(troubles: &SpansByNode, present: &SpansByNode) -> SpansByNode {
 
 /// Returns the servers that had a trouble for most of a period, unless all present servers had it.
 fn only_at(period: Span, troubles: &SpansByNode, present: &SpansByNode) -> Vec<NodeId> {
-    let covers_half = |spans: &[Span]| total(&intersection(spans, &[period])) * 2 > period.len();
     let mut affected: Vec<NodeId> = troubles.keys().copied().collect();
-    affected.retain(|node| covers_half(&troubles[node]));
+    affected.retain(|node| covers_half(&troubles[node], period));
 
-    let all = present.values().filter(|spans| covers_half(spans)).count();
+    let all = present.values().filter(|spans| covers_half(spans, period)).count();
     if affected.len() == all { Vec::new() } else { affected }
+}
+
+fn covers_half(spans: &[Span], period: Span) -> bool {
+    total(&intersection(spans, &[period])) * 2 > period.len()
 }

@@ -393,3 +393,15 @@ fn the_times_of_two_crashed_services_do_not_add_up() {
     let longest = by_place(&applications("db", events), |it| Some(it.dead_listed?.longest_ms));
     assert_eq!(longest, sides(0.0, 4_000.0));
 }
+
+#[test]
+fn a_wait_does_not_end_when_its_client_changes_sides() {
+    let mut log = Log::default();
+    log.partition(2_000.0, 6_000.0);
+    log.fault("halves", 7_000.0, 9_000.0, between(&[1, 2, 3], &[4, 5]), Vec::new(), Installed);
+    for (at, home, event) in blocked_writers(&[(1, 2_000, 8_000)]) {
+        log.nemesis(at.into(), Operation::Noticed(Noticed { home, event }));
+    }
+    let longest = by_place(&log.run("db", CP), |it| Some(it.write_outage?.longest_ms));
+    assert_eq!(longest, sides(1_000.0, 6_000.0));
+}
