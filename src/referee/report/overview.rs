@@ -119,7 +119,8 @@ const FIGURES: [OverviewFigure; 8] = [
         topic: "Discovery",
         title: "A crashed service stayed listed",
         rule: "When a fault has begun, an instance beside each server crashes. An application’s \
-            local copy still had one for this long. Even a perfect registry needs almost one TTL.",
+            local copy still had one for this long. Even a perfect registry needs almost one TTL. \
+            In ap, it also waits for a sure server, and none is sure in the first 10 s of a run.",
         remedy: Remedy::Expiry,
         measure: |_, found| {
             let cell = worst_place(found, |place| &place.dead_listed)?;
