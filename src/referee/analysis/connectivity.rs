@@ -69,7 +69,7 @@ impl<'t> Connectivity<'t> {
     pub fn may_have_gained_majority(&self, node: NodeId) -> bool {
         let is_starting = |node: NodeId| self.starting.contains(&node);
         let may_reach = |from: NodeId, to: NodeId| {
-            // Either end can block a link, but a new process has to be told of the partition first.
+            // Either end can block a link, but a new process has to learn of the partition first.
             let may_leak = is_starting(from) && is_starting(to);
             (self.is_up(to) || is_starting(to)) && (self.is_linked(from, to) || may_leak)
         };

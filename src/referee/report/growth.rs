@@ -63,14 +63,14 @@ impl Remedy {
 pub(super) fn mark(
     run: &FinishedRun,
     found: &Findings,
-    harm: &Range<f64>,
+    period: &Range<f64>,
     remedy: Remedy,
 ) -> Option<Growth> {
     // Any request can be slow at a heal, but a name does not have two owners by chance.
     let established = match remedy {
-        Remedy::Nothing => harm.start..harm.end,
-        Remedy::Election => harm.start + LASTED_MIN_MS..harm.end + REQUEST_GAP_MS,
-        Remedy::Expiry => harm.start + LASTED_MIN_MS..harm.end,
+        Remedy::Nothing => period.start..period.end,
+        Remedy::Election => period.start + LASTED_MIN_MS..period.end + REQUEST_GAP_MS,
+        Remedy::Expiry => period.start + LASTED_MIN_MS..period.end,
     };
     let heal = |fault: &FaultFound| fault.from_ms + fault.length_ms;
     let healed = found.installed_faults().filter(|fault| fault.to_ms.is_some());
@@ -82,7 +82,7 @@ pub(super) fn mark(
     }
 
     let recovered = last_heal + ms(ns(run.bounds.convergence));
-    Some(if harm.end <= recovered { Growth::UntilHeal } else { Growth::PastHeal })
+    Some(if period.end <= recovered { Growth::UntilHeal } else { Growth::PastHeal })
 }
 
 /// Returns whether a system that allows a second holder may have avoided one only because every

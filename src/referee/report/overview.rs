@@ -102,7 +102,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "No candidate anywhere held a lock with a lease that it could rely on. In ap, a \
             holder may choose to work on without one.",
         remedy: Remedy::Expiry,
-        measure: |_, found| Some(harm(longest_period(&found.lock.as_ref()?.vacant))),
+        measure: |_, found| Some(period_cell(longest_period(&found.lock.as_ref()?.vacant))),
     },
     OverviewFigure {
         topic: "Discovery",
@@ -176,7 +176,7 @@ fn never() -> OverviewCell {
     }
 }
 
-fn harm(period: Range<f64>) -> OverviewCell {
+fn period_cell(period: Range<f64>) -> OverviewCell {
     if period.is_empty() {
         return never();
     }
@@ -195,7 +195,7 @@ fn split_brain(period: Range<f64>) -> OverviewCell {
     if period.is_empty() {
         return never();
     }
-    let cell = harm(period);
+    let cell = period_cell(period);
     OverviewCell { severity_ms: cell.severity_ms + CLEAR_DIFFERENCE_MS, ..cell }
 }
 
@@ -216,7 +216,7 @@ fn worst_place(
     found: &Findings,
     of: fn(&PlaceImpact) -> &Option<Downtime>,
 ) -> Option<OverviewCell> {
-    longest(found.impact.iter().flat_map(of).map(longest_period)).map(harm)
+    longest(found.impact.iter().flat_map(of).map(longest_period)).map(period_cell)
 }
 
 /// Measures all systems, and leaves out the figures that none of them has.

@@ -355,7 +355,7 @@ fn the_headline_says_by_how_much_a_slow_link_slowed_requests() {
 }
 
 #[test]
-fn only_a_harm_that_grows_with_the_partition_is_marked() {
+fn only_a_time_that_grows_with_the_partition_is_marked() {
     for (ttl_ms, lost, acquired, expected) in [
         (3_000, 8_100, 5_000, "second holder ┆ 3.1 s (until the heal) │"),
         (3_000, 4_000, 6_000, "vacant ┆ 2.0 s │"),
