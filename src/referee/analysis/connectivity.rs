@@ -8,6 +8,7 @@ use quorate_api::NodeId;
 use super::faults::{RecordedFault, Span};
 use super::spans;
 use super::timeline::Timeline;
+use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::audience;
 
 /// The state of a cluster under some faults.
@@ -125,10 +126,13 @@ pub fn steady_periods<'t>(timeline: &'t Timeline) -> Vec<(Span, Connectivity<'t>
             continue;
         };
 
+        // After a disk fault, a write may still come from the old process.
+        let has_exited = !matches!(fault.action, ActionName::FillDisk | ActionName::Corrupt);
+
         // The history records only when the last server of a restart was ready.
         for node in fault.nodes.iter().copied() {
             starting.push((node, restart));
-            if let Some(from) = first_write(timeline, node, restart) {
+            if has_exited && let Some(from) = first_write(timeline, node, restart) {
                 returned.push((node, Span { from, ..restart }));
             }
         }
