@@ -82,6 +82,8 @@ fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
         Cell::new(format!("{}{note}", run.header.system)).add_attribute(Attribute::Bold)
     });
     table.set_header([Cell::new("")].into_iter().chain(names));
+
+    let has_room = width >= TITLES_WIDTH - TOPICS_WIDTH + 2 * COLUMN_MIN;
     let mut last_topic = "";
     for OverviewRow { topic, title, cells, .. } in overview::rows(checked) {
         let label = if width < TITLES_WIDTH + 2 * COLUMN_MIN {
@@ -90,12 +92,12 @@ fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
             format!("{:10} {title}", if topic == last_topic { "" } else { topic })
         };
         last_topic = topic;
-        table
-            .add_row([Cell::new(label)].into_iter().chain(cells[systems.clone()].iter().map(cell)));
+        let figures = cells[systems.clone()].iter().map(|figure| cell(figure, has_room));
+        table.add_row([Cell::new(label)].into_iter().chain(figures));
     }
 
     // A mark below its figure is easier to read than a title on two lines.
-    if width >= TITLES_WIDTH - TOPICS_WIDTH + 2 * COLUMN_MIN {
+    if has_room {
         table.set_constraints([ColumnConstraint::ContentWidth]);
     }
     if std::env::var_os("NO_COLOR").is_some() {
@@ -105,7 +107,8 @@ fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
     table.to_string().replace(NO_BREAK_SPACE, " ")
 }
 
-fn cell(figure: &Option<OverviewCell>) -> Cell {
+/// Returns the cell of a figure. Its mark stays on one line if the column has room for that.
+fn cell(figure: &Option<OverviewCell>, has_room: bool) -> Cell {
     let Some(OverviewCell { text, rating, mark, .. }) = figure else {
         return Cell::new("not measured");
     };
@@ -114,7 +117,8 @@ fn cell(figure: &Option<OverviewCell>) -> Cell {
         text += &format!("{NO_BREAK_SPACE}▲");
     }
     if let Some(mark) = mark.map(<&str>::from) {
-        text += &format!(" ({})", mark.replace(' ', &NO_BREAK_SPACE.to_string()));
+        let space = if has_room { NO_BREAK_SPACE } else { ' ' };
+        text += &format!(" ({})", mark.replace(' ', &space.to_string()));
     }
 
     match rating {
