@@ -66,6 +66,11 @@ impl<'t> Connectivity<'t> {
         self.nodes.iter().any(|node| self.is_up(*node) && self.reaches_majority(*node))
     }
 
+    /// Returns whether this server is linked to a majority, even if only indirectly.
+    pub fn is_on_majority_side(&self, node: NodeId) -> bool {
+        self.side_of(node).into_iter().any(|peer| self.reaches_majority(peer))
+    }
+
     /// Returns whether starting servers may have given this server a majority, even indirectly.
     pub fn may_have_gained_majority(&self, node: NodeId) -> bool {
         let is_starting = |node: NodeId| self.starting.contains(&node);

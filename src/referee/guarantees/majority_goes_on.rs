@@ -7,7 +7,7 @@ use quorate_api::NodeId;
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::availability;
 use crate::analysis::connectivity::{self, Connectivity};
-use crate::analysis::faults::{Span, ms, ns};
+use crate::analysis::faults::{RecordedFault, Span, ms, ns};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::spans;
 use crate::analysis::timeline::Timeline;
@@ -66,7 +66,9 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 
     let election = format!("{:.1} s", ms(ns(timeline.run.bounds.election)) / 1e3);
     if faults == 0 {
-        result.untested_reason = Some(format!("no fault left a majority for more than {election}"));
+        result.untested_reason = Some(format!(
+            "no fault left a majority for more than {election} before the next change"
+        ));
     } else if faults_checked == 0 {
         result.doubt = Some(format!(
             "no write succeeded during a fault, and none failed after {election} without a stall"
@@ -79,9 +81,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 /// Returns how long a majority may go without acknowledging a write in a period, in nanoseconds.
 fn limit(timeline: &Timeline, period: Span, state: &Connectivity) -> u64 {
     let bounds = timeline.run.bounds;
-    let follows_fault = timeline.faults.felt().any(|fault| fault.begin.to == period.from);
-    // A starting server can join at any moment, and cause another election.
-    ns(if follows_fault && state.starting.is_empty() {
+    ns(if follows_new_fault(timeline, period, state) {
         bounds.election
     } else if timeline.run.capabilities.registers {
         // A simple Raft repairs its followers' logs slowly, and the run waits for that.
@@ -90,6 +90,21 @@ fn limit(timeline: &Timeline, period: Span, state: &Connectivity) -> u64 {
         // After a fault, servers also have to connect again.
         bounds.election.max(bounds.convergence)
     })
+}
+
+/// Returns whether the last change that the majority could notice was the beginning of a fault.
+fn follows_new_fault(timeline: &Timeline, period: Span, state: &Connectivity) -> bool {
+    let beginnings = timeline.faults.felt().map(|fault| fault.begin.to);
+    let Some(last_beginning) = beginnings.filter(|time| *time <= period.from).max() else {
+        return false;
+    };
+
+    // A server that returns can cause another election, unless a partition keeps it away.
+    let is_noticed = |fault: &&RecordedFault| {
+        !fault.stops() || fault.nodes.iter().any(|node| state.is_on_majority_side(*node))
+    };
+    let mut ends = timeline.faults.felt().filter(is_noticed).filter_map(|fault| fault.end);
+    !ends.any(|end| end.from <= period.from && end.to > last_beginning)
 }
 
 /// Returns the requests that each server of the majority completed within the span, in the order of

@@ -21,7 +21,9 @@ fn restart_behind_partition(killed: &[u64]) -> Log {
 fn the_majority_has_to_accept_writes_while_other_servers_start() {
     for (killed, frozen, expected) in [
         (&[1][..], 3_000..10_000, Violated),
-        (&[1], 3_000..6_000, Holds),
+        // A server that starts behind the partition gives the majority no extra time.
+        (&[1], 3_000..6_000, Violated),
+        (&[1], 3_000..5_000, Holds),
         // Servers 3 to 5 are back long before the restart is complete.
         (&[1, 2, 3, 4, 5], 3_000..10_000, Violated),
         (&[1, 2, 3, 4, 5], 0..3_000, Holds),
