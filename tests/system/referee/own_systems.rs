@@ -515,3 +515,47 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
         );
     }
 }
+
+#[test]
+fn nodes_without_a_server_are_not_counted_towards_a_majority() {
+    let Some(example) = Example::of("my-system") else { return };
+    let example = example.edit("my-system.toml", "promises = [", r#"promises = ["majority", "#);
+    example.assert_error("my-system.toml", "--faults none --seconds-per-system 8", &["--nodes 1"]);
+}
+
+/// A correct node that passes every request on to the referee's service.
+const PROXY_NODE: &str = r#"
+from node import Node
+
+class Proxy(Node):
+    requests = []
+
+    def tick(self):
+        pass
+
+    def handle(self, message):
+        body = dict(message["body"])
+        if body["type"] == "init":
+            super().handle(message)
+        elif message["src"] == "lin-kv":
+            self.reply(self.requests[body.pop("in_reply_to")], body.pop("type"), **body)
+        else:
+            self.send("lin-kv", body.pop("type"), **{**body, "msg_id": len(self.requests)})
+            self.requests.append(message)
+
+Proxy().run()
+"#;
+
+#[test]
+#[ignore = "long: a whole scenario"]
+fn the_service_does_not_count_a_paused_node_towards_a_majority() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let steps = r#"["2s cut 1", "3s pause 2", "6s resume 2", "7s heal"]"#;
+    fs::write(example.0.path().join("pause.toml"), format!("servers = 3\nsteps = {steps}"))
+        .unwrap();
+    fs::write(example.0.path().join("proxy.py"), PROXY_NODE).unwrap();
+
+    let args = ["compare", "--scenario", "pause.toml", "--systems", "maelstrom:python3 proxy.py"];
+    let done = Command::new(QUORATE).args(args).current_dir(&example.0).output().unwrap();
+    assert!(done.status.success(), "{done:?}");
+}

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use futures_util::future::{join_all, try_join_all};
 use quorate_api::NodeId;
@@ -123,6 +123,12 @@ impl ExternalSystem {
         let Self { file, environment, .. } = self;
         let ids: Vec<NodeId> = (1..=count as NodeId).collect();
         let servers = file.servers.map_or(count, |servers| servers.get());
+        // The checks count every node towards a majority, and would accuse a correct system.
+        ensure!(
+            servers >= count || !file.guarantees().majority,
+            "checking \"majority\" needs a server on each of the {count} nodes: use --nodes \
+             {servers} or a scenario of that size, or remove it from `promises`"
+        );
         let servers = ids
             .get(..servers)
             .with_context(|| format!("it has {servers} servers: use --nodes {servers}"))?;

@@ -285,9 +285,22 @@ impl LineRouter {
         lock(&self.traffic).printed.get(&node).map_or(Duration::ZERO, Instant::elapsed)
     }
 
+    /// Returns whether a node reaches a majority of running nodes.
+    fn has_majority(&self, node: NodeId) -> bool {
+        let mut peers = self.reached(node);
+
+        // A node may need the service for its `init`, before its peers have been started.
+        let is_first_start = lock(&self.early).is_some();
+        let is_restart = lock(&self.kills).down.contains(&node);
+        if !is_first_start && !is_restart {
+            peers.retain(|peer| self.nodes[peer].process().is_running());
+        }
+        (peers.len() + 1) * 2 > self.nodes.len()
+    }
+
     /// Handles a request to the `lin-kv` service. Like a real store, it serves only the majority.
     fn serve(&self, node: NodeId, message: &Envelope) {
-        if (self.reached(node).len() + 1) * 2 > self.nodes.len() {
+        if self.has_majority(node) {
             let request: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
             let mut response = apply(&mut lock(&self.table), &request);
             response["in_reply_to"] = request["msg_id"].clone();
