@@ -5,6 +5,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -206,6 +207,12 @@ impl ServerProcess {
     /// Returns the exit status if the server has exited by itself.
     pub fn exit_status(&self) -> io::Result<Option<ExitStatus>> {
         self.state().child.as_mut().map_or(Ok(None), Child::try_wait)
+    }
+
+    /// Returns whether the server has died of a SIGKILL that the referee did not send.
+    pub fn was_killed_from_outside(&self) -> bool {
+        let status = self.exit_status().ok().flatten();
+        status.is_some_and(|status| status.signal() == Some(Signal::KILL.as_raw()))
     }
 
     /// Returns an error with the last line of the log if the server has exited by itself.

@@ -91,6 +91,20 @@ fn an_interrupted_comparison_stops_and_removes_everything() {
     assert!(!out.exists());
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_server_that_is_killed_from_outside_ends_the_run_with_a_report() {
+    let dir = temporary();
+    let out = dir.path().join("run");
+    let mut child = started(&out, "halves", "calm");
+    let server = working_in(&out, child.id())[0];
+    kill_process(Pid::from_raw(server as i32).unwrap(), Signal::KILL).unwrap();
+
+    assert_eq!(child.wait().unwrap().code(), Some(3));
+    let report = std::fs::read_to_string(out.join("report.json")).unwrap();
+    assert!(report.contains("was killed by another program"), "{report}");
+}
+
 #[test]
 fn an_impossible_comparison_is_rejected_in_one_line_before_anything_starts() {
     let dir = temporary();

@@ -35,6 +35,7 @@ use self::node::Node;
 use super::environment::create_dir;
 use super::process::stop_all;
 use super::{TestEnvironment, disk, lock, network};
+use crate::run::facts::{Fact, FactKind};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
@@ -397,6 +398,26 @@ impl Running for Cluster {
         JoinSet::from_iter(self.nodes.keys().map(|home| beside(home).run_until(end)))
             .join_all()
             .await;
+    }
+
+    /// A server that exits by itself is to blame for that, and is judged by the guarantees.
+    async fn breakdown(&self) -> anyhow::Error {
+        loop {
+            if let Some(node) = self.nodes.values().find(|it| it.process.was_killed_from_outside())
+            {
+                return anyhow!(
+                    "server {} was killed by another program. Check whether the machine has run \
+                     out of memory",
+                    node.number
+                );
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    async fn facts(&self) -> Vec<Fact> {
+        let exits = self.nodes.values().filter_map(|node| node.process.check_alive().err());
+        exits.map(|error| Fact::of(FactKind::Warning, error.to_string())).collect()
     }
 
     async fn leader(&self) -> Option<NodeId> {
