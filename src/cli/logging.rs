@@ -21,7 +21,10 @@ use tracing_subscriber::{EnvFilter, fmt};
 pub const VARIABLE: &str = EnvFilter::DEFAULT_ENV;
 /// The log filter of commands. openraft logs an error when a node stops or is removed, so it is
 /// turned off and we report the reason ourselves.
-const WARNINGS: &str = "warn,openraft=off";
+pub const WARNINGS: &str = "warn,openraft=off";
+/// The log filter of the referee, whose applications are meant to lose their servers.
+#[cfg(feature = "referee")]
+pub const REFEREE: &str = "warn,quorate_client=off";
 /// The log filter of a node.
 const EVENTS: &str = "info,openraft=off";
 /// The log filter of local nodes, whose user sees their events on the live page. They are only for
@@ -44,12 +47,15 @@ const STATE_CHANGES: &str = "quorate_server::node::monitor";
 /// each step of a rotation.
 const RELOADS: &str = "quorate_server::node::security";
 
-/// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
-pub fn start(node: Option<LogFormat>) {
+/// Starts the logging of a command, with this filter unless `RUST_LOG` has one.
+pub fn start_for_command(default: &str) {
     let lines = fmt::layer().with_writer(|| &STDERR).with_ansi(false);
-    let Some(format) = node else {
-        return tracing_subscriber::registry().with(lines.with_filter(filter(WARNINGS))).init();
-    };
+    tracing_subscriber::registry().with(lines.with_filter(filter(default))).init();
+}
+
+/// Starts the logging of a server or an agent, which logs events unless `RUST_LOG` is set.
+pub fn start_for_node(format: LogFormat) {
+    let lines = fmt::layer().with_writer(|| &STDERR).with_ansi(false);
     let lines = match format {
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
         LogFormat::Text => lines.boxed(),

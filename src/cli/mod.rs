@@ -216,11 +216,13 @@ pub fn main() -> ExitCode {
     if let Command::Serve(_) = cli.command {
         quorate_server::purge_in_background();
     }
-    logging::start(match &cli.command {
-        Command::Serve(args) => Some(args.node.log_format),
-        Command::Agent(args) => Some(args.log_format),
-        _ => None,
-    });
+    match &cli.command {
+        Command::Serve(args) => logging::start_for_node(args.node.log_format),
+        Command::Agent(args) => logging::start_for_node(args.log_format),
+        #[cfg(feature = "referee")]
+        Command::Referee(_) => logging::start_for_command(logging::REFEREE),
+        _ => logging::start_for_command(logging::WARNINGS),
+    }
     let mut code = run_command(cli.command).unwrap_or_else(|e| {
         STDERR.last_line(&format!("quorate: {}", in_one_line(&e)));
         Exit::NotDone.into()

@@ -88,6 +88,8 @@ pub fn compare_in_child(out: &Path, args: &[&str]) -> (Option<i32>, Value, Strin
         String::from_utf8_lossy(&done.stdout),
         String::from_utf8_lossy(&done.stderr)
     );
+    assert!(!printed.contains("WARN quorate_client"), "{printed}");
+
     let report = std::fs::read_to_string(out.join("report.json"))
         .unwrap_or_else(|error| panic!("{error}: {printed}"));
     (done.status.code(), serde_json::from_str(&report).unwrap(), printed)
