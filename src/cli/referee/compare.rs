@@ -276,7 +276,7 @@ pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
     println!("The full report, with the timeline and every guarantee and figure:");
     println!("{}", std::path::absolute(page).as_deref().unwrap_or(page).display());
 
-    let is_unfinished = |run: &FinishedRun| run.facts_of(FactKind::Unfinished).next().is_some();
+    let is_unfinished = |run: &FinishedRun| run.early_end().is_some();
     match checked.verdict() {
         Some(Verdict::Violated) => Exit::No,
         _ if checked.set.unfinished_reason().is_some() => Exit::NotDone,

@@ -16,8 +16,7 @@ use crate::run::workload::clients::READ_TRIES;
 /// Returns each reason in one line.
 pub fn doubts(timeline: &Timeline) -> Vec<String> {
     let mut doubts = Vec::new();
-    if let Some(reason) = timeline.run.fact(FactKind::Unfinished) {
-        let summary = reason.lines().next().unwrap_or_default().trim_end_matches(':');
+    if let Some(summary) = timeline.run.early_end() {
         doubts.push(format!("the run could not be finished ({summary})"));
     }
     if timeline.run.events.last().is_none_or(|last| last.operation != Operation::End) {

@@ -25,7 +25,10 @@ pub(super) enum Growth {
     UntilHeal,
     /// The harm even outlasted the time that the servers get to converge.
     PastHeal,
+    /// The heal came before anything else could have ended the harm.
     Unknown,
+    /// The harm may have gone on, or begun, after the history stopped.
+    EndedEarly,
 }
 
 impl From<Growth> for &str {
@@ -34,6 +37,7 @@ impl From<Growth> for &str {
             Growth::UntilHeal => "until the heal",
             Growth::PastHeal => "past the heal",
             Growth::Unknown => "fault too short",
+            Growth::EndedEarly => "run ended early",
         }
     }
 }

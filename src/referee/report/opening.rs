@@ -53,7 +53,10 @@ impl Opening {
             let servers = servers
                 .map(|count| format!("ran on only {count} of them with clients on the others"));
             let caveats = servers.into_iter().chain(fewer_faults(found, most));
-            let words = join_clauses(&caveats.chain(behaviour(run, found)).collect::<Vec<_>>());
+            let mut words = join_clauses(&caveats.chain(behaviour(run, found)).collect::<Vec<_>>());
+            if run.early_end().is_some() {
+                words = format!("did not finish its run. Until then, it {words}");
+            }
             match alike.iter_mut().find(|(_, other)| *other == words) {
                 Some((names, _)) => names.push(&found.system),
                 None => alike.push((vec![&found.system], words)),
@@ -66,7 +69,7 @@ impl Opening {
                 inconclusive(checked),
                 cluster(header),
                 faults(header, most, &checked.findings),
-                fault_lengths(most, &checked.findings).unwrap_or_default()
+                fault_lengths(most, checked).unwrap_or_default()
             ),
             systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
         }
@@ -111,10 +114,13 @@ fn servers(nodes: usize) -> String {
 }
 
 /// Returns a sentence that says how long the faults lasted, because many harms last just as long.
-fn fault_lengths(most: &Findings, all: &[Findings]) -> Option<String> {
-    let lengths = || all.iter().flat_map(Findings::installed_faults).map(|fault| fault.length_ms);
-    let shortest = lengths().reduce(f64::min)?;
-    let longest = lengths().reduce(f64::max)?;
+fn fault_lengths(most: &Findings, checked: &CheckedRuns) -> Option<String> {
+    let runs = checked.set.runs.iter().zip(&checked.findings);
+    let finished = runs.filter(|(run, _)| run.early_end().is_none());
+    let faults = finished.flat_map(|(_, found)| found.installed_faults());
+    let lengths = Vec::from_iter(faults.map(|fault| fault.length_ms));
+    let shortest = lengths.iter().copied().reduce(f64::min)?;
+    let longest = longest(lengths.into_iter())?;
 
     let is_single = merged_faults(most).len() == 1;
     if longest - shortest < TOGETHER_MS {

@@ -225,17 +225,21 @@ pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
     for OverviewFigure { topic, title, rule, remedy, measure } in FIGURES {
         let cell = |(run, found)| {
             let mut cell = measure(run, found)?;
-            if cell.rating != Rating::Spared {
+            if run.early_end().is_some() {
+                cell.mark = Some(Growth::EndedEarly);
+            } else if cell.rating != Rating::Spared {
                 cell.mark = growth::mark(run, found, &cell.period, remedy);
             }
             Some(cell)
         };
         let mut cells = Vec::from_iter(checked.set.runs.iter().zip(&checked.findings).map(cell));
-
-        let Some(best_ms) = cells.iter().flatten().map(|cell| cell.severity_ms).reduce(f64::min)
-        else {
+        if cells.iter().all(Option::is_none) {
             continue;
-        };
+        }
+
+        // A system that crashed before the harm could happen must not set the standard.
+        let complete = cells.iter().flatten().filter(|cell| cell.mark != Some(Growth::EndedEarly));
+        let best_ms = complete.map(|cell| cell.severity_ms).fold(f64::INFINITY, f64::min);
         for cell in cells.iter_mut().flatten() {
             if cell.severity_ms >= best_ms + CLEAR_DIFFERENCE_MS {
                 cell.rating = Rating::Worse;
@@ -249,16 +253,7 @@ pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
 /// Explains the marks, says whose figures the table has, and names the first leaders, on which the
 /// figures depend.
 pub(super) fn caption(checked: &CheckedRuns) -> String {
-    let cells = rows(checked).into_iter().flat_map(|row| row.cells).flatten();
-    let marks = Vec::from_iter(cells.filter_map(|cell| cell.mark));
-    let mut caption = String::new();
-    if marks.iter().any(|mark| *mark != Growth::Unknown) {
-        caption += "A harm that lasts until the heal grows with the fault. ";
-    }
-    if marks.contains(&Growth::Unknown) {
-        caption +=
-            "Where the fault was too short, only a longer one can show whether the harm grows. ";
-    }
+    let mut caption = explain_marks(checked);
 
     let ttl = checked.findings.iter().find_map(|found| found.ttl_ms);
     let ttl = ttl.map(|ms| format!(", with a TTL of {}", duration(ms as f64))).unwrap_or_default();
@@ -289,4 +284,33 @@ pub(super) fn caption(checked: &CheckedRuns) -> String {
         caption += " ▲ marks a clearly worse result.";
     }
     caption
+}
+
+/// Returns a sentence for each kind of mark in the table, each followed by a space.
+fn explain_marks(checked: &CheckedRuns) -> String {
+    let mut text = String::new();
+    for run in &checked.set.runs {
+        if let Some(reason) = run.early_end() {
+            text += &format!("The run of {} ended early ({reason}). ", run.header.system);
+        }
+    }
+
+    let cells = rows(checked).into_iter().flat_map(|row| row.cells).flatten();
+    let marks = Vec::from_iter(cells.filter_map(|cell| cell.mark));
+    if marks.contains(&Growth::UntilHeal) || marks.contains(&Growth::PastHeal) {
+        text += "A harm that lasts until the heal grows with the fault. ";
+    }
+    if !marks.contains(&Growth::Unknown) {
+        return text;
+    }
+
+    // A short partition makes `ap` look better for locks, and our own modes are known well enough.
+    let mut runs = checked.set.runs.iter().zip(&checked.findings);
+    let is_too_short = runs.any(|(run, found)| growth::may_hide_second_holder(run, found));
+    if is_too_short && checked.set.has_both_modes() {
+        text + "In a longer partition, ap’s second holder and a crashed service stay until the \
+                heal, but cp’s vacancy does not grow if a majority is left. "
+    } else {
+        text + "Where the fault was too short, only a longer one can show whether the harm grows. "
+    }
 }

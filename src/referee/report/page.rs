@@ -168,7 +168,7 @@ fn page_data(checked: &CheckedRuns) -> Page<'_> {
         opening: Opening::of(checked),
         overview: overview::rows(checked),
         caption: overview::caption(checked),
-        advice: prose::advice(&set.runs),
+        advice: prose::advice(set),
         caveat: set.caveat(),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,

@@ -9,7 +9,7 @@ use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome}
 use crate::analysis::words::{enumerate, plural, servers};
 use crate::guarantees::{CheckedGuarantee, Verdict};
 use crate::run::facts::FactKind;
-use crate::run::finished::FinishedRun;
+use crate::run::finished::{FinishedRun, RunSet};
 use crate::run::system::Guarantees;
 
 /// Returns the claimed and tested guarantees that have this verdict.
@@ -92,9 +92,8 @@ pub(super) fn claims(run: &FinishedRun) -> &'static str {
 }
 
 /// Returns the advice of the documentation, if the report compares the two modes.
-pub(super) fn advice(runs: &[FinishedRun]) -> Option<&'static str> {
-    let has_run = |system: &str| runs.iter().any(|run| run.header.system == system);
-    (has_run("cp") && has_run("ap")).then_some(
+pub(super) fn advice(set: &RunSet) -> Option<&'static str> {
+    set.has_both_modes().then_some(
         "Use cp, unless services must start without a majority, or joins must not leave their \
          region.",
     )
@@ -139,8 +138,10 @@ pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
     });
     let stalls = longest_stall(found).map(|longest| {
         let times = plural(found.stalls_ms.len(), "time");
+        let has_adapter = run.fact(FactKind::AdapterTime).is_some();
+        let subject = if has_adapter { "The machine or an adapter" } else { "The machine" };
         format!(
-            "The machine stalled {times}, for up to {}. The figures include these stalls.",
+            "{subject} stalled {times}, for up to {}. The figures include these stalls.",
             duration(longest)
         )
     });

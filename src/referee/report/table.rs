@@ -40,7 +40,7 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
         lines.push(table(checked, columns, width));
     }
     lines.extend([wrap(&overview::caption(checked), text_width), String::new()]);
-    if let Some(advice) = prose::advice(&checked.set.runs) {
+    if let Some(advice) = prose::advice(&checked.set) {
         lines.extend([wrap(advice, text_width), String::new()]);
     }
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {

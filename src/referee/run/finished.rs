@@ -39,6 +39,12 @@ impl RunSet {
         ended_early.chain(not_started.map(|skipped| skipped.reason.as_str())).next()
     }
 
+    /// Returns whether the runs compare Quorate's two modes.
+    pub(crate) fn has_both_modes(&self) -> bool {
+        let has_run = |system: &str| self.runs.iter().any(|run| run.header.system == system);
+        has_run("cp") && has_run("ap")
+    }
+
     /// Returns a warning about the figures, if a debug build made these runs.
     pub(crate) fn caveat(&self) -> Option<&str> {
         let fact = self.facts.iter().find(|fact| fact.kind == Some(FactKind::DebugBuild))?;
@@ -74,6 +80,12 @@ pub struct FinishedRun {
 }
 
 impl FinishedRun {
+    /// Returns in one line why the run ended early, if it did.
+    pub fn early_end(&self) -> Option<&str> {
+        let reason = self.fact(FactKind::Unfinished)?;
+        Some(reason.lines().next().unwrap_or_default().trim_end_matches(':'))
+    }
+
     /// Returns the values of the facts of one kind.
     pub fn facts_of(&self, kind: FactKind) -> impl Iterator<Item = &str> {
         let kind = Some(kind);

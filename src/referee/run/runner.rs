@@ -25,7 +25,7 @@ use super::workload::context::{ClientProcess, RunContext, Settings};
 use super::workload::generator::Generator;
 use super::workload::{holders, observer, watchers};
 
-const TOO_LONG: &str = "the history exceeds its size limit; lower --seconds-per-system or --rate";
+const TOO_LONG: &str = "the history exceeds its size limit; lower --rate, or shorten the run";
 const TASK_FAILED: &str = "a task of the referee failed";
 
 /// Record of a run, before it is analysed.
@@ -321,7 +321,7 @@ async fn run_phases(
     if capabilities.registers && outage > plan.length() / 2 {
         context.doubts().insert(format!(
             "no request succeeded for {} s, which is most of the run. If followers are slow to \
-             catch up, lower --rate or raise --seconds-per-system",
+             catch up, lower --rate or make the run longer",
             outage.as_secs()
         ));
     }

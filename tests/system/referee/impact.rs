@@ -10,8 +10,8 @@ use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    CheckedRuns, Downtime, EventKind, FinishedRun, GuaranteeId, Noticed, Operation, PlaceImpact,
-    Region, Regions, RequestKind, RunSet, Side, analyse, check_runs,
+    CheckedRuns, Downtime, EventKind, Fact, FactKind, FinishedRun, GuaranteeId, Noticed, Operation,
+    PlaceImpact, Region, Regions, RequestKind, RunSet, Side, analyse, check_runs,
 };
 
 use crate::history_builder::{AP, CP, Log, between, join, register, whereis};
@@ -404,4 +404,27 @@ fn a_wait_does_not_end_when_its_client_changes_sides() {
     }
     let longest = by_place(&log.run("db", CP), |it| Some(it.write_outage?.longest_ms));
     assert_eq!(longest, sides(1_000.0, 6_000.0));
+}
+
+#[test]
+fn a_run_that_ended_early_does_not_win_the_table() {
+    let finished = applications("db", blocked_writers(&[(1, 2_000, 8_000)]));
+    let mut crashed = applications("crashed", Vec::new());
+    crashed.facts.push(Fact::of(FactKind::Unfinished, "n1 exited:\nits log"));
+
+    let set = RunSet { runs: vec![finished, crashed], skipped: Vec::new(), ..comparison() };
+    let text = terminal_words(&check_runs(set));
+    assert!(text.contains("crashed did not finish its run. Until then, it kept"), "{text}");
+    assert!(text.contains("6.0 s (until the heal) ┆ never (run ended early)"), "{text}");
+    assert!(text.contains("The run of crashed ended early (n1 exited)."), "{text}");
+}
+
+#[test]
+fn a_partition_that_is_too_short_for_the_locks_says_what_a_longer_one_does() {
+    for (ttl_ms, is_too_short) in [(5_000, true), (3_000, false)] {
+        let run = |system| applications(system, vec![(0, 2, Started { ttl_ms })]);
+        let runs = vec![run("cp"), FinishedRun { guarantees: AP, ..run("ap") }];
+        let text = terminal_words(&check_runs(RunSet { runs, ..comparison() }));
+        assert_eq!(text.contains("In a longer partition"), is_too_short, "{text}");
+    }
 }
