@@ -99,15 +99,14 @@ pub(super) fn advice(set: &RunSet) -> Option<&'static str> {
     )
 }
 
-/// Says whether the claims held, and whether all reads and writes of the run were linearizable.
-pub(super) fn outcome_of_claims(found: &Findings) -> String {
+/// Says whether all reads and writes of the run were linearizable.
+pub(super) fn linearizability(found: &Findings) -> Option<&'static str> {
     let tested = found.guarantees.iter().filter(|it| it.id.is_linearizability() && it.tested);
-    let linearizability = match tested.map(|guarantee| guarantee.verdict).max() {
-        Some(Verdict::Holds) => " The run was linearizable.",
-        Some(Verdict::Violated) => " The run was not linearizable.",
-        Some(Verdict::Unknown) | None => "",
-    };
-    format!("These claims: {}.{linearizability}", guarantee_counts(found))
+    match tested.map(|guarantee| guarantee.verdict).max() {
+        Some(Verdict::Holds) => Some("The run was linearizable."),
+        Some(Verdict::Violated) => Some("The run was not linearizable."),
+        Some(Verdict::Unknown) | None => None,
+    }
 }
 
 /// Describes the verdict in a few words.

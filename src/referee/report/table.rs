@@ -45,7 +45,9 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
     }
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         lines.push(wrap(&format!("{} {}", found.system, prose::claims(run)), text_width));
-        lines.push(wrap_after(INDENT, &prose::outcome_of_claims(found), text_width));
+        let counts = format!("These claims: {}.", prose::guarantee_counts(found));
+        lines.push(wrap_after(INDENT, &counts, text_width));
+        lines.extend(prose::linearizability(found).map(|it| wrap_after(INDENT, it, text_width)));
     }
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         if found.verdict == Verdict::Unknown {
