@@ -73,16 +73,28 @@ impl<'t> Connectivity<'t> {
 
     /// Returns whether starting servers may have given this server a majority, even indirectly.
     pub fn may_have_gained_majority(&self, node: NodeId) -> bool {
-        let is_starting = |node: NodeId| self.starting.contains(&node);
-        let may_reach = |from: NodeId, to: NodeId| {
-            // Either end can block a link, but a new process has to learn of the partition first.
-            let may_leak = is_starting(from) && is_starting(to);
-            (self.is_up(to) || is_starting(to)) && (self.is_linked(from, to) || may_leak)
+        let may_run = |peer: NodeId| self.is_up(peer) || self.starting.contains(&peer);
+        !self.starting.is_empty() && self.may_reach_majority(node, may_run)
+    }
+
+    /// Returns whether partitions keep this server from a majority, even if all servers run.
+    pub fn is_cut_off(&self, node: NodeId) -> bool {
+        !self.may_reach_majority(node, |_| true)
+    }
+
+    fn may_reach_majority(&self, node: NodeId, may_run: impl Fn(NodeId) -> bool) -> bool {
+        // A replacement has a new id, which a partition does not block until it has joined.
+        let is_replaced = |node: NodeId| {
+            self.faults.iter().any(|fault| fault.removes() && fault.nodes.contains(&node))
         };
+        let may_reach = |from: NodeId, to: NodeId| {
+            may_run(to) && (self.is_linked(from, to) || is_replaced(from) || is_replaced(to))
+        };
+
         let reached = audience(node, |from| {
             self.nodes.iter().copied().filter(|to| may_reach(from, *to)).collect()
         });
-        !self.starting.is_empty() && reached.len() * 2 > self.nodes.len()
+        reached.len() * 2 > self.nodes.len()
     }
 
     /// Returns the servers that are linked to this one, even if only indirectly.

@@ -12,7 +12,8 @@ pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::MinorityRefuses,
     title: "The minority acknowledges no write",
     rule: "A server that cannot reach a majority returns no result for a write, from the moment \
-        when the partition takes effect until it begins to heal.",
+        when the partition takes effect until it begins to heal. That includes a server that is \
+        still starting.",
     case: ("write to a minority", "writes to a minority"),
     applies: |run| run.guarantees.majority || run.guarantees.quorum_writes,
     guaranteed: |guarantees| guarantees.majority || guarantees.quorum_writes,
@@ -30,7 +31,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     for (call, op) in timeline.ops.iter().enumerate() {
         // Without consensus, a node may respond "taken" from its local state.
         let needs_majority = if timeline.one_order() { op.writes() } else { op.changes() };
-        if op.side != Some(Side::Minority) || !needs_majority {
+        if !needs_majority || !is_in_minority(&periods, op) {
             continue;
         }
         let Some(until) = isolated_until(timeline, &periods, op) else {
@@ -60,6 +61,20 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             Some("no partition left a server without a majority for a second".to_owned());
     }
     result
+}
+
+/// Returns whether a request was sent to a server on the minority side.
+fn is_in_minority(steady_periods: &[(Span, Connectivity)], op: &ClientOp) -> bool {
+    let (Some(Side::Stopped), Some(node)) = (op.side, op.node) else {
+        return op.side == Some(Side::Minority);
+    };
+
+    // A server is recorded as stopped until it is ready, which can take until the heal.
+    steady_periods.iter().any(|(span, state)| {
+        (span.from..span.to).contains(&op.invoked)
+            && state.starting.contains(&node)
+            && state.is_cut_off(node)
+    })
 }
 
 /// Returns until when the server of a request certainly had no majority, or `None` if it may have

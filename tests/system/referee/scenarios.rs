@@ -163,6 +163,28 @@ fn both_modes_pass_an_even_split_and_a_restart_without_a_majority() {
 }
 
 #[test]
+#[ignore = "long: five comparisons"]
+fn a_partition_outlasts_a_restart_of_all_servers() {
+    let dir = temporary();
+    let file = dir.path().join("restart.toml");
+    let text = "servers = 5\nsteps = ['2s cut 1,2', '3s kill all', '4s restart all', '12s heal']";
+    std::fs::write(&file, text).unwrap();
+
+    // Whether a link leaks depends on the order in which the servers come up.
+    for _ in 0..5 {
+        let out = temporary();
+        let args = ["--scenario", file.to_str().unwrap(), "--systems", "cp"];
+        let (code, report, printed) = compare_in_child(out.path(), &args);
+        assert_eq!(code, Some(0), "{printed}");
+
+        // Nearly all writes to the minority arrive while its servers are starting.
+        let guarantees = report["systems"][0]["promises"].as_array().unwrap();
+        let minority = guarantees.iter().find(|it| it["id"] == "minority-refuses").unwrap();
+        assert!(minority["cases"].as_u64() > Some(100), "{minority}");
+    }
+}
+
+#[test]
 #[ignore = "long: six comparisons"]
 fn both_modes_pass_a_slow_link_together_with_another_fault() {
     let links = [[1, 3], [3, 1], [2, 3], [3, 2]];

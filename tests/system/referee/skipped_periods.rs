@@ -52,11 +52,16 @@ fn the_minority_has_to_reject_writes_unless_starting_servers_may_give_it_a_major
         (&[1][..], 2, Violated),
         (&[3], 2, Violated),
         (&[3], 4, Unknown),
-        // Neither end of the link between servers 1 and 3 may know of the partition yet.
-        (&[1, 3], 2, Unknown),
+        (&[1, 3], 2, Violated),
+        // The writer itself is still starting.
+        (&[1], 1, Violated),
+        (&[1, 2, 3, 4, 5], 1, Violated),
+        (&[1, 2, 3, 4, 5], 3, Unknown),
     ] {
         let mut log = restart_behind_partition(killed);
-        log.ok(1, writer, Minority, 5_000.0, 5_010.0, register("x", "a", "1"));
+        let side = if killed.contains(&writer) { Stopped } else { Minority };
+        log.ok(1, writer, side, 5_000.0, 5_010.0, register("x", "a", "1"));
+        log.ok(1, writer, side, 6_000.0, 6_010.0, register("y", "a", "2"));
 
         let found = analyse(&log.run("db", CP));
         let verdict = found.guarantee(MinorityRefuses).unwrap().verdict;

@@ -280,6 +280,26 @@ impl Cluster {
         tasks.join_all().await
     }
 
+    /// Starts a killed node, and waits until it has applied the current faults or has exited.
+    async fn start_with_faults(&self, node: &Node) -> anyhow::Result<()> {
+        let mut links = self.links.lock().await;
+        node.start(&self.environment)?;
+
+        while self.set_faults(node, &self.link_faults(&links)).await.is_err() {
+            // Until this node knows of a partition, only its peers block its links. A second new
+            // process would not, so the lock keeps the other nodes from starting meanwhile.
+            if !links.partition.is_empty() {
+                sleep(POLL_PERIOD).await;
+                continue;
+            }
+
+            drop(links);
+            sleep(POLL_PERIOD).await;
+            links = self.links.lock().await;
+        }
+        Ok(())
+    }
+
     /// Replaces all faults of a node with its share of `links`, and its current disk fault.
     async fn set_faults(
         &self,
@@ -471,15 +491,9 @@ impl Running for Cluster {
 
     async fn restart(&self, id: NodeId, _limit: Duration) -> anyhow::Result<()> {
         let node = self.node(id)?;
-        node.start(&self.environment)?;
-        let mut knows_links = false;
+        self.start_with_faults(node).await?;
+
         loop {
-            // Otherwise the node would recover as if it were next to its peers.
-            if !knows_links {
-                let links = self.links.lock().await;
-                let faults = self.link_faults(&links);
-                knows_links = self.set_faults(node, &faults).await.is_ok();
-            }
             // Peers may permanently reject a node that has lost writes. The analysis decides
             // whether that is a violation.
             if self.is_ready(node).await || is_rejected(node).await {
