@@ -27,6 +27,9 @@ pub(super) enum Growth {
     PastHeal,
     /// The heal came before anything else could have ended the harm.
     Unknown,
+    /// The same, but Quorate's rules say what a longer partition would do.
+    WouldGrow,
+    WouldNotGrow,
     /// The harm may have gone on, or begun, after the history stopped.
     EndedEarly,
 }
@@ -37,6 +40,8 @@ impl From<Growth> for &str {
             Growth::UntilHeal => "until the heal",
             Growth::PastHeal => "past the heal",
             Growth::Unknown => "fault too short",
+            Growth::WouldGrow => "would grow",
+            Growth::WouldNotGrow => "would not grow",
             Growth::EndedEarly => "run ended early",
         }
     }
@@ -47,8 +52,10 @@ impl From<Growth> for &str {
 pub(super) enum Remedy {
     Nothing,
     Election,
-    /// A lease expires. A new leader begins its TTL again.
+    /// A lease expires, and every client has to learn of that. A new leader begins its TTL again.
     Expiry,
+    /// A lease expires, and any one candidate gets its lock.
+    Takeover,
 }
 
 impl Remedy {
@@ -58,7 +65,30 @@ impl Remedy {
         match self {
             Self::Nothing => 0.0,
             Self::Election => election,
-            Self::Expiry => election + found.ttl_ms.unwrap_or(0) as f64,
+            Self::Expiry | Self::Takeover => election + found.ttl_ms.unwrap_or(0) as f64,
+        }
+    }
+
+    /// Returns what a longer fault would do to a harm. Only Quorate has the applications whose
+    /// leases expire, so this predicts nothing about another system.
+    fn predict(self, run: &FinishedRun, found: &Findings, fault: &FaultFound) -> Growth {
+        let Some(largest_side) = fault.sides.last() else {
+            return Growth::Unknown;
+        };
+
+        // Another fault at the same time may have taken the larger side's majority.
+        let is_alone = found.installed_faults().all(|other| {
+            other.id == fault.id
+                || other.to_ms.is_some_and(|to_ms| to_ms < fault.from_ms)
+                || other.from_ms > fault.from_ms + fault.length_ms
+        });
+        let has_majority = is_alone && largest_side.len() * 2 > run.header.nodes.len();
+
+        match self {
+            // The clients of the minority cannot learn of an expiry.
+            Self::Expiry => Growth::WouldGrow,
+            Self::Takeover if run.guarantees.one_order && has_majority => Growth::WouldNotGrow,
+            Self::Takeover | Self::Election | Self::Nothing => Growth::Unknown,
         }
     }
 }
@@ -74,7 +104,7 @@ pub(super) fn mark(
     let established = match remedy {
         Remedy::Nothing => period.start..period.end,
         Remedy::Election => period.start + LASTED_MIN_MS..period.end + REQUEST_GAP_MS,
-        Remedy::Expiry => period.start + LASTED_MIN_MS..period.end,
+        Remedy::Expiry | Remedy::Takeover => period.start + LASTED_MIN_MS..period.end,
     };
     let heal = |fault: &FaultFound| fault.from_ms + fault.length_ms;
     let healed = found.installed_faults().filter(|fault| fault.to_ms.is_some());
@@ -82,7 +112,7 @@ pub(super) fn mark(
     let last_heal = outlasted.iter().map(|fault| heal(fault)).reduce(f64::max)?;
 
     if outlasted.iter().all(|fault| fault.length_ms <= remedy.due_ms(run, found)) {
-        return Some(Growth::Unknown);
+        return outlasted.last().map(|fault| remedy.predict(run, found, fault));
     }
 
     let recovered = last_heal + ms(ns(run.bounds.convergence));

@@ -129,7 +129,7 @@ fn fault_lengths(most: &Findings, checked: &CheckedRuns) -> Option<String> {
     }
 
     let subject = if is_single { "It" } else { "They" };
-    Some(format!(" {subject} lasted {} to {}.", duration(shortest), duration(longest)))
+    Some(format!(" {subject} lasted between {} and {}.", duration(shortest), duration(longest)))
 }
 
 /// Returns the installed faults. Servers that were stopped together are one fault, even if they

@@ -78,7 +78,8 @@ const FIGURES: [OverviewFigure; 8] = [
             if period.is_empty() && growth::may_hide_second_holder(run, found) {
                 return Some(OverviewCell {
                     text: "not yet".to_owned(),
-                    mark: Some(Growth::Unknown),
+                    rating: Rating::Affected,
+                    mark: Some(Growth::WouldGrow),
                     ..never()
                 });
             }
@@ -101,7 +102,7 @@ const FIGURES: [OverviewFigure; 8] = [
         title: "A lock was vacant",
         rule: "No candidate anywhere held a lock with a lease that it could rely on. In ap, a \
             holder may choose to work on without one.",
-        remedy: Remedy::Expiry,
+        remedy: Remedy::Takeover,
         measure: |_, found| Some(period_cell(longest_period(&found.lock.as_ref()?.vacant))),
     },
     OverviewFigure {
@@ -227,7 +228,7 @@ pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
             let mut cell = measure(run, found)?;
             if run.early_end().is_some() {
                 cell.mark = Some(Growth::EndedEarly);
-            } else if cell.rating != Rating::Spared {
+            } else if cell.mark.is_none() && cell.rating != Rating::Spared {
                 cell.mark = growth::mark(run, found, &cell.period, remedy);
             }
             Some(cell)
@@ -300,17 +301,12 @@ fn explain_marks(checked: &CheckedRuns) -> String {
     if marks.contains(&Growth::UntilHeal) || marks.contains(&Growth::PastHeal) {
         text += "A harm that lasts until the heal grows with the fault. ";
     }
-    if !marks.contains(&Growth::Unknown) {
-        return text;
+    if marks.contains(&Growth::WouldGrow) || marks.contains(&Growth::WouldNotGrow) {
+        text += "“Would” is a prediction for a longer partition, and was not measured. ";
     }
-
-    // A short partition makes `ap` look better for locks, and our own modes are known well enough.
-    let mut runs = checked.set.runs.iter().zip(&checked.findings);
-    let is_too_short = runs.any(|(run, found)| growth::may_hide_second_holder(run, found));
-    if is_too_short && checked.set.has_both_modes() {
-        text + "In a longer partition, ap’s second holder and a crashed service stay until the \
-                heal, but cp’s vacancy does not grow if a majority is left. "
-    } else {
-        text + "Where the fault was too short, only a longer one can show whether the harm grows. "
+    if marks.contains(&Growth::Unknown) {
+        text +=
+            "Where the fault was too short, only a longer one can show whether the harm grows. ";
     }
+    text
 }

@@ -363,7 +363,7 @@ fn only_a_time_that_grows_with_the_partition_is_marked() {
         // The lease would have expired at about this time in a longer partition too.
         (5_000, 6_000, 8_100, "vacant ┆ 2.1 s (fault too short) │"),
         (5_000, 9_000, 7_900, "second holder ┆ 1.1 s (until the heal) │"),
-        (5_000, 11_000, 11_000, "second holder ┆ not yet (fault too short) │"),
+        (5_000, 11_000, 11_000, "second holder ┆ not yet (would grow) │"),
         (3_000, 11_000, 11_000, "second holder ┆ never │"),
     ] {
         let events = vec![
@@ -421,10 +421,19 @@ fn a_run_that_ended_early_does_not_win_the_table() {
 
 #[test]
 fn a_partition_that_is_too_short_for_the_locks_says_what_a_longer_one_does() {
-    for (ttl_ms, is_too_short) in [(5_000, true), (3_000, false)] {
-        let run = |system| applications(system, vec![(0, 2, Started { ttl_ms })]);
-        let runs = vec![run("cp"), FinishedRun { guarantees: AP, ..run("ap") }];
-        let text = terminal_words(&check_runs(RunSet { runs, ..comparison() }));
-        assert_eq!(text.contains("In a longer partition"), is_too_short, "{text}");
+    let events = vec![
+        (0, 2, Started { ttl_ms: 5_000 }),
+        (0, 1, InstanceStarted { instance: "a".to_owned(), in_fault: false }),
+        (100, 1, Listed { instances: ["a".to_owned()].into() }),
+        (100, 2, LockAcquired { lock: 2 }),
+        (2_000, 1, InstanceCrashed { instance: "a".to_owned() }),
+        (6_000, 2, LockLost { lock: 2 }),
+        (8_100, 3, LockAcquired { lock: 2 }),
+        (8_500, 1, Listed { instances: [].into() }),
+    ];
+    let text = terminal_words(&checked(applications("cp", events)));
+    for words in ["vacant ┆ 2.1 s (would not grow)", "listed ┆ 6.5 s (would grow)", "a prediction"]
+    {
+        assert!(text.contains(words), "{words} is not in {text}");
     }
 }

@@ -8,6 +8,8 @@ import { OUTCOME_LABELS, faultEnd, feltFaults, isTeachingModel, report, serverNa
 
 /** Requests that fail because of a fault may have been sent this long before it. */
 const EARLY_MS = 200;
+/** A shorter start is drawn as a part of the fault that stopped the server. */
+const LONG_START_MS = 2000;
 const CALL_SIGNS = { refused: "×", unknown: "◇", no_answer: "○" };
 /** The name whose owners are shown, the time range, and whether details are shown. */
 export const selection = { name: null, from: 0, to: report.end, detailed: false };
@@ -203,7 +205,7 @@ function serverRows(system, nameRows, cut, range) {
       system.leaders.some(([leader, since]) => !isSmall(leader) && from < since && since < to + 1000);
     const stopped = feltFaults(system)
       .filter((fault) => fault.stops && fault.nodes.includes(id))
-      .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "silent", text: `stopped: ${fault.kind}` }));
+      .flatMap(stoppedBars);
     const { silences, blocked } = outagesOf(system, at);
     const owned = ownerBars(server, nameRows?.nodes[at] ?? [], nameRows, silences, stopped, range);
     const silent = silences.map((silence) => {
@@ -224,6 +226,17 @@ function serverRows(system, nameRows, cut, range) {
     const marks = range.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
     return { name: server, side: placeOf(system, id, cut), bars, marks };
   });
+}
+
+/** Behind a partition, a server can run for a long time before all restarted servers are ready. */
+function stoppedBars(fault) {
+  const stopped = { from: fault.from_ms, to: faultEnd(fault), kind: "silent", text: `stopped: ${fault.kind}` };
+  const restarted = fault.from_ms + fault.length_ms;
+  if (stopped.to - restarted < LONG_START_MS) return [stopped];
+  return [
+    { ...stopped, to: restarted },
+    { ...stopped, from: restarted, text: "restarted, not observed yet" },
+  ];
 }
 
 function callMark([at, , outcome, isRead]) {
