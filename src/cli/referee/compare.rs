@@ -264,7 +264,8 @@ pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
         let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
         if longest >= STALL_SHOWN_MS {
             let stalls = format!(
-                "the machine stalled {}, for up to {longest:.0} ms",
+                "{} stalled {}, for up to {longest:.0} ms",
+                run.what_stalls(),
                 plural(found.stalls_ms.len(), "time")
             );
             eprintln!(

@@ -46,7 +46,8 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     let stalled =
         timeline.stalls.all().iter().fold(0, |sum, stall| stall.len().saturating_add(sum));
     if stalled > timeline.run_end() / 2 {
-        doubts.push("the machine stalled for more than half of the run".to_owned());
+        doubts
+            .push(format!("{} stalled for more than half of the run", timeline.run.what_stalls()));
     }
     if timeline.ops.is_empty() {
         doubts.push("no client sent a request".to_owned());
@@ -67,7 +68,7 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
 }
 
 /// Returns the keys whose final read failed at every try. Their loss would not have been seen.
-fn unread_at_end<'a>(timeline: &Timeline<'a>) -> Vec<&'a str> {
+pub fn unread_at_end<'a>(timeline: &Timeline<'a>) -> Vec<&'a str> {
     let mut failures = BTreeMap::<&str, usize>::new();
     for op in timeline.ops.iter().filter(|op| op.operation.is_read()) {
         let in_a_row = failures.entry(op.key().as_str()).or_default();

@@ -14,7 +14,7 @@ use super::latency::Quantiles;
 use super::ops::ClientOp;
 use super::spans::{SpansByNode, difference, intersection, total, union};
 use super::timeline::Timeline;
-use super::{losses, outages};
+use super::{coverage, losses, outages};
 use crate::run::faults::actions::ActionName;
 use crate::run::history::Operation;
 use crate::run::noticed::RequestKind;
@@ -135,6 +135,9 @@ pub fn find(timeline: &Timeline, applications: Option<&ApplicationLog>) -> Vec<P
     let lists = applications.map(|log| by_node(timeline, |node| log.list_errors(timeline, node)));
     let lists_in_faults = timeline.faults.felt().next().and(lists.as_ref());
 
+    // A key that nobody could read at the end may be lost too, so "never" would not be known.
+    let has_read_all = coverage::unread_at_end(timeline).is_empty();
+
     let figures = |place: Place| {
         let of_clients =
             |spans: &dyn Fn(NodeId) -> Vec<Span>| place.client_downtime(&by_node(timeline, spans));
@@ -155,6 +158,7 @@ pub fn find(timeline: &Timeline, applications: Option<&ApplicationLog>) -> Vec<P
             count: lost.clone().count(),
             in_conflicts: lost.filter(|grant| timeline.is_recorded_loser(grant)).count(),
         };
+        let knows_losses = lost_writes.count > 0 || (has_read_all && !lasting.is_empty());
         PlaceImpact {
             write_outage: with_failover(RequestKind::Write, &no_writes),
             read_outage: with_failover(RequestKind::Read, &no_reads),
@@ -164,7 +168,7 @@ pub fn find(timeline: &Timeline, applications: Option<&ApplicationLog>) -> Vec<P
             register_latency: place.latency(timeline, is_grant),
             join_latency: place.latency(timeline, is_join),
             read_latency: place.latency(timeline, is_read),
-            lost_writes: (!lasting.is_empty()).then_some(lost_writes),
+            lost_writes: knows_losses.then_some(lost_writes),
             service_missing: of_lists(lists.as_ref(), |errors| &errors.missing),
             reachable_service_missing: of_lists(lists.as_ref(), |errors| &errors.reachable_missing),
             new_service_invisible: of_lists(lists_in_faults, |errors| &errors.new_invisible),

@@ -50,8 +50,7 @@ impl Opening {
         let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
         for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
             let servers = run.fact(FactKind::Servers);
-            let servers = servers
-                .map(|count| format!("ran on only {count} of them with clients on the others"));
+            let servers = servers.map(|count| format!("had a server on only {count} of the nodes"));
             let caveats = servers.into_iter().chain(fewer_faults(found, most));
             let mut words = join_clauses(&caveats.chain(behaviour(run, found)).collect::<Vec<_>>());
             if run.early_end().is_some() {

@@ -137,10 +137,9 @@ pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
     });
     let stalls = longest_stall(found).map(|longest| {
         let times = plural(found.stalls_ms.len(), "time");
-        let has_adapter = run.fact(FactKind::AdapterTime).is_some();
-        let subject = if has_adapter { "The machine or an adapter" } else { "The machine" };
         format!(
-            "{subject} stalled {times}, for up to {}. The figures include these stalls.",
+            "The figures include stalls: {} stalled {times}, for up to {}.",
+            run.what_stalls(),
             duration(longest)
         )
     });

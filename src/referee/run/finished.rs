@@ -86,6 +86,12 @@ impl FinishedRun {
         Some(reason.lines().next().unwrap_or_default().trim_end_matches(':'))
     }
 
+    /// Returns the subject for a sentence about the stalls of this run.
+    pub fn what_stalls(&self) -> &'static str {
+        let has_adapter = self.fact(FactKind::AdapterTime).is_some();
+        if has_adapter { "the machine or an adapter" } else { "the machine" }
+    }
+
     /// Returns the values of the facts of one kind.
     pub fn facts_of(&self, kind: FactKind) -> impl Iterator<Item = &str> {
         let kind = Some(kind);

@@ -220,7 +220,8 @@ impl ServerProcess {
         match self.exit_status()? {
             None => Ok(()),
             Some(status) => {
-                bail!("{} exited ({status}): {}", self.config.log.display(), self.last_log_line())
+                let log = self.config.log.display();
+                bail!("the server that logs to {log} exited ({status}): {}", self.last_log_line())
             }
         }
     }

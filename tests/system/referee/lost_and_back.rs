@@ -325,9 +325,12 @@ fn a_name_that_cannot_be_read_at_the_end_leaves_the_run_in_doubt() {
         if is_read_at_last {
             log.ok(0, 1, Whole, 3_000.0, 3_001.0, whereis("x", Some(("a", "1"))));
         }
-        let doubts = cp(log).doubts;
+        log.view(2, 4_000.0, &[("x", "a", "1")]);
+
+        let found = cp(log);
+        assert_eq!(found.lost_writes().is_some(), is_read_at_last);
         assert_eq!(
-            doubts.contains(&"1 key could not be read at the end, such as x".to_owned()),
+            found.doubts.contains(&"1 key could not be read at the end, such as x".to_owned()),
             !is_read_at_last
         );
     }
