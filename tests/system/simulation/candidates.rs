@@ -60,7 +60,7 @@ impl Candidates {
         if mode == Mode::Cp {
             let holdings = holdings.clone();
             let mut last = None;
-            simulation.always(move || match apparent_holders(&holdings)[..] {
+            simulation.always(move |_| match apparent_holders(&holdings)[..] {
                 [] => Ok(()),
                 [(number, token)] => match last.replace(token) {
                     Some(last) if last > token => {

@@ -17,15 +17,18 @@ use tokio::time::{sleep, timeout};
 
 use crate::decisions::Decisions;
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
-use crate::safety::{Coverage, RaftSafety};
+use crate::rules::{Coverage, Monitor, ServerProcess};
 
+pub const HTTP_PORT: u16 = 7401;
+pub const PEER_PORT: u16 = 7501;
 pub const POLL_PERIOD: Duration = Duration::from_millis(50);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 type Configure = Arc<dyn Fn(&mut Config) + Send + Sync>;
 
-/// A cluster whose nodes have the numbers 1, 2, … Raft's safety is checked after every step.
+/// A cluster whose nodes have the numbers 1, 2, … The rules of the protocol are checked after
+/// every step.
 ///
 /// Methods that wait for the cluster need no timeout, because the simulation has a time limit.
 pub struct Cluster {
@@ -36,7 +39,7 @@ pub struct Cluster {
     configure: Configure,
     /// The number of initial nodes, which are also the seed nodes.
     initial_members: NodeId,
-    safety: Arc<Mutex<RaftSafety>>,
+    monitor: Arc<Mutex<Monitor>>,
     pub decisions: Arc<Mutex<Decisions>>,
 }
 
@@ -44,15 +47,8 @@ pub struct Cluster {
 pub struct Node {
     pub machine: Machine,
     pub caller: Arc<ServerClient>,
-    state: Arc<Mutex<NodeState>>,
-    config: Mutex<Option<Config>>,
-}
-
-#[derive(Default)]
-struct NodeState {
-    member: NodeId,
-    running: Weak<RunningNode>,
-    terminate: Arc<Notify>,
+    process: Arc<Mutex<ServerProcess>>,
+    terminate: Mutex<Arc<Notify>>,
 }
 
 #[derive(Parser)]
@@ -66,50 +62,57 @@ impl Node {
         simulation: &Simulation,
         test: &Process,
         id: NodeId,
-        safety: &Arc<Mutex<RaftSafety>>,
+        monitor: &Mutex<Monitor>,
         decisions: &Arc<Mutex<Decisions>>,
     ) -> Self {
         let machine = simulation.add_machine(&format!("server {id}"));
         let access = Access::in_env(Some(test.client_env()));
         let caller = Arc::new(
-            ServerClient::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap(),
+            ServerClient::with_access(&format!("http://{}:{HTTP_PORT}", machine.ip()), &access)
+                .unwrap(),
         );
-        let state = Arc::new(Mutex::new(NodeState { member: id, ..NodeState::default() }));
-        let config = Mutex::default();
-        let node = Self { machine: machine.clone(), caller, state: state.clone(), config };
+        let process = Arc::new(Mutex::new(ServerProcess { member: id, ..Default::default() }));
+        lock(monitor).add_server(id, machine.clone(), process.clone());
+        let node = Self {
+            machine: machine.clone(),
+            caller,
+            process: process.clone(),
+            terminate: Mutex::default(),
+        };
         let decisions = decisions.clone();
-        let safety = safety.clone();
-        simulation.always(move || {
-            let member = lock(&state).member;
-            let Some(insight) = insight(&machine, &state) else { return Ok(()) };
-            lock(&decisions).observe(id, member, &insight);
-            lock(&safety).observe(member, insight)
+        simulation.always(move |step| {
+            if step.active.contains(&machine.ip())
+                && let Some(insight) = insight(&machine, &process)
+            {
+                lock(&decisions).observe(id, lock(&process).member, &insight);
+            }
+            Ok(())
         });
         node
     }
 
     /// Returns the node id of the member that currently occupies this slot.
     pub fn member(&self) -> NodeId {
-        lock(&self.state).member
+        lock(&self.process).member
     }
 
     /// Returns the settings of the last start.
     pub fn config(&self) -> Config {
-        lock(&self.config).clone().expect("the node has been started")
+        Config::clone(lock(&self.process).config.as_ref().expect("the node has been started"))
     }
 
     pub fn peer_address(&self) -> SocketAddr {
-        SocketAddr::new(self.machine.ip(), 7501)
+        SocketAddr::new(self.machine.ip(), PEER_PORT)
     }
 
     /// Returns the internal Raft state of the process, even while it is paused.
     pub fn insight(&self) -> Option<RaftInsight> {
-        insight(&self.machine, &self.state)
+        insight(&self.machine, &self.process)
     }
 
     /// Lowers the memory limit of both tables in the current process, if there is one.
     pub fn limit_tables(&self, bytes: usize) {
-        if let Some(node) = lock(&self.state).running.upgrade() {
+        if let Some(node) = lock(&self.process).node.upgrade() {
             node.budget().limit_tables(bytes);
         }
     }
@@ -134,15 +137,15 @@ impl Node {
 
     /// Shuts the node down gracefully, as SIGTERM does, and waits until it has exited.
     pub async fn terminate(&self) {
-        lock(&self.state).terminate.notify_one();
+        lock(&self.terminate).notify_one();
         while self.machine.is_alive() {
             sleep(Duration::from_millis(1)).await;
         }
     }
 }
 
-fn insight(machine: &Machine, state: &Mutex<NodeState>) -> Option<RaftInsight> {
-    if machine.is_alive() { lock(state).running.upgrade()?.raft_insight() } else { None }
+fn insight(machine: &Machine, process: &Mutex<ServerProcess>) -> Option<RaftInsight> {
+    if machine.is_alive() { lock(process).node.upgrade()?.raft_insight() } else { None }
 }
 
 impl Cluster {
@@ -153,11 +156,11 @@ impl Cluster {
         count: usize,
         configure: impl Fn(&mut Config) + Send + Sync + 'static,
     ) -> Self {
-        let safety = Arc::default();
+        let monitor = Monitor::start(simulation);
         let decisions = Arc::default();
         let initial_members = count as NodeId;
         let nodes = (1..=initial_members)
-            .map(|id| (id, Node::new(simulation, test, id, &safety, &decisions)))
+            .map(|id| (id, Node::new(simulation, test, id, &monitor, &decisions)))
             .collect::<BTreeMap<_, _>>();
         let client = client_of(
             &nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(),
@@ -169,7 +172,7 @@ impl Cluster {
             client,
             configure: Arc::new(configure),
             initial_members,
-            safety,
+            monitor,
             decisions,
         }
     }
@@ -178,7 +181,8 @@ impl Cluster {
     /// id unless a member has been replaced before.
     pub fn grow(&mut self, test: &Process) -> NodeId {
         let id = self.nodes.len() as NodeId + 1;
-        self.nodes.insert(id, Node::new(&self.simulation, test, id, &self.safety, &self.decisions));
+        self.nodes
+            .insert(id, Node::new(&self.simulation, test, id, &self.monitor, &self.decisions));
         self.start(id);
         id
     }
@@ -230,7 +234,8 @@ impl Cluster {
         let ip = node.machine.ip();
         let peer = node.peer_address();
         let flags = format!(
-            "node --name=node-{id} --http={ip}:7401 --peer={peer} --data=/data --seeds={seeds}"
+            "node --name=node-{id} --http={ip}:{HTTP_PORT} --peer={peer} --data=/data \
+             --seeds={seeds}"
         );
         let flags = format!(
             "{flags} --bootstrap-expect={} --found-after-ms=0 --memory=1GiB",
@@ -239,13 +244,16 @@ impl Cluster {
         let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
         (self.configure)(&mut config);
         configure(&mut config);
-        *lock(&node.config) = Some(config.clone());
         let member = node.member();
-        *lock(&node.state) = NodeState { member, ..NodeState::default() };
-        lock(&self.safety).note_start(member);
-        let state = node.state.clone();
+        let config = Arc::new(config);
+        *lock(&node.process) =
+            ServerProcess { member, config: Some(config.clone()), node: Weak::new() };
+        let terminate = Arc::new(Notify::new());
+        *lock(&node.terminate) = terminate.clone();
+        let state = node.process.clone();
         node.machine.start(move |process| async move {
-            serve(config, &process, &state).await.unwrap_or_else(|error| format!("{error:#}"))
+            let serving = serve(Config::clone(&config), &process, &state, &terminate);
+            serving.await.unwrap_or_else(|error| format!("{error:#}"))
         });
     }
 
@@ -262,7 +270,7 @@ impl Cluster {
 
     /// Returns the members that have led so far, in the order of their terms.
     pub fn leaders(&self) -> Vec<NodeId> {
-        lock(&self.safety).leaders.values().copied().collect()
+        lock(&self.monitor).world.raft.leaders.values().copied().collect()
     }
 
     /// Waits for something that a node does, without delay. Returns false if it does not happen
@@ -316,26 +324,37 @@ impl Cluster {
     /// Gives a killed node an older copy of its disk, or an empty one.
     pub fn replace_disk(&self, id: NodeId, copy: Option<Files>) {
         self.nodes[&id].machine.replace_disk(copy);
-        lock(&self.safety).forget(self.nodes[&id].member());
+        lock(&self.monitor).world.raft.forget(self.nodes[&id].member());
     }
 
     /// Allows several clusters and copies of nodes, whose logs cannot be compared by their ids.
     pub fn disable_raft_checks(&self) {
-        lock(&self.safety).is_disabled = true;
+        lock(&self.monitor).world.raft.is_disabled = true;
+    }
+
+    /// Checks only Raft's safety from now on, so that an injected bug reaches a later check.
+    pub fn disable_rules(&self) {
+        lock(&self.monitor).disable_rules();
+    }
+
+    /// Checks that nothing is counted, reserved or queued any more. No fault may be active, and no
+    /// client may have sent a request for a while.
+    pub fn check_rules_at_rest(&self) -> anyhow::Result<()> {
+        lock(&self.monitor).check_at_rest()
     }
 
     /// Returns the highest revision of `cp` that any node has applied.
     pub fn committed_revision(&self) -> u64 {
-        lock(&self.safety).tables.last_key_value().map_or(0, |(revision, _)| *revision)
+        lock(&self.monitor).world.raft.tables.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
     /// Returns the table of `cp` at a revision, if a node has had it at the end of a step.
     pub fn table_at(&self, revision: u64) -> Option<Table> {
-        lock(&self.safety).tables.get(&revision).cloned()
+        lock(&self.monitor).world.raft.tables.get(&revision).cloned()
     }
 
     pub fn coverage(&self) -> Coverage {
-        lock(&self.safety).coverage()
+        lock(&self.monitor).world.raft.coverage()
     }
 }
 
@@ -348,15 +367,12 @@ pub fn client_of(urls: &[String], process: &Process) -> Client {
 async fn serve(
     config: Config,
     process: &Process,
-    state: &Mutex<NodeState>,
+    state: &Mutex<ServerProcess>,
+    terminate: &Notify,
 ) -> anyhow::Result<String> {
-    let terminate = lock(state).terminate.clone();
     let node = Arc::new(RunningNode::start(config, process.env()).await?);
-    *lock(state) = NodeState {
-        member: node.id(),
-        running: Arc::downgrade(&node),
-        terminate: terminate.clone(),
-    };
+    lock(state).member = node.id();
+    lock(state).node = Arc::downgrade(&node);
     let reason = tokio::select! {
         () = terminate.notified() => "terminated".to_owned(),
         reason = node.removed() => reason,

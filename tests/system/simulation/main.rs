@@ -2,8 +2,8 @@
 //! `docs/internals/testing.md` explains how to run more seeds, and which bugs they have found.
 //!
 //! - [`machines`]: the simulated environment
-//! - [`cluster`], [`safety`]: real nodes in that environment, and the invariants checked after each
-//!   step
+//! - [`cluster`]: real nodes in that environment
+//! - [`rules`]: the rules of the protocol, which are checked after each step of every cluster
 //! - [`faults`], [`truth`]: the faults that all families of seeds draw, and what still works
 //! - [`decisions`]: the changes of membership, compared with that truth
 //! - [`scenario`]: the settings and faults that are derived from a seed
@@ -45,8 +45,8 @@ mod matrix;
 mod openraft_assumptions;
 mod outages;
 mod recipes;
+mod rules;
 mod run;
-mod safety;
 mod scenario;
 mod scenarios;
 mod seeds;

@@ -217,7 +217,7 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
     let observed = Arc::new(Mutex::new(Observed { bug, counts, ..Observed::default() }));
     simulation.always({
         let observed = observed.clone();
-        move || lock(&observed).check()
+        move |_| lock(&observed).check()
     });
 
     let workers = Vec::from_iter(

@@ -21,7 +21,7 @@ use crate::decisions::check_decisions;
 use crate::faults::{ActiveFaults, Disruption, Fault, Target};
 use crate::full_registry;
 use crate::machines::{Dialler, Ending, Process, Simulation, simulate};
-use crate::safety::Coverage;
+use crate::rules::Coverage;
 use crate::scenario::Scenario;
 use crate::system::SimulatedSystem;
 

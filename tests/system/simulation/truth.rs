@@ -6,40 +6,66 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::{NodeId, quorum_of};
 
 use crate::cluster::Cluster;
-use crate::machines::{Health, Passage};
+use crate::machines::{Health, Machine, NameServers, Passage, PathState};
 
 /// The true state of a cluster at one instant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Truth {
     pub servers: BTreeMap<NodeId, Health>,
-    routes: BTreeMap<(NodeId, NodeId), Passage>,
+    pub paths: BTreeMap<(NodeId, NodeId), PathState>,
 }
 
 impl Truth {
     pub fn of(cluster: &Cluster) -> Self {
+        Self::of_machines(cluster.nodes.iter().map(|(id, node)| (*id, &node.machine)))
+    }
+
+    pub fn of_machines<'a>(machines: impl Iterator<Item = (NodeId, &'a Machine)> + Clone) -> Self {
         let mut servers = BTreeMap::new();
-        let mut routes = BTreeMap::new();
-        for (from, node) in &cluster.nodes {
-            servers.insert(*from, node.machine.health());
-            for (to, other) in &cluster.nodes {
-                routes.insert((*from, *to), node.machine.passage_to(&other.machine));
+        let mut paths = BTreeMap::new();
+        for (from, machine) in machines.clone() {
+            servers.insert(from, machine.health());
+            for (to, other) in machines.clone() {
+                paths.insert((from, to), machine.path_to(other));
             }
         }
-        Self { servers, routes }
+        Self { servers, paths }
+    }
+
+    /// Returns whether a server runs. A server that was added later does not.
+    pub fn runs(&self, server: NodeId) -> bool {
+        self.servers.get(&server).is_some_and(|health| health.runs)
     }
 
     /// Returns whether two servers run, and all traffic between them arrives.
     pub fn are_linked(&self, one: NodeId, other: NodeId) -> bool {
-        let sends = |from, to| self.servers[&from].runs && self.routes[&(from, to)] == Passage::All;
-        sends(one, other) && sends(other, one)
+        let passes = |from, to| self.paths[&(from, to)].passage == Passage::All;
+        self.runs(one) && self.runs(other) && passes(one, other) && passes(other, one)
+    }
+
+    /// Returns whether these servers run, and no fault affects their disks or their links.
+    pub fn is_faultless(&self, servers: &[NodeId]) -> bool {
+        let is_healthy = |health: &Health| {
+            let disk_works = !health.disk_hangs
+                && !health.disk_is_filled
+                && !health.disk.is_failing
+                && health.disk.sync_delay_ms == 0;
+            disk_works
+                && !health.has_blocked_connection
+                && health.name_servers == NameServers::Working
+        };
+        servers.iter().all(|one| {
+            servers.iter().all(|other| self.are_linked(*one, *other))
+                && is_healthy(&self.servers[one])
+        })
     }
 
     /// Returns a server and the running servers that it may hear of, even through others.
     pub fn side_of(&self, server: NodeId) -> BTreeSet<NodeId> {
         let mut side = BTreeSet::from([server]);
         for _ in 0..self.servers.len() {
-            for ((from, to), passage) in &self.routes {
-                if side.contains(to) && self.servers[from].runs && *passage != Passage::Nothing {
+            for ((from, to), path) in &self.paths {
+                if side.contains(to) && self.runs(*from) && path.passage != Passage::Nothing {
                     side.insert(*from);
                 }
             }

@@ -7,16 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::io::{self, ErrorKind};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_server::internals::env::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::activity::{Activity, DiskActivity};
 use super::database::DatabaseModel;
 use super::threads::wait_for;
 use super::trace::Trace;
@@ -124,6 +127,7 @@ fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &[(PathBuf, Option<usize>
 
 /// The disk of a machine, which outlives its processes.
 pub struct Drive {
+    machine: IpAddr,
     pub files: Mutex<Files>,
     pub state: watch::Sender<DiskState>,
     /// If a crash is scheduled, the number of syncs that the current process may still start.
@@ -139,8 +143,9 @@ pub struct Drive {
 }
 
 impl Drive {
-    pub fn new(seed: u64, trace: Trace) -> Self {
+    pub fn new(machine: IpAddr, seed: u64, trace: Trace) -> Self {
         Self {
+            machine,
             files: Mutex::default(),
             state: watch::Sender::default(),
             syncs_left: Mutex::default(),
@@ -150,6 +155,10 @@ impl Drive {
             random: Random::seed_from_u64(seed).into(),
             trace,
         }
+    }
+
+    fn record(&self, activity: DiskActivity) {
+        self.trace.add_activity(self.machine, Activity::Disk(activity));
     }
 
     pub fn space(&self) -> DiskSpace {
@@ -232,6 +241,7 @@ impl ProcessDisk {
     /// Blocks this thread until the process is killed.
     pub fn block(&self) {
         self.drive.is_blocked.store(true, Ordering::Relaxed);
+        self.drive.trace.mark_change();
         wait_for(pending::<()>());
     }
 
@@ -408,6 +418,8 @@ impl DiskFile for SimulatedFile {
         inode.content[start..end].copy_from_slice(bytes);
         inode.dirty_sectors.extend(start / SECTOR_LEN..end.div_ceil(SECTOR_LEN));
         self.disk.drive.trace.add_bytes(offset, bytes);
+        let bytes = Bytes::copy_from_slice(bytes);
+        self.disk.drive.record(DiskActivity::Wrote { path: self.path.clone(), bytes });
         Ok(())
     }
 
@@ -415,6 +427,7 @@ impl DiskFile for SimulatedFile {
         self.disk.wait_for_sync()?;
         lock(&self.disk.drive.synced).insert(self.path.clone());
         lock(&self.disk.drive.files).inodes[self.inode].write_back(|| true);
+        self.disk.drive.record(DiskActivity::Synced { path: self.path.clone() });
         Ok(())
     }
 

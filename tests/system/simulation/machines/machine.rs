@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::disk::{DiskState, Drive, Files, ProcessDisk};
-use super::network::{Dialler, Network, Passage};
+use super::network::{Dialler, NameServers, Network, PathState};
 use super::sockets::Sockets;
 use super::threads::SimulatedThreads;
 use super::trace::Trace;
@@ -72,6 +72,7 @@ pub(super) struct Status {
     exit_message: String,
     has_exited: bool,
     incarnation: u32,
+    resets: u32,
 }
 
 /// The true state of a machine.
@@ -84,6 +85,14 @@ pub struct Health {
     pub incarnation: u32,
     pub disk_hangs: bool,
     pub disk_is_filled: bool,
+    /// The details of the disk, such as its latency.
+    pub disk: DiskState,
+    /// True if all packets of one of the machine's connections are dropped.
+    pub has_blocked_connection: bool,
+    /// The number of connections that a fault has reset at this machine.
+    pub resets: u32,
+    pub name_servers: NameServers,
+    pub drift_ppm: i64,
 }
 
 impl Health {
@@ -121,6 +130,11 @@ impl Machine {
         self.0.trace.note(&self.0.name, text);
     }
 
+    fn note_change(&self, text: &str) {
+        self.note(text);
+        self.0.trace.mark_change();
+    }
+
     /// Returns whether a line of the trace about this machine has this text.
     pub fn has_logged(&self, text: &str) -> bool {
         self.0.trace.contains(&self.0.name, text)
@@ -131,7 +145,7 @@ impl Machine {
     where
         F: Future<Output = String> + Send + 'static,
     {
-        self.note("STARTS");
+        self.note_change("STARTS");
         let process = self.new_process();
         lock(&self.0.status).starting =
             Some((Box::new(|process| Box::pin(program(process))), process));
@@ -144,7 +158,7 @@ impl Machine {
         *lock(&self.0.drive.changes_left) = None;
         self.0.drive.is_blocked.store(false, Ordering::Relaxed);
         let is_alive = Arc::new(AtomicBool::new(true));
-        let incarnation = self.health().incarnation + 1;
+        let incarnation = self.incarnation() + 1;
         *lock(&self.0.status) =
             Status { is_alive: is_alive.clone(), incarnation, ..Status::default() };
         Process { machine: self.clone(), is_alive }
@@ -159,15 +173,28 @@ impl Machine {
         self.is_alive() && !lock(&self.0.status).is_paused
     }
 
+    pub fn incarnation(&self) -> u32 {
+        lock(&self.0.status).incarnation
+    }
+
     pub fn health(&self) -> Health {
-        let Status { has_exited, incarnation, .. } = *lock(&self.0.status);
+        let Status { has_exited, incarnation, resets, .. } = *lock(&self.0.status);
         let disk = *self.0.drive.state.borrow();
+        let network = lock(&self.0.network);
+        let has_blocked_connection = network.blocked.contains_key(&self.ip());
+        let name_servers = network.name_servers;
+        drop(network);
         Health {
             runs: self.is_running(),
             has_exited,
             incarnation,
             disk_hangs: disk.hangs || self.0.drive.is_blocked.load(Ordering::Relaxed),
             disk_is_filled: disk.taken > 0,
+            disk,
+            has_blocked_connection,
+            resets,
+            name_servers,
+            drift_ppm: lock(&self.0.clock).drift_ppm,
         }
     }
 
@@ -186,7 +213,7 @@ impl Machine {
     pub fn fail_power(&self) {
         lock(&self.0.network).silent.insert(self.0.ip);
         self.end("killed");
-        self.note("LOSES POWER");
+        self.note_change("LOSES POWER");
         self.0.drive.fail_power();
     }
 
@@ -194,7 +221,7 @@ impl Machine {
         let mut status = lock(&self.0.status);
         if status.is_alive.swap(false, Ordering::Relaxed) {
             reason.clone_into(&mut status.exit_message);
-            self.note(&format!("ENDS: {reason}"));
+            self.note_change(&format!("ENDS: {reason}"));
             // Close the sockets here for determinism, because the runtime drops tasks in any order.
             lock(&self.0.network).close_all(self.0.ip);
         }
@@ -202,18 +229,20 @@ impl Machine {
 
     /// Pauses or resumes the process, as SIGSTOP and SIGCONT do. Its clocks keep running.
     pub fn set_paused(&self, is_paused: bool) {
-        self.note(if is_paused { "PAUSES" } else { "RESUMES" });
+        self.note_change(if is_paused { "PAUSES" } else { "RESUMES" });
         lock(&self.0.status).is_paused = is_paused;
     }
 }
 
 /// Network, clock and disk faults.
 impl Machine {
-    pub fn passage_to(&self, other: &Self) -> Passage {
-        lock(&self.0.network).passage(self.ip(), other.ip())
+    pub fn path_to(&self, other: &Self) -> PathState {
+        lock(&self.0.network).path(self.ip(), other.ip())
     }
 
     pub fn reset_connection(&self, dialler: Dialler) {
+        self.0.trace.mark_change();
+        lock(&self.0.status).resets += 1;
         let mut network = lock(&self.0.network);
         if let Some(end) = network.choose_end(self.ip(), dialler) {
             network.reset(end);
@@ -222,6 +251,7 @@ impl Machine {
 
     /// Drops all packets of a random connection, unless one is blocked already.
     pub fn block_connection(&self, dialler: Dialler) {
+        self.0.trace.mark_change();
         let mut network = lock(&self.0.network);
         if let Some(end) = network.choose_end(self.ip(), dialler) {
             network.blocked.entry(self.ip()).or_insert(end);
@@ -229,12 +259,13 @@ impl Machine {
     }
 
     pub fn unblock_connection(&self) {
+        self.0.trace.mark_change();
         lock(&self.0.network).blocked.remove(&self.ip());
     }
 
     /// Makes timers and the boot clock run fast by `ppm` parts per million, or slow if negative.
     pub fn set_drift(&self, ppm: i64) {
-        self.note(&format!("CLOCKS DRIFT by {ppm} ppm"));
+        self.note_change(&format!("CLOCKS DRIFT by {ppm} ppm"));
         lock(&self.0.clock).drift_ppm = ppm;
     }
 
@@ -246,7 +277,7 @@ impl Machine {
 
     pub fn change_disk(&self, change: impl FnOnce(&mut DiskState)) {
         self.0.drive.state.send_modify(change);
-        self.note(&format!("DISK is {:?}", *self.0.drive.state.borrow()));
+        self.note_change(&format!("DISK is {:?}", *self.0.drive.state.borrow()));
     }
 
     /// Returns the number of different files and directories that have been synced.

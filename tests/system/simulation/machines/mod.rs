@@ -5,8 +5,10 @@
 //! - [`network`], [`sockets`]: TCP between machines, and the sockets that programs use
 //! - [`disk`], [`database`]: files that lose what was not synced, and a model of sled
 //! - [`threads`]: blocking work, run as coroutines
+//! - [`activity`]: what the programs did during a step, for the checks that follow it
 //! - [`trace`]: the log of a run, and a digest of all its bytes
 
+mod activity;
 mod database;
 mod disk;
 mod machine;
@@ -18,10 +20,11 @@ mod trace;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use self::activity::{Activity, DiskActivity, Step};
 pub use self::disk::Files;
 pub use self::machine::{Health, Machine, Process};
-pub use self::network::{Dialler, LinkState, NameServers, Passage, Route};
-pub use self::stepper::{Ending, Simulation, simulate};
+pub use self::network::{Dialler, EndId, LinkState, NameServers, Passage, PathState, Route};
+pub use self::stepper::{Ending, STEP_MS_MAX, Simulation, simulate};
 pub use self::threads::wait_for;
 
 /// The random number generator. Each component has its own, so that changing one component has

@@ -19,6 +19,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::io::ReadBuf;
 
 use super::Random;
+use super::activity::Activity;
 use super::trace::Trace;
 
 const RETRANSMIT_MS: u64 = 200;
@@ -61,6 +62,16 @@ pub enum Passage {
     All,
     Part,
     Nothing,
+}
+
+/// The combined effect of a link and a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PathState {
+    pub passage: Passage,
+    /// The longest time that a segment travels, apart from queueing and retransmissions.
+    pub latency_ms_max: u64,
+    /// True if the bandwidth is limited, so that segments may queue for any time.
+    pub is_thin: bool,
 }
 
 /// The kind of program that has opened a connection.
@@ -227,17 +238,19 @@ impl Network {
         open.map(|(id, _)| id).choose(&mut self.random)
     }
 
-    pub fn passage(&self, from: IpAddr, to: IpAddr) -> Passage {
+    pub fn path(&self, from: IpAddr, to: IpAddr) -> PathState {
         let link = self.link(from, to);
         let route = self.route(from, to);
         let has_firewall = route.drops_new_connections || route.blocks_ports;
-        if link.is_partitioned {
+        let passage = if link.is_partitioned {
             Passage::Nothing
         } else if has_firewall || route.drops_large_packets || link.loss_percent > 0 {
             Passage::Part
         } else {
             Passage::All
-        }
+        };
+        let latency_ms_max = self.latency_ms_max + link.delay_ms + route.delay_ms;
+        PathState { passage, latency_ms_max, is_thin: route.bytes_per_ms.is_some() }
     }
 
     /// Breaks a machine's own ends of its connections to another machine.
@@ -352,13 +365,23 @@ impl Network {
 
     /// Breaks the connection at one end. The other end learns of it when it sends something.
     fn fail(&mut self, end: EndId, error: ErrorKind) {
+        self.mark_closed(end);
         let end = &mut self.ends[end];
-        end.is_closed = true;
         end.error = Some(error);
         end.unread = BytesMut::new();
         end.sent = VecDeque::new();
         wake(&mut end.reader);
         wake(&mut end.writer);
+    }
+
+    fn mark_closed(&mut self, end: EndId) {
+        if !std::mem::replace(&mut self.ends[end].is_closed, true) {
+            self.record(end, Activity::Closed { end });
+        }
+    }
+
+    fn record(&self, end: EndId, activity: Activity) {
+        self.trace.add_activity(self.ends[end].machine, activity);
     }
 
     fn send(&mut self, from: EndId, segment: Segment) {
@@ -423,6 +446,7 @@ impl Network {
             reader: None,
             writer: None,
         }));
+        self.record(own, Activity::Connected { end: own, to });
         Ok(own)
     }
 
@@ -458,6 +482,7 @@ impl Network {
     /// Consumes bytes that `poll_peek` has returned.
     pub fn consume(&mut self, end: EndId, len: usize) {
         self.ends[end].unread.advance(len);
+        self.record(end, Activity::Read { end, len });
         wake(&mut self.ends[end ^ 1].writer);
     }
 
@@ -477,7 +502,9 @@ impl Network {
             return Poll::Pending;
         }
         self.ends[end].sent_bytes += len;
-        self.send(end, Segment::Data(Bytes::copy_from_slice(&bytes[..len])));
+        let bytes = Bytes::copy_from_slice(&bytes[..len]);
+        self.record(end, Activity::Sent { end, bytes: bytes.clone() });
+        self.send(end, Segment::Data(bytes));
         Poll::Ready(Ok(len))
     }
 
@@ -494,7 +521,7 @@ impl Network {
             self.reset(end);
         }
         self.finish(end);
-        self.ends[end].is_closed = true;
+        self.mark_closed(end);
     }
 
     pub fn reset(&mut self, end: EndId) {

@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::panic::{self, AssertUnwindSafe};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex, MutexGuard, Once};
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
@@ -23,19 +23,20 @@ use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio::time::{Instant, advance, sleep_until};
 use tracing_subscriber::EnvFilter;
 
+use super::activity::Step;
 use super::disk::Drive;
 use super::machine::{Hardware, Machine, Process};
 use super::network::{LinkState, NameServers, Network, Route};
 use super::trace::Trace;
 use super::{Random, lock};
 
-const STEP_MS_MAX: u64 = 8;
+pub const STEP_MS_MAX: u64 = 8;
 /// A test that runs for longer than this in simulated time is considered stuck.
 const RUN_MS_MAX: u64 = 3_600_000;
 /// A process that is polled this often in one turn is busy-looping, which would stop time.
 const POLLS_MAX: u64 = 20_000;
 
-type Check = Box<dyn FnMut() -> Result<(), String> + Send>;
+type Check = Box<dyn FnMut(&Step) -> Result<(), String> + Send>;
 
 /// A simulation, as its test sees it. Clones share it.
 #[derive(Clone)]
@@ -65,11 +66,12 @@ impl Simulation {
     pub fn add_machine(&self, name: &str) -> Machine {
         let mut machines = lock(&self.0.machines);
         let Shared { network, trace, .. } = &*self.0;
+        let ip = Ipv4Addr::new(127, 0, 1, machines.len() as u8).into();
         let machine = Machine(Arc::new(Hardware {
             name: name.into(),
-            ip: Ipv4Addr::new(127, 0, 1, machines.len() as u8).into(),
+            ip,
             network: network.clone(),
-            drive: Arc::new(Drive::new(self.fork().random(), trace.clone())),
+            drive: Arc::new(Drive::new(ip, self.fork().random(), trace.clone())),
             clock: Mutex::default(),
             status: Mutex::default(),
             random: self.fork().into(),
@@ -90,28 +92,28 @@ impl Simulation {
     }
 
     /// Runs a check after every step. The first failure ends the simulation.
-    pub fn always(&self, check: impl FnMut() -> Result<(), String> + Send + 'static) {
+    pub fn always(&self, check: impl FnMut(&Step) -> Result<(), String> + Send + 'static) {
         lock(&self.0.checks).push(Box::new(check));
     }
 
     /// Sets the maximum latency of a segment. The minimum is 1 ms.
     pub fn set_latency(&self, ms_max: u64) {
-        lock(&self.0.network).latency_ms_max = ms_max;
+        self.change_network().latency_ms_max = ms_max;
     }
 
     /// Sets the health of links, each from one machine to another.
     pub fn set_links(&self, links: impl IntoIterator<Item = ((IpAddr, IpAddr), LinkState)>) {
-        lock(&self.0.network).links.extend(links);
+        self.change_network().links.extend(links);
     }
 
     /// Changes the route from one machine to another.
     pub fn change_route(&self, from: &Machine, to: &Machine, change: impl FnOnce(&mut Route)) {
-        change(lock(&self.0.network).routes.entry((from.ip(), to.ip())).or_default());
+        change(self.change_network().routes.entry((from.ip(), to.ip())).or_default());
     }
 
     /// Sets the state of all machines' name servers.
     pub fn set_name_servers(&self, state: NameServers) {
-        lock(&self.0.network).name_servers = state;
+        self.change_network().name_servers = state;
     }
 
     /// Breaks a machine's own ends of its connections to another machine.
@@ -121,6 +123,11 @@ impl Simulation {
 
     pub fn note(&self, text: &str) {
         self.0.trace.note("test", text);
+    }
+
+    fn change_network(&self) -> MutexGuard<'_, Network> {
+        self.0.trace.mark_change();
+        lock(&self.0.network)
     }
 }
 
@@ -187,9 +194,12 @@ impl Stepper {
                 return Ok(result);
             }
             let machines = lock(&simulation.0.machines).clone();
+            let mut active = Vec::new();
             for (place, machine) in machines.iter().enumerate().skip(1) {
                 simulation.0.trace.begin_turn(self.now_ms, &machine.0.name);
-                self.give_turn(place, machine, step_ms);
+                if self.give_turn(place, machine, step_ms) {
+                    active.push(machine.ip());
+                }
             }
             for machine in &machines {
                 let end_us = end_of_step(machine, step_ms);
@@ -199,7 +209,8 @@ impl Stepper {
             }
             self.now_ms += step_ms;
             FIRST_PANIC.take().map_or(Ok(()), Err)?;
-            lock(&simulation.0.checks).iter_mut().try_for_each(|check| check())?;
+            let step = Step { end_ms: self.now_ms, active, ..simulation.0.trace.take_step() };
+            lock(&simulation.0.checks).iter_mut().try_for_each(|check| check(&step))?;
         }
         Err("the test has not ended after an hour".to_owned())
     }
@@ -218,7 +229,8 @@ impl Stepper {
         step_ms
     }
 
-    fn give_turn(&mut self, place: usize, machine: &Machine, step_ms: u64) {
+    /// Returns whether any task of the machine has run.
+    fn give_turn(&mut self, place: usize, machine: &Machine, step_ms: u64) -> bool {
         if self
             .running
             .get(&place)
@@ -234,11 +246,12 @@ impl Stepper {
             running.runtime.spawn(async move { process.exit(&program(process.clone()).await) });
             self.running.insert(place, running);
         }
-        if let Some(running) = self.running.get(&place)
-            && machine.is_running()
-        {
-            running.take_turn(machine, step_ms, std::future::pending::<()>());
+        let Some(running) = self.running.get(&place) else { return false };
+        if !machine.is_running() {
+            return false;
         }
+        running.take_turn(machine, step_ms, std::future::pending::<()>());
+        running.polls.load(Ordering::Relaxed) > 0
     }
 }
 

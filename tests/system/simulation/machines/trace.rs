@@ -1,8 +1,10 @@
 //! The trace of a run: a readable log, and a digest for checking that two runs are identical.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use super::activity::{Activity, Step};
 use super::lock;
 
 /// The record of a run. Clones share it.
@@ -16,6 +18,7 @@ struct Record {
     machine: Arc<str>,
     lines: Vec<String>,
     digest: u64,
+    step: Step,
 }
 
 impl Trace {
@@ -54,6 +57,20 @@ impl Trace {
             record.digest =
                 (record.digest.rotate_left(23) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         }
+    }
+
+    pub fn add_activity(&self, machine: IpAddr, activity: Activity) {
+        lock(&self.0).step.activities.push((machine, activity));
+    }
+
+    /// Tells the checks to look at the state of the machines and of the network again.
+    pub fn mark_change(&self) {
+        lock(&self.0).step.has_changed_machines = true;
+    }
+
+    /// Returns what has happened since the last call.
+    pub fn take_step(&self) -> Step {
+        std::mem::take(&mut lock(&self.0).step)
     }
 
     /// Returns the lines and the digest.

@@ -16,11 +16,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional, join};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{Cluster, POLL_PERIOD};
+use crate::cluster::{Cluster, HTTP_PORT, POLL_PERIOD};
 use crate::machines::{Machine, Process, Route, Simulation};
 
 pub const SOON: Duration = Duration::from_secs(30);
-const HTTP_PORT: u16 = 7401;
 
 pub type EventStream = Stream<Pin<Box<dyn ByteStream>>>;
 

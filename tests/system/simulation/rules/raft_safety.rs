@@ -39,11 +39,11 @@ impl RaftSafety {
         self.seen.remove(&member);
     }
 
-    pub fn observe(&mut self, member: NodeId, insight: RaftInsight) -> Result<(), String> {
+    pub fn observe(&mut self, member: NodeId, insight: &RaftInsight) -> Result<(), String> {
         if self.is_disabled {
             return Ok(());
         }
-        let RaftInsight { leads, last, applied, snapshots_sent, .. } = insight;
+        let RaftInsight { leads, last, applied, snapshots_sent, .. } = *insight;
         let (applied_before, sent_before) =
             self.seen.insert(member, (applied, snapshots_sent)).unwrap_or_default();
         self.snapshots_sent += snapshots_sent - sent_before;
@@ -107,10 +107,15 @@ impl RaftSafety {
         Ok(())
     }
 
-    fn check_state(&mut self, member: NodeId, at: LogId, state: RaftInsight) -> Result<(), String> {
+    fn check_state(
+        &mut self,
+        member: NodeId,
+        at: LogId,
+        state: &RaftInsight,
+    ) -> Result<(), String> {
         let Some((other, known)) = self.applied.get(&at.index()) else {
             self.tables.insert(state.table.revision(), state.table.clone());
-            self.applied.insert(at.index(), (member, state));
+            self.applied.insert(at.index(), (member, state.clone()));
             return Ok(());
         };
         let parts = [
