@@ -119,6 +119,7 @@ pub mod internals {
         pub use crate::systems::disk::{FileSystem, NodeDisk};
         pub use crate::systems::network::Network;
         pub use crate::systems::process::{ChildSpawner, missing_program};
+        pub use crate::systems::quorate::applications::Applications;
         pub use crate::systems::quorate::client::{
             ConsistencyOptions, RegistryClient, read_conflicts, read_view,
         };

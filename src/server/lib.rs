@@ -79,6 +79,7 @@ pub mod identity {
 pub mod internals {
     pub use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
     pub use crate::feed::Feed;
+    pub use crate::http::ClientInsight;
     pub use crate::limits::Budget;
     pub use crate::registry::{
         CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,

@@ -66,7 +66,7 @@ use quorate_api::{Mode, NodeId};
 use self::cluster_id::ClusterIdHeader;
 pub use self::messages::message_body;
 use self::page::LivePage;
-pub use self::router::{HttpApi, router};
+pub use self::router::{ClientInsight, HttpApi, router};
 pub use self::serve::{ApiSlot, ServeOptions, serve_with};
 use self::streams::Streams;
 use crate::limits::{RequestLimits, TenantWindows};

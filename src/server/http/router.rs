@@ -23,7 +23,7 @@ use super::{
     ApiContext, HttpState, batch, cluster, groups, health, leases, messages, names, nodes, openapi,
     origins, page, relay, watch,
 };
-use crate::limits::OpenConnections;
+use crate::limits::{OpenConnections, Resource};
 use crate::service::Principal;
 
 /// Builds the API.
@@ -108,6 +108,17 @@ pub struct HttpApi {
     router: Router,
 }
 
+/// What the clients of a server hold at the moment, for tests that look for leaks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClientInsight {
+    pub connections: u64,
+    pub streams: u64,
+    pub requests: usize,
+    /// The bytes of request bodies and of unsent responses.
+    pub bytes: usize,
+    pub windows: usize,
+}
+
 impl HttpApi {
     /// Handles a request from a connection or from within the process. This is not an `async fn`,
     /// because its future would then hold a second copy of the request.
@@ -151,6 +162,18 @@ impl HttpApi {
         let problem: quorate_api::ProblemBody =
             serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         Err(problem.detail.unwrap_or(problem.title).into_owned())
+    }
+
+    pub fn insight(&self) -> ClientInsight {
+        let taken = |resource| self.context.limits.usage(resource).0;
+        let tenants = self.connections().usage();
+        ClientInsight {
+            connections: tenants.iter().map(|tenant| tenant.connections).sum(),
+            streams: tenants.iter().map(|tenant| tenant.streams).sum(),
+            requests: taken(Resource::Requests),
+            bytes: taken(Resource::BodyBytes) + taken(Resource::ResponseBytes),
+            windows: self.context.windows.used_len(),
+        }
     }
 
     pub(super) fn connections(&self) -> Arc<OpenConnections> {

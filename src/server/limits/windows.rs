@@ -91,6 +91,12 @@ impl TenantWindows {
         Box::pin(timeout(wait_max, window.acquire_many_owned(amount))).await.ok()?.ok()
     }
 
+    /// Returns the number of windows in which a request has room, or waits for it.
+    pub fn used_len(&self) -> usize {
+        let windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        windows.values().filter(|window| window.strong_count() > 0).count()
+    }
+
     fn window(&self, kind: WindowKind, tenant: Tenant) -> Arc<Semaphore> {
         let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (kind, tenant);

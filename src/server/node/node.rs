@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::cp_slot::CpSlot;
 use super::starts::StartsFile;
 use crate::gossip::GossipNode;
-use crate::http::HttpApi;
+use crate::http::{ClientInsight, HttpApi};
 use crate::limits::Budget;
 use crate::net::links::Links;
 use crate::raft::node::RaftInsight;
@@ -58,6 +58,11 @@ impl RunningNode {
     /// Checks that this node serves both modes, as `/readyz` does. The error says why it does not.
     pub fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(self.api.check_ready())
+    }
+
+    #[doc(hidden)]
+    pub fn client_insight(&self) -> ClientInsight {
+        self.api.insight()
     }
 
     #[doc(hidden)]

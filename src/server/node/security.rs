@@ -6,7 +6,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "certificates and credentials are left out of the simulation"
+    reason = "certificates and files of credentials are left out of the simulation"
 )]
 
 use std::fmt::Display;
@@ -86,6 +86,9 @@ pub struct Security {
     pub peers: Option<PeerSecurityFiles>,
     pub allows_open_peer_port: bool,
     pub max_connections: Option<usize>,
+    /// The text of a credentials file that never changes, for the simulation. No flag sets it.
+    #[doc(hidden)]
+    pub fixed_credentials: Option<String>,
 }
 
 /// The TLS files for client connections.
@@ -147,6 +150,7 @@ impl TryFrom<SecurityArgs> for Security {
             peers,
             allows_open_peer_port: args.allow_open_peer_port,
             max_connections: args.max_connections.map(|max| max as usize),
+            fixed_credentials: None,
         })
     }
 }
@@ -265,6 +269,10 @@ impl Security {
                     .add("tls-cert", files, read)
                     .map_err(|e| format!("TLS for clients: {e}"))?,
             );
+        }
+        if let Some(text) = &self.fixed_credentials {
+            let credentials = Credentials::parse(text).map_err(|error| error.to_string())?;
+            return Ok((options, Some(Trusted::new(credentials))));
         }
         let credentials = match self.credentials.clone() {
             None => None,

@@ -15,6 +15,7 @@ use quorate_server::{Config, RunningNode, ServeArgs};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use crate::credentials::{ADMIN, access_token};
 use crate::decisions::Decisions;
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::rules::{Coverage, Monitor, ServerProcess};
@@ -23,6 +24,8 @@ pub const HTTP_PORT: u16 = 7401;
 pub const PEER_PORT: u16 = 7501;
 pub const POLL_PERIOD: Duration = Duration::from_millis(50);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longer than the leases of a seed, and than anything that a server keeps for a while.
+const REST: Duration = Duration::from_secs(30);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 type Configure = Arc<dyn Fn(&mut Config) + Send + Sync>;
@@ -66,7 +69,8 @@ impl Node {
         decisions: &Arc<Mutex<Decisions>>,
     ) -> Self {
         let machine = simulation.add_machine(&format!("server {id}"));
-        let access = Access::in_env(Some(test.client_env()));
+        let access =
+            Access::in_env(Some(test.client_env())).credential(&access_token(ADMIN)).unwrap();
         let caller = Arc::new(
             ServerClient::with_access(&format!("http://{}:{HTTP_PORT}", machine.ip()), &access)
                 .unwrap(),
@@ -337,15 +341,17 @@ impl Cluster {
         lock(&self.monitor).disable_rules();
     }
 
+    /// Lets a cluster calm down whose clients have all ended, and checks that it comes to rest.
+    pub async fn calm_down(&self) -> anyhow::Result<()> {
+        self.simulation.note("THE CLUSTER CALMS DOWN");
+        sleep(REST).await;
+        self.check_rules_at_rest()
+    }
+
     /// Checks that nothing is counted, reserved or queued any more. No fault may be active, and no
     /// client may have sent a request for a while.
     pub fn check_rules_at_rest(&self) -> anyhow::Result<()> {
         lock(&self.monitor).check_at_rest()
-    }
-
-    /// Returns the highest revision of `cp` that any node has applied.
-    pub fn committed_revision(&self) -> u64 {
-        lock(&self.monitor).world.raft.tables.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
     /// Returns the table of `cp` at a revision, if a node has had it at the end of a step.
@@ -360,7 +366,8 @@ impl Cluster {
 
 /// Returns a `cp` client that runs in a simulated process.
 pub fn client_of(urls: &[String], process: &Process) -> Client {
-    Client::builder().endpoints(urls).env(process.client_env()).build().unwrap()
+    let builder = Client::builder().endpoints(urls).credential(access_token(ADMIN));
+    builder.env(process.client_env()).build().unwrap()
 }
 
 /// Runs a node as `quorate serve` does, and returns its exit message.

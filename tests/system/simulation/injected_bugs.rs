@@ -9,15 +9,18 @@ use anyhow::{bail, ensure};
 use quorate_api::{Action, Condition, LeaseId, Meta, Mode, NodeId, Outcome, Token};
 use quorate_client::{Call, CallOptions};
 use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
+use quorate_server::ConflictPolicy;
 use tokio::time::sleep;
 
 use self::Trial::{BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Script};
+use crate::clients::applications::{ApplicationSettings, RunningApplications};
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::failover::Failover;
 use crate::faults::Disruption;
 use crate::machines::simulate;
 use crate::run::Run;
 use crate::scenario::{Scenario, plan};
+use crate::settings::Settings;
 use crate::system::SimulatedSystem;
 
 /// An injected bug must be detected within this many seeds.
@@ -26,6 +29,8 @@ const SEEDS_MAX: u64 = 5;
 const SEEDS_MAX_FOR_OUTAGES: u64 = 60;
 /// The limit for bugs in the bootstrap.
 const SEEDS_MAX_FOR_LIFECYCLES: u64 = 200;
+
+const SHORT_TTL: Duration = Duration::from_secs(3);
 
 /// The kind of run that is expected to detect an injected bug.
 #[derive(Clone, Copy)]
@@ -111,7 +116,7 @@ bugs! {
         "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
     #[ignore = "long: many seeds with outages"]
     leases_that_expire_during_an_outage_are_found:
-        "expire-during-outage", Outages, "a live lease of cp";
+        "expire-during-outage", Outages, "a service is taken away";
     #[ignore = "long: many seeds with outages"]
     a_leader_that_blocks_a_lagging_follower_is_found:
         "resign-only-after-commit", Outages, "no progress";
@@ -123,7 +128,7 @@ bugs! {
     a_node_that_is_sure_too_early_is_found: "sure-with-majority", Outages, "sure too early";
     #[ignore = "long: many seeds with outages"]
     entries_that_are_collected_too_early_are_found:
-        "collect-at-once", Outages, "a live lease of ap";
+        "collect-at-once", Outages, "a service is taken away";
 }
 
 fn assert_found(bug: &'static str, trial: Trial, expected_failure: &str) {
@@ -161,49 +166,67 @@ impl Trial {
         } else {
             3
         };
-        let scenario = Scenario {
-            mode,
-            plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
-            rate: 30,
+        let drawn = Scenario::draw(seed);
+        let settings = Settings {
             latency_ms_max: 2,
             sync_ms_max: 2,
             watch_history: 100_000,
             // The referee does not check leases under clock drift.
             drift_ppm_max: 0,
             has_resets: false,
+            limits: None,
+            conflicts: ConflictPolicy::Oldest,
+            bugs: bugs.clone(),
+            ..drawn.settings.clone()
+        };
+        let mut scenario = Scenario {
+            mode,
+            plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
+            rate: 30,
+            settings,
+            applications: None,
             has_api_workload: false,
             outages: None,
             last_table_bytes: None,
             failover: None,
-            bugs,
-            ..Scenario::draw(seed)
+            ..drawn.clone()
         };
         match self {
-            Referee(..) => all_failures(Run::of(&scenario)),
+            Referee(..) => all_failures(Run::under_referee_alone(&scenario)),
             Races => {
-                let busy = Scenario { mode: Mode::Ap, rate: 150, latency_ms_max: 40, ..scenario };
-                all_failures(Run::of(&busy))
+                scenario.settings.latency_ms_max = 40;
+                let busy = Scenario { mode: Mode::Ap, rate: 150, ..scenario };
+                all_failures(Run::under_referee_alone(&busy))
             }
             Failing(fault, delay_ms) => {
                 let failover = Failover { fault, sync_delays_ms: [delay_ms; 4] };
                 play(&scenario, async |cluster| failover.check(cluster).await.map(drop))
             }
             Outages | BulkOutages => {
-                let mut drawn = Scenario { bugs: scenario.bugs, ..Scenario::draw(seed) };
-                let Some(mut outages) = drawn.outages.clone() else { return Vec::new() };
+                let Some(mut outages) = drawn.outages else { return Vec::new() };
+                scenario.plan = drawn.plan;
+                scenario.settings = Settings { bugs, ..drawn.settings };
                 if matches!(self, BulkOutages) {
                     outages.has_bulk_writer = true;
-                    drawn.disk_size = None;
+                    scenario.settings.disk_size = None;
                 }
-                play(&drawn, async |cluster| outages.check(cluster, drawn.memory).await)
+                play(&scenario, async |cluster| {
+                    let servers = Vec::from_iter(cluster.nodes.keys().copied());
+                    let steady = ApplicationSettings { ttl: SHORT_TTL, has_faults: false };
+                    let start = |mode| RunningApplications::start(cluster, &servers, mode, steady);
+                    let _applications = Mode::ALL.map(start);
+                    sleep(3 * SHORT_TTL).await;
+                    outages.check(cluster, scenario.settings.memory).await
+                })
             }
-            Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &scenario.bugs).result.err()),
+            Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &bugs).result.err()),
             Script(ScriptName::ElectionWithUnevenDisks) => {
                 play(&scenario, election_with_uneven_disks)
             }
             Script(ScriptName::HealWithoutHome) => play(&scenario, heal_without_home),
             Script(ScriptName::PowerFailureAfterOneWrite) => {
-                play(&Scenario { thresholds: None, ..scenario }, power_failure_after_one_write)
+                scenario.settings.thresholds = None;
+                play(&scenario, power_failure_after_one_write)
             }
         }
     }
@@ -224,7 +247,9 @@ fn play(
     script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::Result<()>,
 ) -> Vec<String> {
     let ending = simulate(scenario.seed, async |simulation, test| {
-        script(&SimulatedSystem::new(&simulation, &test, scenario).await?.cluster).await
+        let cluster = SimulatedSystem::new(&simulation, &test, scenario).await?.cluster;
+        cluster.disable_rules();
+        script(&cluster).await
     });
     Vec::from_iter(
         ending.result.and_then(|result| result.map_err(|error| format!("{error:#}"))).err(),

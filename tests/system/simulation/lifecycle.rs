@@ -11,6 +11,7 @@ use quorate_api::{ClusterStatus, Mode, NodeId, quorum_of};
 use quorate_client::{Call, CallOptions};
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::decisions::check_decisions;
@@ -19,6 +20,7 @@ use crate::machines::{Ending, Random, lock, simulate};
 use crate::scenario::pick;
 use crate::scenarios::nodes::{Nodes, until};
 use crate::seeds::{run_seeds, seeds_or};
+use crate::settings::Settings;
 
 const EXPECTED: usize = 3;
 /// Enough machines for five initial nodes, and for the successors and copies of all replacements.
@@ -54,14 +56,13 @@ fn seeds_start_and_replace_machines_and_keep_one_cluster() {
 }
 
 /// Runs one seed, with these values of `--inject-bug`.
-pub fn run(seed: u64, bugs: &[&str]) -> Ending<()> {
-    let bugs = bugs.iter().map(|bug| bug.parse().unwrap()).collect();
+pub fn run(seed: u64, bugs: &[&'static str]) -> Ending<()> {
     simulate(seed, async |simulation, test| {
-        let nodes =
-            Nodes::unstarted(&simulation, &test, MACHINES, move |config| config.bugs = bugs);
-        nodes.disable_raft_checks();
         let mut random = simulation.fork();
-        simulation.set_latency(random.random_range(1..=20));
+        let mut settings = Settings::draw(&mut random);
+        settings.bugs.extend(bugs);
+        let nodes = settings.add_nodes(&simulation, &test, MACHINES);
+        nodes.disable_raft_checks();
         let uses_dns = random.random_ratio(3, 4);
         let count = *[3, 3, 4, 5, 5].choose(&mut random).unwrap();
         let mut operator = Operator {
@@ -76,8 +77,10 @@ pub fn run(seed: u64, bugs: &[&str]) -> Ending<()> {
         };
 
         let strays = operator.start_some_without_seeds().await;
+        let resets = settings.start_resets(&operator.nodes.cluster);
+        let mut observers = JoinSet::new();
         for id in 1..=MACHINES as NodeId {
-            tokio::spawn(observe(operator.nodes.clone(), id, operator.observations.clone()));
+            observers.spawn(observe(operator.nodes.clone(), id, operator.observations.clone()));
         }
         let nodes = operator.nodes.clone();
         tokio::spawn(async move { panic!("{:#}", check_decisions(&nodes).await) });
@@ -87,6 +90,8 @@ pub fn run(seed: u64, bugs: &[&str]) -> Ending<()> {
             operator.replace_or_copy().await;
         }
         operator.check_grants().await;
+        drop((resets, observers));
+        operator.nodes.calm_down().await.unwrap();
     })
 }
 

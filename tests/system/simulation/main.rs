@@ -6,8 +6,9 @@
 //! - [`rules`]: the rules of the protocol, which are checked after each step of every cluster
 //! - [`faults`], [`truth`]: the faults that all families of seeds draw, and what still works
 //! - [`decisions`]: the changes of membership, compared with that truth
-//! - [`scenario`]: the settings and faults that are derived from a seed
-//! - [`system`], [`candidates`], [`api`]: the cluster under the referee, and under real clients
+//! - [`settings`], [`credentials`]: the settings that all families draw
+//! - [`clients`]: the applications and other clients that use a cluster meanwhile
+//! - [`scenario`], [`system`]: the faults of a seed under the referee, and the cluster for it
 //! - [`outages`]: overlapping faults, with checks of progress and limits while they last
 //! - [`full_registry`]: the check that locks and members fit into a full registry
 //! - [`failover`]: the liveness check at the end of some runs
@@ -28,9 +29,9 @@ compile_error!(
      rustflags in the environment or in your Cargo configuration, add that flag there"
 );
 
-mod api;
-mod candidates;
+mod clients;
 mod cluster;
+mod credentials;
 mod decisions;
 mod failover;
 mod faults;
@@ -50,5 +51,6 @@ mod run;
 mod scenario;
 mod scenarios;
 mod seeds;
+mod settings;
 mod system;
 mod truth;

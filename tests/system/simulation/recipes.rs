@@ -14,13 +14,16 @@ use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::candidates::{DRIFT_PPM_MAX, TTL, disturb, set_links};
-use crate::cluster::client_of;
+use crate::clients::faults::{DRIFT_PPM_MAX, disturb, repair};
+use crate::clients::greedy::GreedyClient;
+use crate::cluster::{Cluster, client_of};
 use crate::faults::{ActiveFaults, Fault};
-use crate::machines::{Ending, LinkState, Machine, Process, Random, Simulation, lock, simulate};
-use crate::scenarios::nodes::{Nodes, until};
+use crate::machines::{Ending, Machine, Process, Random, Simulation, lock, simulate};
+use crate::scenarios::nodes::until;
 use crate::seeds::{run_seeds, seeds_or};
+use crate::settings::Settings;
 
+const TTL: Duration = Duration::from_secs(3);
 const WORKERS: usize = 4;
 const SHARDS: usize = 6;
 const WORK_STEP: Duration = Duration::from_millis(50);
@@ -186,6 +189,14 @@ async fn update_config(client: Client, observed: Shared) {
     }
 }
 
+async fn keep_disturbing(cluster: &Cluster, worker: &Machine) {
+    let mut random = cluster.simulation.fork();
+    loop {
+        sleep(TTL.mul_f64(random.random_range(0.5..3.0))).await;
+        disturb(cluster, worker, TTL, &mut random).await;
+    }
+}
+
 /// Repeatedly kills a worker, or replaces the fault of the servers.
 async fn inject_faults(
     mut faults: ActiveFaults<'_>,
@@ -209,8 +220,11 @@ async fn inject_faults(
 }
 
 async fn run_workload(simulation: Simulation, test: Process, bug: Option<InjectedBug>) {
-    let nodes = Nodes::new(&simulation, &test, 3).await;
     let mut random = simulation.fork();
+    let settings = Settings::draw(&mut random);
+    let nodes = settings.add_nodes(&simulation, &test, 3);
+    nodes.start_and_wait().await;
+
     // In half of the runs, a deploy of another number of shards is under way.
     let other_count = SHARDS * random.random_range(1..=2);
     let counts = [SHARDS, other_count, SHARDS, other_count];
@@ -242,16 +256,14 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
         start(worker);
     }
 
+    let resets = settings.start_resets(&nodes.cluster);
+    let greedy = GreedyClient::start(&nodes, &[1, 2, 3], &settings);
     tokio::select! {
-        _ = join_all(
-            workers.iter().map(|worker| disturb(&*nodes, worker.clone(), simulation.fork())),
-        ) => {}
+        _ = join_all(workers.iter().map(|worker| keep_disturbing(&nodes, worker))) => {}
         () = inject_faults(ActiveFaults::new(&nodes), &workers, start, random) => {}
     }
-    for worker in &workers {
-        worker.set_paused(false);
-        set_links(&nodes, worker, LinkState::default());
-    }
+    drop((resets, greedy));
+    workers.iter().for_each(|worker| repair(&nodes, worker));
 
     for worker in (0..WORKERS).filter(|worker| counts[*worker] != SHARDS) {
         workers[worker].kill();
@@ -278,6 +290,7 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
             "update {number} was applied {times} times, and its outcome was {outcome:?}"
         );
     }
+    nodes.calm_down().await.unwrap();
 }
 
 fn run(seed: u64, bug: Option<InjectedBug>) -> Ending<()> {

@@ -10,17 +10,14 @@ use quorate_api::Mode;
 use quorate_referee::{
     CheckedRuns, Comparison, Entrant, RunSet, Settings, Verdict, check_runs, compare, write_report,
 };
-use rand::RngExt;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
-use crate::api::ApiWorkload;
-use crate::candidates::Candidates;
-use crate::cluster::Cluster;
+use crate::clients::api::ApiWorkload;
+use crate::clients::applications::RunningApplications;
+use crate::clients::greedy::GreedyClient;
 use crate::decisions::check_decisions;
-use crate::faults::{ActiveFaults, Disruption, Fault, Target};
 use crate::full_registry;
-use crate::machines::{Dialler, Ending, Process, Simulation, simulate};
+use crate::machines::{Ending, Process, simulate};
 use crate::rules::Coverage;
 use crate::scenario::Scenario;
 use crate::system::SimulatedSystem;
@@ -48,11 +45,34 @@ pub struct Run {
 
 impl Run {
     pub fn of(scenario: &Scenario) -> Self {
+        Self::simulate(scenario, async |system, test, out, sent| {
+            run_all_phases(scenario, system, test, out, sent).await
+        })
+    }
+
+    /// Runs only the referee's phase, and without the rules, which would detect a bug first.
+    pub fn under_referee_alone(scenario: &Scenario) -> Self {
+        Self::simulate(scenario, async |system, _, out, _| {
+            system.cluster.disable_rules();
+            Ok((run_referee(scenario, system, out).await?, Coverage::default()))
+        })
+    }
+
+    fn simulate(
+        scenario: &Scenario,
+        phases: impl AsyncFnOnce(
+            SimulatedSystem,
+            &Process,
+            &Path,
+            &mut BTreeSet<String>,
+        ) -> anyhow::Result<(RunSet, Coverage)>,
+    ) -> Self {
         let files = tempfile::tempdir().unwrap();
         let mut sent = BTreeSet::new();
         let Ending { result, simulated, trace, digest } =
             simulate(scenario.seed, async |simulation, test| {
-                run_workload(scenario, &simulation, &test, files.path(), &mut sent).await
+                let system = SimulatedSystem::new(&simulation, &test, scenario).await?;
+                phases(system, &test, files.path(), &mut sent).await
             });
         let (failure, checked, coverage) =
             match result.and_then(|result| result.map_err(|error| format!("{error:#}"))) {
@@ -108,22 +128,62 @@ pub fn command(seed: u64) -> String {
     format!("QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo {alias} seeds_keep")
 }
 
-async fn run_workload(
+async fn run_all_phases(
     scenario: &Scenario,
-    simulation: &Simulation,
+    system: SimulatedSystem,
     test: &Process,
     out: &Path,
     sent: &mut BTreeSet<String>,
 ) -> anyhow::Result<(RunSet, Coverage)> {
-    let system = SimulatedSystem::new(simulation, test, scenario).await?;
     let cluster = system.cluster.clone();
-    // Use the other mode, because the referee reports entries that it did not write as anomalies.
+    let servers = Vec::from_iter(cluster.nodes.keys().copied());
+    let mut applications = Vec::new();
+    if let Some(settings) = scenario.applications {
+        let start = |mode| (mode, RunningApplications::start(&cluster, &servers, mode, settings));
+        applications.extend(Mode::ALL.map(start));
+    }
+
+    // The referee would report the entries of this workload as anomalies in its own mode.
     let other_mode = if scenario.mode == Mode::Cp { Mode::Ap } else { Mode::Cp };
-    let candidates = Candidates::start(&cluster, other_mode);
     let heals = scenario.plan.faults.iter().all(|fault| fault.until_ms.is_some());
     let has_workload = heals && scenario.has_api_workload;
     let start_workload = |mode| has_workload.then(|| ApiWorkload::start(&cluster, test, mode));
     let mut workloads = Vec::from_iter(start_workload(other_mode));
+    let set = run_referee(scenario, system, out).await?;
+
+    if let Some(outages) = &scenario.outages {
+        workloads.extend(start_workload(scenario.mode));
+        let _greedy = GreedyClient::start(&cluster, &servers, &scenario.settings);
+        outages.check(&cluster, scenario.settings.memory).await?;
+    }
+
+    // In `ap`, each side of a permanent partition has its own holders.
+    let recovering = applications.iter_mut().filter(|(mode, _)| heals || *mode == Mode::Cp);
+    let recovering = try_join_all(recovering.map(|(_, running)| running.check_recovery()));
+    let finishing = try_join_all(workloads.into_iter().map(ApiWorkload::finish));
+    let (_, accepted) = tokio::try_join!(recovering, finishing)?;
+    sent.extend(accepted.into_iter().flatten());
+    drop(applications);
+
+    if let Some(table_bytes) = scenario.last_table_bytes {
+        full_registry::check(&cluster, table_bytes).await?;
+    }
+    cluster.calm_down().await?;
+
+    // Measure coverage before the failover, which always causes an election.
+    let coverage = cluster.coverage();
+    if let Some(failover) = &scenario.failover {
+        failover.check(&cluster).await?;
+    }
+    Ok((set, coverage))
+}
+
+async fn run_referee(
+    scenario: &Scenario,
+    system: SimulatedSystem,
+    out: &Path,
+) -> anyhow::Result<RunSet> {
+    let cluster = system.cluster.clone();
     let comparison = Comparison {
         entrants: vec![Entrant { system: Box::new(system), decides: true }],
         skipped: Vec::new(),
@@ -139,45 +199,19 @@ async fn run_workload(
         started_at: "2030-01-01T00:00:00Z".to_owned(),
         facts: Vec::new(),
     };
-    simulation.note("THE REFEREE'S PHASE BEGINS");
+
+    cluster.simulation.note("THE REFEREE'S PHASE BEGINS");
+    let _resets = scenario.settings.start_resets(&cluster);
     let (_stop, stopped) = watch::channel(false);
     let set = tokio::select! {
         biased;
         set = compare(comparison, stopped, &|_, _| {}) => set?,
         error = check_decisions(&cluster) => return Err(error),
-        never = reset_connections(&cluster), if scenario.has_resets => never,
     };
     if let Some(reason) = set.unfinished_reason() {
         anyhow::bail!("the run could not be finished: {reason}");
     }
-    if let Some(outages) = &scenario.outages {
-        workloads.extend(start_workload(scenario.mode));
-        outages.check(&cluster, scenario.memory).await?;
-    }
-    // In `ap`, each side of a permanent partition has its own holder.
-    if other_mode == Mode::Cp || heals {
-        candidates.check_one_holder(&cluster).await?;
-    }
-    let accepted = try_join_all(workloads.into_iter().map(ApiWorkload::finish)).await?;
-    sent.extend(accepted.into_iter().flatten());
-    if let Some(table_bytes) = scenario.last_table_bytes {
-        full_registry::check(&cluster, table_bytes).await?;
-    }
-    // Measure coverage before the failover, which always causes an election.
-    let coverage = cluster.coverage();
-    if let Some(failover) = &scenario.failover {
-        failover.check(&cluster).await?;
-    }
-    Ok((set, coverage))
-}
-
-async fn reset_connections(cluster: &Cluster) -> RunSet {
-    let reset = Fault::new(Disruption::ResetConnection(Dialler::Peer), Target::Any);
-    let mut random = cluster.simulation.fork();
-    loop {
-        sleep(Duration::from_millis(random.random_range(1..1_000))).await;
-        ActiveFaults::new(cluster).begin(reset).await;
-    }
+    Ok(set)
 }
 
 fn violation(checked: &CheckedRuns) -> Option<String> {

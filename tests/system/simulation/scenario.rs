@@ -1,4 +1,4 @@
-//! The settings and faults that are derived from a seed before its run begins.
+//! The faults and clients that are derived from a seed before its run begins.
 //!
 //! Each seed enables only a few kinds of fault (swarm testing, Groce et al. 2012). If all kinds
 //! were enabled, some faults would keep the cluster from reaching the states in which others expose
@@ -8,47 +8,36 @@ use std::fmt;
 
 use quorate_api::Mode;
 use quorate_referee::{FaultKind, FaultKinds, FaultPlan, NodeEffect};
-use quorate_server::internals::env::Thresholds;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
+use crate::clients::applications::ApplicationSettings;
 use crate::failover::Failover;
 use crate::machines::Random;
 use crate::outages::Outages;
+use crate::settings::Settings;
 use crate::system::HANDSHAKE_TIME;
 
 /// The settings of one run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub seed: u64,
-    /// The mode that the referee tests. The candidates use the other mode.
+    /// The mode that the referee tests.
     pub mode: Mode,
     pub plan: FaultPlan,
     /// The referee's operations per second.
     pub rate: u32,
-    pub latency_ms_max: u64,
-    pub sync_ms_max: u64,
-    pub thresholds: Option<Thresholds>,
-    pub watch_history: usize,
-    /// The nodes' clocks run slow by up to this many parts per million. They never run fast,
-    /// because the referee's lease checks do not allow for drift. The candidates do allow for it,
-    /// and their clocks drift in both directions.
-    pub drift_ppm_max: i64,
-    /// True if connections between nodes are occasionally reset.
-    pub has_resets: bool,
+    pub settings: Settings,
+    /// The applications, which run in both modes.
+    pub applications: Option<ApplicationSettings>,
     /// True if a client uses the whole API, provided that no fault is permanent.
     pub has_api_workload: bool,
-    /// The memory budget of each node in bytes, and the size of each disk if it is small.
-    pub memory: usize,
-    pub disk_size: Option<u64>,
     /// The overlapping faults that follow the referee's phase.
     pub outages: Option<Outages>,
     /// The memory limit of each table at the end of the run, when a client fills it.
     pub last_table_bytes: Option<usize>,
     /// The failure of the leader at the very end.
     pub failover: Option<Failover>,
-    /// The values of `--inject-bug`.
-    pub bugs: Vec<&'static str>,
 }
 
 impl Scenario {
@@ -62,44 +51,18 @@ impl Scenario {
         kinds.shuffle(random);
         kinds.truncate(random.random_range(1..=3));
         let heals = !kinds.iter().any(is_final);
-        let thresholds = Thresholds {
-            snapshot_every: pick(random, &[5, 30, 200]),
-            log_kept: pick(random, &[1, 10, 100]),
-            log_bytes: pick(random, &[2_000, 20_000, 1 << 20]),
-            cache_bytes: pick(random, &[200, 5_000, 1 << 20]),
-            wal_bytes: pick(random, &[512, 4_096, 65_536]),
-            // Keep more operations than occur in one round trip. Otherwise a peer would need a full
-            // state transfer even in a healthy network, which exceeds the referee's time limit for
-            // replicating a write.
-            kept_operations: pick(random, &[20, 50, 10_000]),
-            page_bytes: pick(random, &[300, 3_000, 100_000]),
-        };
-        let mut scenario = Self {
+        Self {
             seed,
             mode: pick(random, &[Mode::Cp, Mode::Cp, Mode::Ap]),
             plan: plan(kinds, nodes, seed, pick(random, &[1, 1, 3, 10])),
             rate: pick(random, &[15, 30, 60]),
-            latency_ms_max: pick(random, &[1, 2, 5, 15]),
-            sync_ms_max: pick(random, &[0, 2, 10, 30]),
-            thresholds: random.random_ratio(7, 8).then_some(thresholds),
-            watch_history: pick(random, &[20, 200, 100_000]),
-            drift_ppm_max: pick(random, &[0, 0, 0, 20_000]),
-            has_resets: random.random_ratio(1, 4),
+            settings: Settings::draw(random),
+            applications: Some(ApplicationSettings::draw(random)),
             has_api_workload: true,
             failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),
-            memory: pick(random, &[192 << 20, 1 << 30]),
-            disk_size: pick(random, &[None, Some(64 << 20), Some(100 << 20)]),
             outages: (heals && random.random_ratio(2, 3)).then(|| Outages::draw(random)),
             last_table_bytes: Some(pick(random, &[512 << 10, 1 << 20])),
-            bugs: Vec::new(),
-        };
-        // Each page costs a round trip. The referee's bounds are for a state that arrives within
-        // a second or so, as it does with real pages.
-        if let Some(thresholds) = &mut scenario.thresholds {
-            thresholds.page_bytes =
-                thresholds.page_bytes.max(200 * scenario.latency_ms_max as usize);
         }
-        scenario
     }
 
     /// Returns the scenarios that result from removing one fault or unusual setting.
@@ -118,13 +81,12 @@ impl Scenario {
             add(true, &|it| it.outages = Some(outages.clone()));
         }
         add(self.outages.is_some(), &|it| it.outages = None);
-        add(self.disk_size.is_some(), &|it| it.disk_size = None);
         add(self.failover.is_some(), &|it| it.failover = None);
         add(self.last_table_bytes.is_some(), &|it| it.last_table_bytes = None);
         add(self.has_api_workload, &|it| it.has_api_workload = false);
-        add(self.has_resets, &|it| it.has_resets = false);
-        add(self.drift_ppm_max > 0, &|it| it.drift_ppm_max = 0);
-        add(self.thresholds.is_some(), &|it| it.thresholds = None);
+        for settings in self.settings.simpler() {
+            add(true, &|it| it.settings = settings.clone());
+        }
         simpler
     }
 }
@@ -179,34 +141,9 @@ fn lengthen_corruptions(plan: &mut FaultPlan) {
 
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            mode,
-            plan,
-            rate,
-            latency_ms_max,
-            sync_ms_max,
-            watch_history,
-            drift_ppm_max,
-            ..
-        } = self;
-        write!(f, "{mode} on {} nodes, {rate} operations per second, ", plan.nodes)?;
-        write!(
-            f,
-            "latency up to {latency_ms_max} ms, syncs up to {sync_ms_max} ms, drift up to \
-             {drift_ppm_max} ppm, "
-        )?;
-        writeln!(
-            f,
-            "resets: {}, history: {watch_history}, bugs: {:?}",
-            self.has_resets, self.bugs
-        )?;
-        writeln!(
-            f,
-            "  memory: {} MiB, disks: {:?} MiB",
-            self.memory >> 20,
-            self.disk_size.map(|size| size >> 20)
-        )?;
-        self.thresholds.iter().try_for_each(|thresholds| writeln!(f, "  {thresholds:?}"))?;
+        let Self { mode, plan, rate, settings, applications, .. } = self;
+        writeln!(f, "{mode} on {} nodes, {rate} operations per second", plan.nodes)?;
+        writeln!(f, "  {settings:?}\n  {applications:?}")?;
         self.failover.iter().try_for_each(|failover| writeln!(f, "  at the end: {failover:?}"))?;
         for fault in &plan.faults {
             let until = fault.until_ms.map_or("the end".to_owned(), |until| format!("{until} ms"));

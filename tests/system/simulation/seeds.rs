@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_referee::FaultKind;
 
-use crate::api::unsent_features;
+use crate::clients::api::unsent_features;
 use crate::machines::Ending;
 use crate::run::{Run, report};
 use crate::scenario::Scenario;
@@ -67,8 +67,7 @@ struct Totals {
 }
 
 /// Without `QUORATE_SEEDS`, the first seed runs twice to check determinism. `QUORATE_SECONDS`
-/// limits the duration. `QUORATE_BUG` injects a bug to measure how many ordinary seeds detect it,
-/// and disables shrinking.
+/// limits the duration. `QUORATE_BUG` disables shrinking.
 #[test]
 fn seeds_keep_every_guarantee() {
     let began = Instant::now();
@@ -76,10 +75,9 @@ fn seeds_keep_every_guarantee() {
     let mut totals = Totals::default();
     let mut failed = Vec::new();
     let mut sent = BTreeSet::new();
-    let bugs = Vec::from_iter(std::env::var("QUORATE_BUG").ok().map(|bug| &*bug.leak()));
     let seeds = seeds_or(DEFAULT_SEEDS);
     for seed in seeds.clone().take_while(|_| began.elapsed() < limit) {
-        let scenario = Scenario { bugs: bugs.clone(), ..Scenario::draw(seed) };
+        let scenario = Scenario::draw(seed);
         // Such a seed takes too long for `cargo test-system`.
         let has_bulk_writer =
             scenario.outages.as_ref().is_some_and(|outages| outages.has_bulk_writer);
@@ -128,6 +126,7 @@ fn seeds_keep_every_guarantee() {
     println!("routes and options that no seed has sent: {unsent:?}");
     if let Some((scenario, run)) = failed.first() {
         let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
+        let bugs = &scenario.settings.bugs;
         assert!(
             bugs.is_empty(),
             "{} of {} seeds fail with {bugs:?}: {seeds:?}",

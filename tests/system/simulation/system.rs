@@ -44,40 +44,13 @@ impl SimulatedSystem {
         test: &Process,
         scenario: &Scenario,
     ) -> anyhow::Result<Self> {
-        let Scenario {
-            thresholds,
-            watch_history,
-            drift_ppm_max,
-            sync_ms_max,
-            memory,
-            disk_size,
-            ..
-        } = *scenario;
-        let bugs = scenario.bugs.clone();
-        let cluster =
-            Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
-                config.thresholds = thresholds;
-                config.watch_history = watch_history;
-                config.memory = memory;
-                // The link probes need the fault API.
-                config.faults_enabled = true;
-                config.bugs = bugs.iter().map(|bug| bug.parse().unwrap()).collect();
-            }));
-        let mut random = simulation.fork();
-        simulation.set_latency(scenario.latency_ms_max);
-        for node in cluster.nodes.values() {
-            node.machine.change_disk(|disk| {
-                disk.sync_ms_max = sync_ms_max;
-                disk.size = disk_size;
-            });
-            node.machine.set_drift(random.random_range(-drift_ppm_max..=0));
-        }
+        let cluster = scenario.settings.add_nodes(simulation, test, scenario.plan.nodes).cluster;
         timeout(START_TIMEOUT, cluster.start_all()).await??;
         Ok(Self {
             cluster,
             referee: test.machine().clone(),
             mode: scenario.mode,
-            random: Arc::new(random.into()),
+            random: Arc::new(simulation.fork().into()),
         })
     }
 
@@ -312,7 +285,7 @@ impl Running for SimulatedSystem {
         open_watch(&self.cluster.nodes[&node].caller, self.mode, after, prefix, deadline).await
     }
 
-    /// Leaves the nodes running, because the candidates are checked afterwards.
+    /// Leaves the nodes running, because the run continues after the referee's phase.
     async fn stop(self: Box<Self>) -> anyhow::Result<()> {
         Ok(())
     }

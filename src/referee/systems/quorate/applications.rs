@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Meta, Mode, NodeId};
-use quorate_client::{CallOptions, Client, Election, Group, HeldEntry, HeldMembership};
+use quorate_api::{Meta, NodeId};
+use quorate_client::{
+    CallOptions, Client, ClientBuilder, Election, Group, HeldEntry, HeldMembership,
+};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::application_network::ApplicationNetwork;
 use crate::run::noticed::{
     APPLICATION_PREFIX, ApplicationEvent, ApplicationHost, Noticed, RequestKind, lock_name,
 };
@@ -24,8 +25,6 @@ use crate::run::noticed::{
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The time in which a lock's first holder is unopposed, in addition to four round trips.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// The pause between two requests of the writer or the reader.
-const REQUEST_PAUSE: Duration = Duration::from_millis(200);
 /// A request is overdue after this time, or after four round trips if that is longer.
 const OVERDUE_MIN: Duration = Duration::from_millis(500);
 /// The pause between two looks of a holder at its deadline.
@@ -35,9 +34,14 @@ const DEADLINE_PAUSE: Duration = Duration::from_millis(100);
 pub struct Applications {
     pub run: Arc<dyn ApplicationHost>,
     pub home: NodeId,
+    /// All servers that have applications beside them.
+    pub homes: Vec<NodeId>,
     pub addresses: BTreeMap<NodeId, SocketAddr>,
-    pub mode: Mode,
+    /// The settings of all clients, apart from their endpoints.
+    pub builder: ClientBuilder,
     pub options: CallOptions,
+    /// The pause between two requests of the writer or the reader.
+    pub request_pause: Duration,
 }
 
 /// A holder's current term. Dropping it records its end, so that the last term has a deadline too.
@@ -57,7 +61,7 @@ impl Drop for OpenTerm<'_> {
 impl Applications {
     pub async fn run_until(self, end: Instant) {
         self.record(ApplicationEvent::Started { ttl_ms: self.run.ttl().as_millis() as u64 });
-        let locks = join_all(self.addresses.keys().copied().map(|lock| self.compete(lock)));
+        let locks = join_all(self.homes.iter().map(|lock| self.compete(*lock)));
         let writes = self.keep_requesting(RequestKind::Write);
         let reads = self.keep_requesting(RequestKind::Read);
         let all = async { tokio::join!(locks, writes, reads, self.serve(), self.look_up()) };
@@ -76,7 +80,7 @@ impl Applications {
             let since = self.run.elapsed().as_nanos() as u64;
             let mut retrying = pin!(async {
                 while self.send(&client, request).await.is_none() {
-                    sleep(REQUEST_PAUSE).await;
+                    sleep(self.request_pause).await;
                 }
             });
             if timeout(overdue, &mut retrying).await.is_err() {
@@ -84,7 +88,7 @@ impl Applications {
                 retrying.await;
                 self.record(ApplicationEvent::Unblocked { request });
             }
-            sleep(REQUEST_PAUSE).await;
+            sleep(self.request_pause).await;
         }
     }
 
@@ -189,10 +193,8 @@ impl Applications {
         let Self { run, home, .. } = self;
         let mut servers = Vec::from_iter(&self.addresses);
         servers.sort_by_key(|(node, _)| (run.regions().round_trip_ms(*home, **node), *node < home));
-        let builder = Client::builder()
-            .endpoints(servers.iter().map(|(_, address)| format!("http://{address}")))
-            .mode(self.mode)
-            .env(Arc::new(ApplicationNetwork::new(run, *home, &self.addresses)));
+        let urls = servers.iter().map(|(_, address)| format!("http://{address}"));
+        let builder = self.builder.clone().endpoints(urls);
         builder.build().expect("the URLs are valid").with_options(self.options.clone())
     }
 

@@ -9,7 +9,7 @@
 //! - [`applications`]: locks and a service with the client library, behind [`application_network`]
 
 mod application_network;
-mod applications;
+pub mod applications;
 pub mod client;
 mod members;
 mod node;
@@ -25,10 +25,11 @@ use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{Consistency, DiskFault, Faults, LinkFault, Mode, NodeId, PeerState};
-use quorate_client::{Call, CallOptions, ServerClient};
+use quorate_client::{Call, CallOptions, Client, ServerClient};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use self::application_network::ApplicationNetwork;
 use self::applications::Applications;
 use self::client::{ConsistencyOptions, RegistryClient};
 use self::node::Node;
@@ -58,6 +59,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const SET_FAULTS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the round trip of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// The pause between two requests of an application's writer or reader.
+const APPLICATION_REQUEST_PAUSE: Duration = Duration::from_millis(200);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The client port and the peer port, if each node has its own IP address.
 const PORTS: [u16; 2] = [7401, 7501];
@@ -408,12 +411,18 @@ impl Running for Cluster {
 
     async fn run_applications(&self, run: Arc<dyn ApplicationHost>, end: Instant) {
         let ConsistencyOptions { consistency, acks } = self.consistency_options;
-        let beside = |home: &NodeId| Applications {
-            run: run.clone(),
-            home: *home,
-            addresses: self.nodes.iter().map(|(id, node)| (*id, node.http)).collect(),
-            mode: self.mode,
-            options: CallOptions { consistency, acks, ..CallOptions::default() },
+        let addresses = self.nodes.iter().map(|(id, node)| (*id, node.http)).collect();
+        let beside = |home: &NodeId| {
+            let network = Arc::new(ApplicationNetwork::new(&run, *home, &addresses));
+            Applications {
+                run: run.clone(),
+                home: *home,
+                homes: self.nodes(),
+                addresses: addresses.clone(),
+                builder: Client::builder().mode(self.mode).env(network),
+                options: CallOptions { consistency, acks, ..CallOptions::default() },
+                request_pause: APPLICATION_REQUEST_PAUSE,
+            }
         };
         JoinSet::from_iter(self.nodes.keys().map(|home| beside(home).run_until(end)))
             .join_all()

@@ -1,18 +1,17 @@
-//! The clients whose lock, services and writes an orderly stop must not lose.
+//! The clients whose lock and writes an orderly stop must not lose.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_api::{Action, Holder, Meta, Mode, NodeId, Page, Query, QueryResult, Token};
-use quorate_client::{Call, CallOptions, Client, Election, Group};
+use quorate_client::{Call, CallOptions, Client, Election};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::deployment::Deployment;
 use crate::cluster::client_of;
-use crate::machines::lock;
+use crate::machines::{Machine, lock};
 use crate::scenarios::nodes::Nodes;
 
 /// The default TTL of the clients.
@@ -21,9 +20,10 @@ const WRITE_PERIOD: Duration = Duration::from_millis(400);
 /// A length of metadata that does not fit into a small packet.
 pub const LARGE_LEN: usize = 2_000;
 
-/// A lock holder, a service in each mode, and a writer of `ap` names without leases.
+/// A lock holder, and a writer of `ap` names without leases.
 pub struct Clients {
     nodes: Arc<Nodes>,
+    holder: Machine,
     /// The fencing token of the lock, while the holder believes that it has the lock.
     held: Arc<Mutex<Option<Token>>>,
     /// The server that has acknowledged each name, and when.
@@ -44,17 +44,12 @@ impl Clients {
                 nodes.simulation.change_route(from, to, |route| route.delay_ms = delay_ms);
             }
         }
-        application.start(move |process| {
-            for mode in Mode::ALL {
-                tokio::spawn(serve(client_of(&urls, &process).with_mode(mode)));
-            }
-            hold(client_of(&urls, &process), holders_token)
-        });
+        application.start(move |process| hold(client_of(&urls, &process), holders_token));
 
         let written = Arc::<Mutex<BTreeMap<_, _>>>::default();
         let mut writer = JoinSet::new();
         writer.spawn(write(nodes.clone(), deployment.clone(), written.clone()));
-        Self { nodes: nodes.clone(), held, written, _writer: writer }
+        Self { nodes: nodes.clone(), holder: application, held, written, _writer: writer }
     }
 
     pub fn lock_token(&self) -> Option<Token> {
@@ -95,19 +90,15 @@ impl Clients {
         lost
     }
 
-    /// Returns whether a server lists the service, or `None` if the request fails.
-    pub async fn is_listed(&self, server: NodeId, mode: Mode) -> Option<bool> {
-        let query =
-            Query::Members { group: "web".parse().unwrap(), page: Page::default(), node: None };
-        match self.read(server, mode, &query).await? {
-            QueryResult::Entries { entries, .. } => Some(!entries.is_empty()),
-            other => panic!("a list of members is {other:?}"),
-        }
-    }
-
     async fn read(&self, server: NodeId, mode: Mode, query: &Query) -> Option<QueryResult> {
         let caller = &self.nodes.nodes[&server].caller;
         Some(caller.call(Call::query(mode, query), &CallOptions::default()).await.ok()?.value)
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.holder.kill();
     }
 }
 
@@ -129,16 +120,6 @@ pub async fn hold(client: Client, token: Arc<Mutex<Option<Token>>>) -> String {
         }
         tracing::warn!("the lock is lost");
         *lock(&token) = None;
-    }
-}
-
-async fn serve(client: Client) {
-    let group = Group::new(&client, "web").unwrap();
-    loop {
-        if let Ok(_membership) = group.join("10.0.0.1:80", Meta::empty(), TTL).await {
-            return pending().await;
-        }
-        sleep(WRITE_PERIOD).await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! The settings of a run.
+//! The settings that only these seeds draw.
 
 use quorate_api::NodeId;
 use rand::RngExt;
@@ -6,6 +6,7 @@ use rand::RngExt;
 use crate::machines::Random;
 use crate::scenario::pick;
 use crate::scenarios::nodes::Nodes;
+use crate::settings::Settings;
 
 pub const MIB: usize = 1 << 20;
 
@@ -38,6 +39,17 @@ impl Deployment {
             has_large_values: random.random_ratio(1, 3),
             has_much_data: round_trip_ms <= 20 && random.random(),
         }
+    }
+
+    /// Draws the common settings, and changes those that this deployment could not work with.
+    pub fn draw_settings(&self, random: &mut Random) -> Settings {
+        let mut settings = Settings::draw(random);
+        settings.fit_pages_to(self.round_trip_ms / 2);
+        if self.has_much_data {
+            settings.thresholds = None;
+            settings.disk_size = None;
+        }
+        settings
     }
 
     pub fn voters(&self) -> impl Iterator<Item = NodeId> + Clone + use<> {

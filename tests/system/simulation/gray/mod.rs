@@ -5,7 +5,7 @@
 //! cannot run these seeds, because its time limits assume short round trips.
 //!
 //! - [`deployment`]: distances and budgets
-//! - [`clients`]: a lock holder, services, and a writer
+//! - [`clients`]: a lock holder and a writer, in addition to the applications
 
 pub mod clients;
 mod deployment;
@@ -13,8 +13,8 @@ mod deployment;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use quorate_api::{Mode, NodeId, quorum_of};
+use futures_util::future::try_join_all;
+use quorate_api::{Mode, NodeId};
 use quorate_client::{Call, CallOptions, Client};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::clients::{Clients, LARGE_LEN, TTL, registration};
 use self::deployment::{Deployment, MIB};
+use crate::clients::applications::{ApplicationSettings, RunningApplications};
+use crate::clients::greedy::GreedyClient;
 use crate::faults::{ActiveFaults, Disruption, Fault, Target};
 use crate::link_fault::Lost;
 use crate::machines::{NameServers, Process, Random, Simulation, simulate};
@@ -44,9 +46,10 @@ async fn run(simulation: Simulation, test: Process) {
     let mut random = simulation.fork();
     let deployment = Deployment::draw(&mut random);
     simulation.note(&format!("{deployment:?}"));
+    let settings = deployment.draw_settings(&mut random);
+
     // The last machine is for a learner.
-    let nodes =
-        Arc::new(Nodes::unstarted(&simulation, &test, deployment.budgets.len() + 1, |_| {}));
+    let nodes = Arc::new(settings.add_nodes(&simulation, &test, deployment.budgets.len() + 1));
     deployment.connect(&nodes, &mut random);
     deployment.voters().for_each(|id| start(&nodes, &deployment, id));
     for id in deployment.voters() {
@@ -56,11 +59,28 @@ async fn run(simulation: Simulation, test: Process) {
     let urls = Vec::from_iter(deployment.voters().map(|id| nodes.url(id)));
     let client = nodes.client_of(&urls, Mode::Cp);
     let clients = Clients::start(&nodes, &deployment);
-    let mut operator = Operator { nodes, deployment, client, clients, random, fault: None };
+    let voters = Vec::from_iter(deployment.voters());
+
+    // A yes from `can-stop` holds only if no further fault begins. So the applications' machines stay
+    // healthy, and no connections are reset.
+    let steady = ApplicationSettings { ttl: TTL, has_faults: false };
+    let mut applications =
+        Mode::ALL.map(|mode| RunningApplications::start(&nodes.cluster, &voters, mode, steady));
+    let greedy = GreedyClient::start(&nodes, &voters, &settings);
+
+    let mut operator =
+        Operator { nodes: nodes.clone(), deployment, client, clients, random, fault: None };
+    sleep(TTL + TTL / 2).await;
     for _ in 0..EPISODES {
         operator.play_episode().await;
     }
+    drop(greedy);
+    try_join_all(applications.iter_mut().map(RunningApplications::check_recovery)).await.unwrap();
+    drop(applications);
+
     operator.add_small_learner().await;
+    drop(operator);
+    nodes.calm_down().await.unwrap();
 }
 
 fn start(nodes: &Nodes, deployment: &Deployment, id: NodeId) {
@@ -139,14 +159,7 @@ impl Operator {
             self.nodes.wait_ready(id).await;
         }
         self.wait_for_yes(None).await;
-        until("the clients have their lock and their services", async || {
-            let mut has_all = self.clients.lock_token().is_some();
-            for mode in Mode::ALL {
-                has_all &= self.count_listings(mode, 0).await.1 == 0;
-            }
-            has_all
-        })
-        .await;
+        until("the holder has its lock", async || self.clients.lock_token().is_some()).await;
     }
 
     async fn ask(&self, server: Option<NodeId>) -> bool {
@@ -181,11 +194,6 @@ impl Operator {
         assert!(leaves_quorum, "can-stop says yes, but leaves no quorum: server {id}");
 
         let lock_token = self.clients.lock_token();
-        let mut listed = Vec::new();
-        for mode in Mode::ALL {
-            let (listing, lacking) = self.count_listings(mode, id).await;
-            listed.extend((listing > 0 && lacking == 0).then_some(mode));
-        }
         self.nodes.nodes[&id].terminate().await;
         self.clients.forget_writes(id, asked);
 
@@ -194,7 +202,8 @@ impl Operator {
             sleep(downtime).await;
             self.restart(id).await;
         };
-        tokio::join!(restarting, self.watch_services(&listed, id), self.write_in_time());
+        // A lock or a service would be lost only when its TTL has passed.
+        tokio::join!(restarting, self.write_in_time(), sleep(TTL + TTL / 4));
         if lock_token.is_some() {
             assert_eq!(self.clients.lock_token(), lock_token, "the stop of {id} has cost the lock");
         }
@@ -214,31 +223,6 @@ impl Operator {
             let lacking = self.clients.lost_writes(&[id], began - REPLICATED_AFTER).await;
             assert!(lacking.is_empty(), "server {id} is ready, but lacks {} names", lacking.len());
         }
-    }
-
-    /// Checks for longer than a TTL that a quorum keeps listing the services.
-    async fn watch_services(&self, modes: &[Mode], stopped: NodeId) {
-        let began = Instant::now();
-        let voters = self.deployment.budgets.len();
-        while began.elapsed() < TTL + TTL / 4 {
-            for mode in modes {
-                let (_, lacking) = self.count_listings(*mode, stopped).await;
-                assert!(
-                    voters - 1 - lacking >= quorum_of(voters),
-                    "the stop of {stopped} has cost a service in {mode}"
-                );
-            }
-            sleep(Duration::from_millis(500)).await;
-        }
-    }
-
-    /// Returns how many voters other than `except` list the service, and how many report a group
-    /// without it.
-    async fn count_listings(&self, mode: Mode, except: NodeId) -> (usize, usize) {
-        let servers = self.deployment.voters().filter(|id| *id != except);
-        let lists = join_all(servers.map(|id| self.clients.is_listed(id, mode))).await;
-        let count = |is_listed| lists.iter().filter(|list| **list == Some(is_listed)).count();
-        (count(true), count(false))
     }
 
     /// Checks that the other servers elect a leader, without any name server's help.

@@ -365,7 +365,20 @@ impl Machine {
         *lock(&self.0.drive.files) = files.unwrap_or_default();
     }
 
-    fn since_boot(&self) -> Duration {
+    /// Returns the true time since the run began.
+    pub fn true_time(&self) -> Duration {
+        self.true_time_at(self.since_boot())
+    }
+
+    /// Returns the true time at which the boot clock has this reading, if its drift stays the same.
+    pub fn true_time_at(&self, since_boot: Duration) -> Duration {
+        let clock = lock(&self.0.clock);
+        let ahead_us = since_boot.as_micros() as i64 - clock.boot_us as i64;
+        let ahead_us = ahead_us * 1_000_000 / (1_000_000 + clock.drift_ppm);
+        Duration::from_micros((clock.true_ms * 1_000).saturating_add_signed(ahead_us))
+    }
+
+    pub fn since_boot(&self) -> Duration {
         let clock = lock(&self.0.clock);
         Duration::from_millis(clock.boot_us / 1_000)
             + clock.turn_began.map_or(Duration::ZERO, |began| began.elapsed())

@@ -450,6 +450,10 @@ impl Network {
         Ok(own)
     }
 
+    pub fn other_machine(&self, end: EndId) -> IpAddr {
+        self.ends[end ^ 1].machine
+    }
+
     /// Returns the next connection, and the machine that has made it.
     pub fn poll_accept(&mut self, at: SocketAddr, context: &Context<'_>) -> Poll<(EndId, IpAddr)> {
         let Some(listener) = self.listeners.get_mut(&at) else { return Poll::Pending };

@@ -251,7 +251,7 @@ impl_stream!(Socket, Half);
 
 impl ClientStream for Socket {
     fn client_ip(&self) -> Option<IpAddr> {
-        None
+        Some(lock(&self.network).other_machine(self.end))
     }
 
     fn poll_peek(

@@ -4,12 +4,8 @@
 //! know which nodes are healthy, and therefore which guarantees apply at each instant.
 //!
 //! - [`checks`]: each node's progress, resource limits and unsure state
-//! - [`holders`]: programs that never stop renewing their leases, and programs that never start
-//! - [`bulk`]: a client that writes megabytes and ignores backpressure
 
-mod bulk;
 mod checks;
-mod holders;
 
 use std::fmt;
 use std::pin::pin;
@@ -21,14 +17,15 @@ use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use self::bulk::BulkWriter;
+use crate::clients::abandoned::{abandon_leases, check_expiry};
+use crate::clients::bulk::BulkWriter;
 use crate::cluster::Cluster;
 use crate::faults::{ActiveFaults, Disruption, Fault, Routes, Target, Trigger};
 use crate::link_fault::Lost;
 use crate::machines::Random;
 use crate::scenario::pick;
 
-/// The time that the holders get to notice the effects of the last fault.
+/// The time for which the checks continue after the last fault.
 const AFTERMATH: Duration = Duration::from_secs(3);
 /// Threads are delayed only for this part of a progress check. Each piece of a snapshot needs a
 /// thread, so the delays alone could make a large transfer miss the deadline.
@@ -90,9 +87,7 @@ impl Outages {
 
         // These tasks return only when a check fails.
         let mut tasks = JoinSet::new();
-        tasks.spawn(holders::hold_in_cp(cluster.clone(), holders::create_in_cp(cluster).await?));
         for id in cluster.nodes.keys() {
-            tasks.spawn(holders::hold_in_ap(cluster.clone(), *id, cluster.simulation.fork()));
             tasks.spawn(checks::watch_ap(cluster.clone(), *id));
             tasks.spawn(checks::watch_limits(cluster.clone(), *id, memory));
         }
@@ -100,13 +95,13 @@ impl Outages {
             let bulk = self.has_bulk_writer.then(|| BulkWriter::start(cluster));
             let mut abandoning = JoinSet::new();
             if self.abandons_leases {
-                abandoning.spawn(holders::abandon_leases(cluster.clone()));
+                abandoning.spawn(abandon_leases(cluster.clone()));
             }
             for episode in &self.episodes {
                 self.play(cluster, episode).await?;
                 // A new leader would give every lease a timer again.
                 if self.abandons_leases {
-                    holders::check_expiry(cluster).await?;
+                    check_expiry(cluster).await?;
                 }
             }
             abandoning.shutdown().await;

@@ -8,8 +8,12 @@
 //! - [`world`]: the true state of the machines, and its history
 //! - [`wire`]: the frames, requests and responses that the programs have sent and read
 //! - [`raft_safety`]: the invariants of Raft itself
+//! - [`responses`]: the content of every response and watch event of `cp`
+//! - [`limits`]: deadlines, and the limits on clients
 
+mod limits;
 mod raft_safety;
+mod responses;
 mod wire;
 mod world;
 
@@ -43,7 +47,7 @@ trait Rule: Send {
 }
 
 fn all_rules() -> Vec<Box<dyn Rule>> {
-    vec![]
+    vec![Box::<responses::CpResponses>::default(), Box::<limits::ClientLimits>::default()]
 }
 
 /// Applies all rules to one cluster.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{Mode, NodeId};
@@ -17,6 +18,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, HTTP_PORT, POLL_PERIOD};
+use crate::credentials::{ADMIN, access_token, authorization};
 use crate::machines::{Machine, Process, Route, Simulation};
 
 pub const SOON: Duration = Duration::from_secs(30);
@@ -25,7 +27,7 @@ pub type EventStream = Stream<Pin<Box<dyn ByteStream>>>;
 
 /// A cluster, and the process from which the test sends requests to it.
 pub struct Nodes {
-    cluster: Cluster,
+    pub cluster: Arc<Cluster>,
     test: Process,
 }
 
@@ -71,14 +73,15 @@ impl Nodes {
         count: usize,
         configure: impl Fn(&mut Config) + Send + Sync + 'static,
     ) -> Self {
-        Self { cluster: Cluster::new(simulation, test, count, configure), test: test.clone() }
+        let cluster = Arc::new(Cluster::new(simulation, test, count, configure));
+        Self { cluster, test: test.clone() }
     }
 
     /// Starts nodes, and waits until all are sure.
     pub async fn sure(simulation: &Simulation, test: &Process, count: usize) -> Self {
-        let cluster = Cluster::new(simulation, test, count, |_| {});
-        timeout(SOON, cluster.start_all()).await.unwrap().unwrap();
-        Self { cluster, test: test.clone() }
+        let nodes = Self::unstarted(simulation, test, count, |_| {});
+        timeout(SOON, nodes.start_all()).await.unwrap().unwrap();
+        nodes
     }
 
     /// Starts all nodes, and waits until they serve both modes.
@@ -115,7 +118,7 @@ impl Nodes {
 
     /// Starts one more node, which joins through the others. Returns its id.
     pub fn join(&mut self) -> NodeId {
-        self.cluster.grow(&self.test)
+        Arc::get_mut(&mut self.cluster).expect("no task uses the cluster").grow(&self.test)
     }
 
     pub fn kill(&self, id: NodeId) {
@@ -173,7 +176,8 @@ impl Nodes {
         path: &str,
         body: &str,
     ) -> Option<HttpResponse> {
-        send_request(&self.test, self.machine(id), &format!("{method} {path}"), "", body).await
+        let line = format!("{method} {path}");
+        send_request(&self.test, self.machine(id), &line, &authorization(ADMIN), body).await
     }
 
     pub async fn call(&self, id: NodeId, method: &str, path: &str, body: &str) -> HttpResponse {
@@ -252,6 +256,7 @@ impl Nodes {
         let (sender, receiver) = unbounded_channel();
         let builder = Client::builder().endpoints(urls.iter().copied()).env(self.test.client_env());
         let builder = builder
+            .credential(access_token(ADMIN))
             .mode(mode)
             .timeout(Duration::from_secs(10))
             .on_event(move |event| _ = sender.send(event));

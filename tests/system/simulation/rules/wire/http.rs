@@ -107,7 +107,7 @@ fn value_of<'a>(pairs: &'a [(String, String)], name: &str) -> Option<&'a str> {
 pub(super) struct HttpParser {
     connection: usize,
     client: IpAddr,
-    server: NodeId,
+    pub server: NodeId,
     requests: usize,
     /// The requests that have no response yet.
     pending: VecDeque<Arc<Request>>,

@@ -36,6 +36,16 @@ pub enum Event {
     ResponseSent(Arc<Response>),
     ResponseReceived(Arc<Response>),
     StreamEventSent(Arc<StreamEvent>),
+    /// A client has closed its end of a connection. The server learns of that later.
+    ClientLeft {
+        server: NodeId,
+        connection: usize,
+    },
+    /// A server has closed its end of a client's connection, or the connection has broken there.
+    ClientDropped {
+        server: NodeId,
+        connection: usize,
+    },
     Disk(NodeId, DiskActivity),
 }
 
@@ -113,16 +123,22 @@ impl Wire {
     }
 
     fn close(&mut self, end: EndId, machine: IpAddr) -> Option<Event> {
-        let connection = self.connections.get_mut(&(end & !1))?;
+        let id = end & !1;
+        let connection = self.connections.get_mut(&id)?;
         connection.directions[end & 1].is_closed = true;
-        let link = match &connection.parser {
-            Parser::Frames(parser) => parser.link(),
-            Parser::Http(_) => None,
+        let event = match &connection.parser {
+            Parser::Frames(parser) => {
+                parser.link().map(|link| Event::LinkClosed(self.servers[&machine], link))
+            }
+            Parser::Http(HttpParser { server, .. }) => Some(match end == id {
+                true => Event::ClientLeft { server: *server, connection: id },
+                false => Event::ClientDropped { server: *server, connection: id },
+            }),
         };
         if connection.directions.iter().all(|direction| direction.is_closed) {
-            self.connections.remove(&(end & !1));
+            self.connections.remove(&id);
         }
-        Some(Event::LinkClosed(*self.servers.get(&machine)?, link?))
+        event
     }
 }
 

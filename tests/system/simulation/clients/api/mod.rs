@@ -1,5 +1,4 @@
-//! A workload that uses the whole HTTP API during all faults. It compares the responses of `cp`
-//! with the tables inside the servers.
+//! A workload that uses the whole HTTP API during all faults. The rules judge its responses.
 //!
 //! - [`requests`]: random requests, generated from `/openapi.json`
 //! - [`copies`]: watchers that fall behind, and whose copies are compared
@@ -13,7 +12,6 @@ use std::time::Duration;
 
 use quorate_api::{Mode, NodeId};
 use rand::seq::IteratorRandom;
-use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +20,7 @@ pub use self::requests::unsent_features;
 use self::requests::{ApiRequest, RequestSource};
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::machines::{Process, lock};
-use crate::scenarios::nodes::{HttpResponse, send_request};
+use crate::scenarios::nodes::send_request;
 
 /// The beginning of all names and groups of this workload.
 const PREFIX: &str = "api";
@@ -72,41 +70,10 @@ async fn send_one(
     source: Arc<Mutex<RequestSource>>,
 ) {
     let request = lock(&source).draw();
-    let committed = cluster.committed_revision();
     let ApiRequest { line, headers, body, .. } = &request;
     let sending = send_request(&test, &cluster.nodes[&server].machine, line, headers, body);
     let Ok(Some(response)) = timeout(REQUEST_TIMEOUT, sending).await else { return };
 
     let json = serde_json::from_str(&response.body).unwrap_or_default();
     lock(&source).learn(&request, response.status, &json);
-    if let Some(problem) = judge(&cluster, committed, &request, &response, &json) {
-        panic!("a response {problem}: server {server}, {request:?}, {response:?}");
-    }
-}
-
-/// Returns what is wrong with a response, given the revision that was committed before its request.
-fn judge(
-    cluster: &Cluster,
-    committed: u64,
-    request: &ApiRequest,
-    response: &HttpResponse,
-    json: &Value,
-) -> Option<&'static str> {
-    if response.header("quorate-mode")? != "cp" || response.status >= 500 {
-        return None;
-    }
-    let revision = response.header("quorate-revision")?.parse::<u64>().ok()?;
-    if request.is_linearizable && revision < committed {
-        return Some("is stale (protocol C2)");
-    }
-    if revision < request.min_revision {
-        return Some("is older than its min_revision");
-    }
-
-    let entry = cluster.table_at(revision)?.entry_of(request.key.as_ref()?);
-    let true_token = entry.map(|entry| entry.token.to_string());
-    let token = json["token"].as_str().or(json["current"]["token"].as_str());
-    let is_absent = json["code"] == "not_found" || json["ended"] == "now";
-    let is_wrong = (token.is_some() || is_absent) && token != true_token.as_deref();
-    is_wrong.then_some("differs from the table at its revision")
 }

@@ -3,30 +3,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use quorate_api::{Holder, Mode};
+use quorate_api::Mode;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::{Value, json};
 
 use super::PREFIX;
+use crate::credentials::{ADMIN, API_USERS, authorization};
 use crate::gray::clients::LARGE_LEN;
 use crate::machines::Random;
 use crate::scenario::pick;
 
 /// Another test checks that the servers serve this file.
 static DESCRIPTION: LazyLock<Value> =
-    LazyLock::new(|| include_str!("../../../data/golden/openapi.json").parse().unwrap());
+    LazyLock::new(|| include_str!("../../../../data/golden/openapi.json").parse().unwrap());
 
 /// The paths that this workload leaves out.
-const LEFT_OUT: [&str; 4] = [
+const LEFT_OUT: [&str; 3] = [
     // These two are faults of the referee, whose checks have to know about them. No seed promotes a
     // learner by hand, and `can-stop` uses the relay.
     "/v1/cluster/nodes/",
     "/v1/cluster/transfer-leader",
     // The simulation injects its faults below the server.
     "/v1/faults",
-    // Simulated servers have no credentials.
-    "/v1/{mode}/credentials/",
 ];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
 const ONLY_IN_CP: [&str; 1] = ["forward"];
@@ -106,10 +105,6 @@ pub struct ApiRequest {
     pub line: String,
     pub headers: String,
     pub body: String,
-    /// The entry that the path names.
-    pub key: Option<Holder>,
-    pub is_linearizable: bool,
-    pub min_revision: u64,
     features: Vec<String>,
 }
 
@@ -156,7 +151,10 @@ impl RequestSource {
         if values.contains_key("r") {
             values.insert("consistency", ("query", json!("quorum")));
         }
-        ApiRequest::new(feature, &values)
+        let mut request = ApiRequest::new(feature, &values);
+        let credential = pick(&mut self.random, &[ADMIN, API_USERS[0], API_USERS[0], API_USERS[1]]);
+        request.headers += &authorization(credential);
+        request
     }
 
     /// Returns a value for an input, or `None` if no response has provided one yet.
@@ -166,6 +164,7 @@ impl RequestSource {
         let learned = |field| self.learned.get(field);
         Some(match name {
             "mode" => json!(mode),
+            "credential" => json!(API_USERS[1]),
             // Even a server that lags far behind knows this key.
             "name" | "member" if random.random() => json!(PREFIX),
             "name" | "member" => json!(format!("{key}{}", random.random_range(0..2))),
@@ -210,7 +209,7 @@ impl RequestSource {
     }
 
     pub fn learn(&mut self, request: &ApiRequest, status: u16, body: &Value) {
-        if !matches!(status, 400 | 422) {
+        if !matches!(status, 400 | 403 | 422) {
             self.accepted.extend(request.features.iter().cloned());
         }
         for field in ["lease", "token", "revision"] {
@@ -239,14 +238,6 @@ impl ApiRequest {
             request.body = Value::Object(body).to_string();
         }
 
-        let text = |name: &str| values.get(name).and_then(|(_, value)| value.as_str());
-        request.key = match (text("name"), text("member")) {
-            (Some(name), _) => Some(Holder::Owner(test_kit::text(name), test_kit::text("any"))),
-            (_, Some(name)) => Some(Holder::Member(test_kit::text(PREFIX), test_kit::text(name))),
-            (None, None) => None,
-        };
-        request.is_linearizable = text("consistency").is_none();
-        request.min_revision = text("min_revision").and_then(|it| it.parse().ok()).unwrap_or(0);
         let options = values.keys().copied().chain([""]);
         request.features = options.map(|option| Feature { option, ..route }.name()).collect();
         request

@@ -1,0 +1,259 @@
+//! A lookup, a list or a keep-alive shows exactly the table at the revision of its response, and
+//! that revision is as recent as the request demands.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
+use anyhow::{Context, ensure};
+use quorate_api::{
+    Entry, EntryBody, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection, Token, committed,
+    lease, read,
+};
+use ring::digest::{SHA256, digest};
+use serde_json::Value;
+
+use super::Arrival;
+use super::model::{Key, Model};
+use super::watches::revision_of;
+use crate::rules::wire::http::Response;
+
+const DEFAULT_LIMIT: usize = 100;
+
+/// A response, and the table that it has to show.
+struct Reading<'a> {
+    model: &'a Model,
+    arrival: &'a Arrival,
+    response: &'a Response,
+    revision: u64,
+}
+
+pub fn check(
+    model: &Model,
+    arrival: &Arrival,
+    response: &Response,
+    revision: u64,
+) -> anyhow::Result<()> {
+    let request = &response.request;
+    if request.parameter("consistency") != Some("stale") {
+        arrival.check_fresh(revision)?;
+    }
+    let min_revision = request.parameter("min_revision").and_then(revision_of);
+    ensure!(min_revision <= Some(revision), "the response is older than its min_revision");
+
+    let reading = Reading { model, arrival, response, revision };
+    committed::decode(|| match (request.method.as_str(), &request.route()[..]) {
+        ("GET", ["names", name]) => reading.lookup(Key::Name(name.to_string())),
+        ("GET", ["groups", group, "members", member]) => {
+            reading.lookup(Key::Member(group.to_string(), member.to_string()))
+        }
+        ("GET", ["names"]) => reading.names(),
+        ("GET", ["groups", group, "members"]) => reading.members(group),
+        ("GET", ["groups"]) => reading.groups(),
+        ("GET", ["leases"]) => reading.leases(),
+        ("GET", ["leases", id]) => reading.lease(&id.parse()?),
+        ("POST", ["leases", id, "keepalive"]) => reading.keep_alive(&id.parse()?),
+        ("POST", ["leases", "keepalive"]) => reading.keep_alive_each(),
+        _ => Ok(()),
+    })
+}
+
+impl Reading<'_> {
+    fn parameter(&self, name: &str) -> Option<&str> {
+        self.response.request.parameter(name)
+    }
+
+    fn lookup(&self, key: Key) -> anyhow::Result<()> {
+        let current = self.model.entry(&key, self.revision);
+        let token = self.parameter("token").map(|text| Token::parse(Mode::Cp, text)).transpose()?;
+        let expected = match (current, token) {
+            (Some(entry), _) if token.is_none_or(|token| token == entry.token) => entry,
+            (_, Some(_)) => {
+                return self.rejects(Rejection::TokenStale { current: current.cloned() });
+            }
+            (_, None) => return self.rejects(Rejection::NotFound),
+        };
+
+        ensure!(self.response.status == 200, "the true entry is {expected:?}");
+        let body = serde_json::from_slice::<EntryBody>(&self.response.content.body)?;
+        ensure!(body.entry(Mode::Cp)? == *expected, "the true entry is {expected:?}");
+        check_etag(self.response, expected)
+    }
+
+    fn rejects(&self, expected: Rejection) -> anyhow::Result<()> {
+        let is_right = rejection_in(self.response).is_ok_and(|rejection| rejection == expected);
+        ensure!(is_right, "the true response is {expected:?} (protocol C2)");
+        Ok(())
+    }
+
+    fn listed(&self, query: &Query) -> anyhow::Result<QueryResult> {
+        Ok(read::query_result(Mode::Cp, query, &self.response.content.body)?)
+    }
+
+    fn names(&self) -> anyhow::Result<()> {
+        let prefix = self.parameter("prefix").unwrap_or_default();
+        let has_prefix = |key: &Key| matches!(key, Key::Name(name) if name.starts_with(prefix));
+        let all = self.model.entries(Key::Name(prefix.to_owned()), has_prefix, self.revision);
+        self.check_entries(&Query::Names { page: Page::default() }, all)
+    }
+
+    fn members(&self, group: &str) -> anyhow::Result<()> {
+        let first = Key::Member(group.to_owned(), String::new());
+        let is_in_group = |key: &Key| matches!(key, Key::Member(of, _) if of == group);
+        let node = self.parameter("node").map(str::parse).transpose()?;
+        let all = self.model.entries(first, is_in_group, self.revision);
+        let query = Query::Members { group: group.parse()?, page: Page::default(), node };
+        self.check_entries(&query, all.filter(|entry| node.is_none_or(|node| node == entry.node)))
+    }
+
+    fn check_entries<'a>(
+        &self,
+        query: &Query,
+        all: impl Iterator<Item = &'a Entry>,
+    ) -> anyhow::Result<()> {
+        let QueryResult::Entries { entries, next } = self.listed(query)? else { unreachable!() };
+        let cursor = |entry: &'a Entry| match &entry.holder {
+            Holder::Owner(name, _) => name.as_str(),
+            Holder::Member(_, member) => member.as_str(),
+        };
+        self.check_page(&entries, next, all.map(|entry| (cursor(entry), entry)))
+    }
+
+    fn groups(&self) -> anyhow::Result<()> {
+        let mut counts = BTreeMap::<&str, u64>::new();
+        let first = Key::Member(String::new(), String::new());
+        for entry in self.model.entries(first, |_| true, self.revision) {
+            let Holder::Member(group, _) = &entry.holder else { unreachable!() };
+            *counts.entry(group.as_str()).or_default() += 1;
+        }
+        let expected = Vec::from_iter(counts);
+
+        let query = Query::Groups { page: Page::default() };
+        let QueryResult::Groups { groups, next } = self.listed(&query)? else { unreachable!() };
+        let listed = Vec::from_iter(groups.iter().map(|it| (it.group.as_str(), it.count)));
+        self.check_page(&listed, next, expected.iter().map(|group| (group.0, group)))
+    }
+
+    fn leases(&self) -> anyhow::Result<()> {
+        let scope = self.arrival.lease_scope();
+        let all = self.model.leases(self.revision);
+        let own = all.filter(|lease| scope.is_none() || lease.credential.as_ref() == scope);
+
+        let query = Query::Leases { page: Page::default(), of: None };
+        let QueryResult::Leases { leases, next } = self.listed(&query)? else { unreachable!() };
+        self.check_page(&leases, next, own.map(|info| (info.lease.as_str(), info)))
+    }
+
+    fn lease(&self, id: &LeaseId) -> anyhow::Result<()> {
+        let info = match self.model.lease(id, self.arrival.lease_scope(), self.revision) {
+            Ok(info) => info,
+            Err(rejection) => return self.rejects(rejection),
+        };
+        let status = lease::read_status(Mode::Cp, &self.response.content.body)?;
+        ensure!(status.info == *info, "the true lease is {info:?}");
+        ensure!(status.expires_in_ms <= info.ttl_ms, "the lease outlives its TTL (protocol C5)");
+
+        // The cursors of this list are opaque, so only a first page can be compared.
+        let entries = self.model.entries_of(id, self.revision);
+        let len = if status.next.is_some() { status.entries.len() } else { entries.len() };
+        let is_right = status.entries.iter().eq(entries.iter().copied().take(len));
+        ensure!(is_right || self.parameter("after").is_some(), "the true entries are {entries:?}");
+        Ok(())
+    }
+
+    /// Checks that a page has all items between its cursors, and no others.
+    fn check_page<'a, T: PartialEq + Debug + 'a>(
+        &self,
+        listed: &[T],
+        next: Option<String>,
+        all: impl Iterator<Item = (&'a str, &'a T)>,
+    ) -> anyhow::Result<()> {
+        let limit = self.parameter("limit").map_or(Ok(DEFAULT_LIMIT), str::parse)?;
+        ensure!(listed.len() <= limit, "the page is longer than its limit");
+
+        let prefix = self.parameter("prefix").unwrap_or_default();
+        let after = self.parameter("after");
+        let mut listed = listed.iter();
+        for (key, expected) in all.filter(|(key, _)| key.starts_with(prefix) && Some(*key) > after)
+        {
+            if next.as_deref().is_some_and(|last| key > last) {
+                break;
+            }
+            let found = listed.next();
+            ensure!(found == Some(expected), "the page has {found:?} instead of {expected:?}");
+        }
+        let extra = listed.next();
+        ensure!(extra.is_none(), "the page has {extra:?}, which does not belong there");
+        Ok(())
+    }
+
+    fn keep_alive(&self, id: &LeaseId) -> anyhow::Result<()> {
+        if let Err(rejection) = self.model.lease(id, self.arrival.lease_scope(), self.revision) {
+            return self.rejects(rejection);
+        }
+        let held = self.tokens_of(id);
+        if self.parameter("token").is_some_and(|token| !held.iter().any(|it| it == token)) {
+            return self.rejects(Rejection::TokenStale { current: None });
+        }
+
+        let kept = self.response.content.json();
+        let asked = items(&self.response.request.content.json()["tokens"]);
+        let ended =
+            Vec::from_iter(asked.iter().filter(|token| !held.iter().any(|it| *token == it)));
+        ensure!(
+            items(&kept["ended"]).iter().eq(ended.iter().copied()),
+            "the fencing tokens that have ended are {ended:?} (protocol H1)"
+        );
+        self.check_renewal(id, kept)
+    }
+
+    fn keep_alive_each(&self) -> anyhow::Result<()> {
+        let ids = items(&self.response.request.content.json()["leases"]);
+        let results = items(&self.response.content.json()["results"]);
+        ensure!(ids.len() == results.len(), "each lease needs one result");
+        for (id, result) in ids.iter().zip(results) {
+            let id = id.as_str().context("an id is a string")?.parse()?;
+            let status = match self.model.lease(&id, self.arrival.lease_scope(), self.revision) {
+                Ok(_) => self.check_renewal(&id, result).map(|()| 200)?,
+                Err(Rejection::LeaseExpired) => 410,
+                Err(Rejection::LeaseForeign) => 403,
+                Err(_) => 404,
+            };
+            ensure!(result["status"] == status, "the true status of {id} is {status}");
+        }
+        Ok(())
+    }
+
+    fn check_renewal(&self, id: &LeaseId, kept: &Value) -> anyhow::Result<()> {
+        let ttl_ms = self.model.lease(id, None, self.revision).map_or(0, |lease| lease.ttl_ms);
+        ensure!(kept["expires_in_ms"] == ttl_ms, "{id} has a TTL of {ttl_ms} ms (protocol C5)");
+
+        let hash = |token: &String| {
+            u64::from_be_bytes(*digest(&SHA256, token.as_bytes()).as_ref().first_chunk().unwrap())
+        };
+        let tokens = self.tokens_of(id);
+        let expected = format!("{:016x}", tokens.iter().map(hash).fold(0, |all, one| all ^ one));
+        ensure!(kept["digest"] == expected, "{id} holds {tokens:?} (protocol H1)");
+        Ok(())
+    }
+
+    fn tokens_of(&self, lease: &LeaseId) -> Vec<String> {
+        let entries = self.model.entries_of(lease, self.revision);
+        entries.iter().map(|entry| entry.token.to_string()).collect()
+    }
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+pub fn rejection_in(response: &Response) -> anyhow::Result<Rejection> {
+    let problem = read::problem(Mode::Cp, &response.content.body)?;
+    read::rejection(Mode::Cp, &problem)?.context("the response is not a rejection")
+}
+
+pub fn check_etag(response: &Response, entry: &Entry) -> anyhow::Result<()> {
+    let expected = format!("\"{}\"", entry.revision);
+    let is_right = response.content.header("etag") == Some(&expected);
+    ensure!(is_right, "the ETag is not the revision of the last change (protocol C7)");
+    Ok(())
+}

@@ -1,0 +1,297 @@
+//! The response to a write has the outcome of its own command in the log. No request changes the
+//! table twice, and none does so after a response that says `not_applied`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, bail, ensure};
+use quorate_api::{
+    Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, JoinBody, Mode,
+    NodeId, Outcome, RegisterBody, Rejection, Token, batch, committed, read,
+};
+
+use super::Arrival;
+use super::model::{AppliedCommand, Key, Model};
+use super::reads::{check_etag, rejection_in};
+use crate::rules::wire::http::{Request, Response};
+
+/// Identifies an action at the member that received it. Actions are too large to be kept.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Fingerprint(NodeId, u32, usize);
+
+impl Fingerprint {
+    fn of(member: NodeId, action: &Action) -> Self {
+        let bytes = postcard::to_stdvec(action).unwrap();
+        Self(member, crc32c::crc32c(&bytes), bytes.len())
+    }
+}
+
+/// A request with one command, or with a batch.
+pub struct SentWrite {
+    /// The actions, without their metadata.
+    actions: Vec<Action>,
+    fingerprints: Vec<Fingerprint>,
+    is_batch: bool,
+    /// The TTL of the lease that the server has to create for the entry (protocol H7).
+    ttl_ms: Option<u64>,
+}
+
+struct LoggedCommand {
+    fingerprint: Fingerprint,
+    by: Option<CredentialName>,
+    outcome: Outcome,
+    revision: u64,
+}
+
+#[derive(Default)]
+pub struct Writes {
+    logged: Vec<LoggedCommand>,
+    requested: BTreeSet<Fingerprint>,
+    /// How often each action may still change the table.
+    allowances: BTreeMap<Fingerprint, i64>,
+}
+
+impl Writes {
+    pub fn applied_len(&self) -> usize {
+        self.logged.len()
+    }
+
+    /// Returns the write that a request asks for, unless it is malformed or no write.
+    pub fn note_request(&mut self, request: &Request, arrival: &Arrival) -> Option<SentWrite> {
+        // The server has validated the texts, if the request has any effect.
+        let (mut actions, ttl_ms) = committed::decode(|| parse(request, arrival))?;
+        let mut fingerprints = Vec::new();
+        for action in &mut actions {
+            let fingerprint = Fingerprint::of(arrival.member, action);
+            fingerprints.push(fingerprint);
+            self.requested.insert(fingerprint);
+
+            // A server also deletes and revokes on its own, so only additions are counted.
+            if let Action::Register { meta, .. } | Action::Join { meta, .. } = action {
+                *meta = quorate_api::Meta::empty();
+                *self.allowances.entry(fingerprint).or_default() += 1;
+            }
+        }
+        Some(SentWrite { actions, fingerprints, is_batch: request.route() == ["batch"], ttl_ms })
+    }
+
+    pub fn note_applied(&mut self, applied: AppliedCommand<'_>) -> anyhow::Result<()> {
+        let AppliedCommand { command, by, outcome, revision, has_changed_table } = applied;
+        let mut fingerprint = Fingerprint::of(command.node, &command.action);
+        if !self.requested.contains(&fingerprint) {
+            // The server has chosen the id of the lease.
+            fingerprint = Fingerprint::of(command.node, &without_lease(&command.action));
+        }
+
+        if has_changed_table {
+            self.spend(fingerprint).with_context(|| format!("revision {revision}: {outcome:?}"))?;
+        }
+        self.logged.push(LoggedCommand { fingerprint, by: by.cloned(), outcome, revision });
+        Ok(())
+    }
+
+    fn spend(&mut self, fingerprint: Fingerprint) -> anyhow::Result<()> {
+        let Some(allowance) = self.allowances.get_mut(&fingerprint) else { return Ok(()) };
+        *allowance -= 1;
+        ensure!(
+            *allowance >= 0,
+            "a write is applied twice, or although it was reported as not applied (protocol C3)"
+        );
+        Ok(())
+    }
+
+    /// Checks the outcome that an error claims, and its advice about retrying.
+    pub fn note_failure(&mut self, response: &Response, arrival: &Arrival) -> anyhow::Result<()> {
+        let Some(write) = &arrival.write else { return Ok(()) };
+        if response.status < 300 {
+            return Ok(());
+        }
+
+        let problem = response.content.json();
+        match problem["outcome"].as_str() {
+            Some("not_applied") => write.fingerprints.iter().try_for_each(|it| self.spend(*it)),
+            Some("unknown") => {
+                let is_idempotent =
+                    write.ttl_ms.is_none() && write.actions.iter().all(is_idempotent);
+                let is_right = match write.is_batch {
+                    // A retry could undo a later command of the same batch.
+                    true => is_idempotent || problem["retryable"] == false,
+                    false => problem["retryable"] == is_idempotent,
+                };
+                ensure!(is_right, "the advice about a retry is wrong (protocol C6)");
+                Ok(())
+            }
+            _ => bail!("the error of a write has no outcome (protocol C3)"),
+        }
+    }
+
+    pub fn check(
+        &self,
+        model: &Model,
+        write: &SentWrite,
+        arrival: &Arrival,
+        response: &Response,
+        revision: u64,
+    ) -> anyhow::Result<()> {
+        arrival.check_fresh(revision)?;
+        let outcomes = claimed_outcomes(write, response)?;
+        match (&outcomes[..], write.ttl_ms) {
+            // These two responses come from a read and from a keep-alive.
+            ([Outcome::Rejected(rejection)], Some(_)) => {
+                return check_poll(model, rejection, revision);
+            }
+            ([Outcome::LeaseHeld { lease, .. }], _) => {
+                let found = model.lease(lease, arrival.lease_scope(), revision);
+                ensure!(found.is_ok(), "the lease is not live, but {found:?}");
+                return Ok(());
+            }
+            ([Outcome::Granted { entry, .. } | Outcome::Held { entry }], Some(ttl_ms)) => {
+                let lease = entry.lease.as_ref().context("the entry has no lease (protocol H7)")?;
+                let is_new = model.lease(lease, None, arrival.committed).is_err();
+                let has_ttl =
+                    model.lease(lease, None, revision).is_ok_and(|it| it.ttl_ms == ttl_ms);
+                ensure!(is_new && has_ttl, "the entry has no lease of its own (protocol H7)");
+            }
+            _ => {}
+        }
+        if let ([Outcome::Granted { entry, .. } | Outcome::Held { entry }], false) =
+            (&outcomes[..], write.is_batch)
+        {
+            check_etag(response, entry)?;
+        }
+        self.check_logged(write, arrival, &outcomes, revision)
+    }
+
+    /// Checks that the log has these commands with these outcomes, in a row that ends at the
+    /// revision of the response.
+    fn check_logged(
+        &self,
+        write: &SentWrite,
+        arrival: &Arrival,
+        outcomes: &[Outcome],
+        revision: u64,
+    ) -> anyhow::Result<()> {
+        let end = self.logged.partition_point(|logged| logged.revision <= revision);
+        let since_arrival = self.logged.get(arrival.committed_commands..end).unwrap_or_default();
+        // A repeated revocation waits until the entries are gone, and has the revision of that time.
+        let may_be_earlier = matches!(write.actions[..], [Action::RevokeLease { .. }]);
+        let is_own = |row: &&[LoggedCommand]| {
+            (row[row.len() - 1].revision == revision || may_be_earlier)
+                && row.iter().map(|logged| &logged.fingerprint).eq(&write.fingerprints)
+        };
+        let rows = Vec::from_iter(since_arrival.windows(outcomes.len()).filter(is_own));
+        let Some(first) = rows.first() else {
+            bail!("the log has no such command at this revision (protocol C1 and C9)");
+        };
+
+        let has_outcomes = |row: &&[LoggedCommand]| row.iter().map(|it| &it.outcome).eq(outcomes);
+        ensure!(
+            rows.iter().any(has_outcomes),
+            "the true outcomes are {:?} (protocol C6)",
+            Vec::from_iter(first.iter().map(|logged| &logged.outcome))
+        );
+
+        let binds_lease = write.actions.iter().any(|action| action.lease_bound_to().is_some());
+        let is_restricted = |row: &&[LoggedCommand]| row[0].by.as_ref() == arrival.lease_scope();
+        ensure!(
+            !binds_lease || rows.iter().any(is_restricted),
+            "the command may use the leases of {:?} (protocol C6)",
+            first[0].by
+        );
+        Ok(())
+    }
+}
+
+/// Checks the rejection of a request with `ttl_ms`, which the server may take from a read.
+fn check_poll(model: &Model, rejection: &Rejection, revision: u64) -> anyhow::Result<()> {
+    if let Rejection::NameTaken { current } | Rejection::NameExists { current } = rejection {
+        let expected = model.entry(&Key::of(&current.holder), revision);
+        ensure!(expected == Some(current), "the true entry is {expected:?} (protocol C2)");
+    }
+    Ok(())
+}
+
+fn claimed_outcomes(write: &SentWrite, response: &Response) -> anyhow::Result<Vec<Outcome>> {
+    let body = &response.content.body;
+    committed::decode(|| {
+        Ok(if response.status >= 300 {
+            vec![Outcome::Rejected(rejection_in(response)?)]
+        } else if write.is_batch {
+            batch::read_results(Mode::Cp, &write.actions, body)?
+        } else {
+            vec![read::outcome(Mode::Cp, &write.actions[0], response.status, body)?]
+        })
+    })
+}
+
+/// Follows the list in protocol C6.
+fn is_idempotent(action: &Action) -> bool {
+    matches!(
+        action,
+        Action::Register { lease: Some(_), condition: Condition::Free, .. }
+            | Action::Join { .. }
+            | Action::Unregister { token: Some(_), .. }
+            | Action::Leave { token: Some(_), .. }
+            | Action::RevokeLease { .. }
+            | Action::CreateLease { lease: Some(_), .. }
+    )
+}
+
+fn without_lease(action: &Action) -> Action {
+    let mut action = action.clone();
+    if let Action::Register { lease, .. }
+    | Action::Join { lease, .. }
+    | Action::CreateLease { lease, .. } = &mut action
+    {
+        *lease = None;
+    }
+    action
+}
+
+/// Returns the actions that the log must have for a request, and the request's `ttl_ms`.
+fn parse(request: &Request, arrival: &Arrival) -> Option<(Vec<Action>, Option<u64>)> {
+    let body = &request.content.body;
+    let token = request.parameter("token").and_then(|text| Token::parse(Mode::Cp, text).ok());
+    let action = match (request.method.as_str(), &request.route()[..]) {
+        ("PUT", ["names", name]) => {
+            let body = serde_json::from_slice::<RegisterBody>(body).ok()?;
+            let ttl_ms = body.ttl_ms;
+            let action = body.action(name.parse().ok()?, condition_of(request)?).ok()?;
+            return Some((vec![action], ttl_ms));
+        }
+        ("PUT", ["groups", group, "members", member]) => {
+            let body = serde_json::from_slice::<JoinBody>(body).unwrap_or_default();
+            let ttl_ms = body.ttl_ms;
+            let action = body.action(group.parse().ok()?, member.parse().ok()?).ok()?;
+            return Some((vec![action], ttl_ms));
+        }
+        ("POST", ["batch"]) => {
+            let commands = serde_json::from_slice::<BatchBody>(body).ok()?.commands;
+            let actions = commands.iter().map(|it| batch::read_command(Mode::Cp, it).ok());
+            return Some((actions.collect::<Option<_>>()?, None));
+        }
+        ("DELETE", ["names", name]) => Action::Unregister { name: name.parse().ok()?, token },
+        ("DELETE", ["groups", group, "members", member]) => {
+            Action::Leave { group: group.parse().ok()?, member: member.parse().ok()?, token }
+        }
+        ("POST", ["leases"]) => {
+            let CreateLeaseBody { ttl_ms, lease } = serde_json::from_slice(body).ok()?;
+            let lease = lease.and_then(|id| id.parse().ok());
+            Action::CreateLease { lease, ttl_ms, credential: arrival.credential.clone() }
+        }
+        ("DELETE", ["leases", id]) => {
+            Action::RevokeLease { lease: id.parse().ok()?, by: arrival.lease_scope().cloned() }
+        }
+        _ => return None,
+    };
+    Some((vec![action], None))
+}
+
+fn condition_of(request: &Request) -> Option<Condition> {
+    let fields = ConditionFields {
+        takeover: request.parameter("takeover") == Some("true"),
+        token: request.parameter("token"),
+        if_match: request.content.header("if-match").map(|tag| tag.trim_matches('"').into()),
+        if_none_match: request.content.header("if-none-match"),
+    };
+    fields.parse(Mode::Cp).ok()
+}
