@@ -23,12 +23,6 @@
 //! - [`feed`]: the timing of a watcher's wakeups
 //! - [`injected_bugs`]: injected bugs, which these checks must detect
 
-#[cfg(not(tokio_unstable))]
-compile_error!(
-    "the simulation needs `--cfg tokio_unstable`: run `cargo test-system`. If you have set \
-     rustflags in the environment or in your Cargo configuration, add that flag there"
-);
-
 mod clients;
 mod cluster;
 mod credentials;
@@ -41,7 +35,6 @@ mod gray;
 mod injected_bugs;
 mod lifecycle;
 mod link_fault;
-mod machines;
 mod matrix;
 mod openraft_assumptions;
 mod outages;
@@ -54,3 +47,5 @@ mod seeds;
 mod settings;
 mod system;
 mod truth;
+
+use simulator::machines;
