@@ -16,7 +16,6 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::credentials::{ADMIN, access_token};
-use crate::decisions::Decisions;
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::rules::{Coverage, Monitor, ServerProcess};
 
@@ -43,7 +42,6 @@ pub struct Cluster {
     /// The number of initial nodes, which are also the seed nodes.
     initial_members: NodeId,
     monitor: Arc<Mutex<Monitor>>,
-    pub decisions: Arc<Mutex<Decisions>>,
 }
 
 /// A slot in the cluster. It keeps its machine when its member is replaced.
@@ -61,13 +59,7 @@ struct Flags {
 }
 
 impl Node {
-    fn new(
-        simulation: &Simulation,
-        test: &Process,
-        id: NodeId,
-        monitor: &Mutex<Monitor>,
-        decisions: &Arc<Mutex<Decisions>>,
-    ) -> Self {
+    fn new(simulation: &Simulation, test: &Process, id: NodeId, monitor: &Mutex<Monitor>) -> Self {
         let machine = simulation.add_machine(&format!("server {id}"));
         let access =
             Access::in_env(Some(test.client_env())).credential(&access_token(ADMIN)).unwrap();
@@ -77,22 +69,7 @@ impl Node {
         );
         let process = Arc::new(Mutex::new(ServerProcess { member: id, ..Default::default() }));
         lock(monitor).add_server(id, machine.clone(), process.clone());
-        let node = Self {
-            machine: machine.clone(),
-            caller,
-            process: process.clone(),
-            terminate: Mutex::default(),
-        };
-        let decisions = decisions.clone();
-        simulation.always(move |step| {
-            if step.active.contains(&machine.ip())
-                && let Some(insight) = insight(&machine, &process)
-            {
-                lock(&decisions).observe(id, lock(&process).member, &insight);
-            }
-            Ok(())
-        });
-        node
+        Self { machine, caller, process, terminate: Mutex::default() }
     }
 
     /// Returns the node id of the member that currently occupies this slot.
@@ -111,7 +88,10 @@ impl Node {
 
     /// Returns the internal Raft state of the process, even while it is paused.
     pub fn insight(&self) -> Option<RaftInsight> {
-        insight(&self.machine, &self.process)
+        if !self.machine.is_alive() {
+            return None;
+        }
+        lock(&self.process).node.upgrade()?.raft_insight()
     }
 
     /// Lowers the memory limit of both tables in the current process, if there is one.
@@ -148,10 +128,6 @@ impl Node {
     }
 }
 
-fn insight(machine: &Machine, process: &Mutex<ServerProcess>) -> Option<RaftInsight> {
-    if machine.is_alive() { lock(process).node.upgrade()?.raft_insight() } else { None }
-}
-
 impl Cluster {
     /// Adds a cluster's machines without starting them. `configure` is called before each start.
     pub fn new(
@@ -161,10 +137,9 @@ impl Cluster {
         configure: impl Fn(&mut Config) + Send + Sync + 'static,
     ) -> Self {
         let monitor = Monitor::start(simulation);
-        let decisions = Arc::default();
         let initial_members = count as NodeId;
         let nodes = (1..=initial_members)
-            .map(|id| (id, Node::new(simulation, test, id, &monitor, &decisions)))
+            .map(|id| (id, Node::new(simulation, test, id, &monitor)))
             .collect::<BTreeMap<_, _>>();
         let client = client_of(
             &nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(),
@@ -177,7 +152,6 @@ impl Cluster {
             configure: Arc::new(configure),
             initial_members,
             monitor,
-            decisions,
         }
     }
 
@@ -185,8 +159,7 @@ impl Cluster {
     /// id unless a member has been replaced before.
     pub fn grow(&mut self, test: &Process) -> NodeId {
         let id = self.nodes.len() as NodeId + 1;
-        self.nodes
-            .insert(id, Node::new(&self.simulation, test, id, &self.monitor, &self.decisions));
+        self.nodes.insert(id, Node::new(&self.simulation, test, id, &self.monitor));
         self.start(id);
         id
     }

@@ -184,7 +184,6 @@ impl Trial {
             plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
             rate: 30,
             settings,
-            applications: None,
             has_api_workload: false,
             outages: None,
             last_table_bytes: None,
@@ -212,8 +211,9 @@ impl Trial {
                 }
                 play(&scenario, async |cluster| {
                     let servers = Vec::from_iter(cluster.nodes.keys().copied());
-                    let steady = ApplicationSettings { ttl: SHORT_TTL, has_faults: false };
-                    let start = |mode| RunningApplications::start(cluster, &servers, mode, steady);
+                    let steady =
+                        |mode| ApplicationSettings { mode, ttl: SHORT_TTL, has_faults: false };
+                    let start = |mode| RunningApplications::start(cluster, &servers, steady(mode));
                     let _applications = Mode::ALL.map(start);
                     sleep(3 * SHORT_TTL).await;
                     outages.check(cluster, scenario.settings.memory).await

@@ -14,7 +14,6 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::decisions::check_decisions;
 use crate::faults::{ActiveFaults, Disruption, Fault, Target, Trigger};
 use crate::machines::{Ending, Random, lock, simulate};
 use crate::scenario::pick;
@@ -82,8 +81,6 @@ pub fn run(seed: u64, bugs: &[&'static str]) -> Ending<()> {
         for id in 1..=MACHINES as NodeId {
             observers.spawn(observe(operator.nodes.clone(), id, operator.observations.clone()));
         }
-        let nodes = operator.nodes.clone();
-        tokio::spawn(async move { panic!("{:#}", check_decisions(&nodes).await) });
         operator.start_in_disorder(strays.is_empty()).await;
         operator.finish_start(&strays).await;
         for _ in 0..REPLACEMENTS {

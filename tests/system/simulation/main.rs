@@ -5,7 +5,6 @@
 //! - [`cluster`]: real nodes in that environment
 //! - [`rules`]: the rules of the protocol, which are checked after each step of every cluster
 //! - [`faults`], [`truth`]: the faults that all families of seeds draw, and what still works
-//! - [`decisions`]: the changes of membership, compared with that truth
 //! - [`settings`], [`credentials`]: the settings that all families draw
 //! - [`clients`]: the applications and other clients that use a cluster meanwhile
 //! - [`scenario`], [`system`]: the faults of a seed under the referee, and the cluster for it
@@ -26,7 +25,6 @@
 mod clients;
 mod cluster;
 mod credentials;
-mod decisions;
 mod failover;
 mod faults;
 mod feed;
@@ -49,3 +47,7 @@ mod system;
 mod truth;
 
 use simulator::machines;
+
+/// The allocator of the real program, which is faster than the system's.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use crate::clients::api::ApiWorkload;
 use crate::clients::applications::RunningApplications;
 use crate::clients::greedy::GreedyClient;
-use crate::decisions::check_decisions;
 use crate::full_registry;
 use crate::machines::{Ending, Process, simulate};
 use crate::rules::Coverage;
@@ -137,11 +136,7 @@ async fn run_all_phases(
 ) -> anyhow::Result<(RunSet, Coverage)> {
     let cluster = system.cluster.clone();
     let servers = Vec::from_iter(cluster.nodes.keys().copied());
-    let mut applications = Vec::new();
-    if let Some(settings) = scenario.applications {
-        let start = |mode| (mode, RunningApplications::start(&cluster, &servers, mode, settings));
-        applications.extend(Mode::ALL.map(start));
-    }
+    let mut applications = RunningApplications::start(&cluster, &servers, scenario.applications);
 
     // The referee would report the entries of this workload as anomalies in its own mode.
     let other_mode = if scenario.mode == Mode::Cp { Mode::Ap } else { Mode::Cp };
@@ -158,10 +153,10 @@ async fn run_all_phases(
     }
 
     // In `ap`, each side of a permanent partition has its own holders.
-    let recovering = applications.iter_mut().filter(|(mode, _)| heals || *mode == Mode::Cp);
-    let recovering = try_join_all(recovering.map(|(_, running)| running.check_recovery()));
-    let finishing = try_join_all(workloads.into_iter().map(ApiWorkload::finish));
-    let (_, accepted) = tokio::try_join!(recovering, finishing)?;
+    if heals || scenario.applications.mode == Mode::Cp {
+        applications.check_recovery().await?;
+    }
+    let accepted = try_join_all(workloads.into_iter().map(ApiWorkload::finish)).await?;
     sent.extend(accepted.into_iter().flatten());
     drop(applications);
 
@@ -203,11 +198,7 @@ async fn run_referee(
     cluster.simulation.note("THE REFEREE'S PHASE BEGINS");
     let _resets = scenario.settings.start_resets(&cluster);
     let (_stop, stopped) = watch::channel(false);
-    let set = tokio::select! {
-        biased;
-        set = compare(comparison, stopped, &|_, _| {}) => set?,
-        error = check_decisions(&cluster) => return Err(error),
-    };
+    let set = compare(comparison, stopped, &|_, _| {}).await?;
     if let Some(reason) = set.unfinished_reason() {
         anyhow::bail!("the run could not be finished: {reason}");
     }

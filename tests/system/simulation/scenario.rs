@@ -28,8 +28,7 @@ pub struct Scenario {
     /// The referee's operations per second.
     pub rate: u32,
     pub settings: Settings,
-    /// The applications, which run in both modes.
-    pub applications: Option<ApplicationSettings>,
+    pub applications: ApplicationSettings,
     /// True if a client uses the whole API, provided that no fault is permanent.
     pub has_api_workload: bool,
     /// The overlapping faults that follow the referee's phase.
@@ -57,7 +56,7 @@ impl Scenario {
             plan: plan(kinds, nodes, seed, pick(random, &[1, 1, 3, 10])),
             rate: pick(random, &[15, 30, 60]),
             settings: Settings::draw(random),
-            applications: Some(ApplicationSettings::draw(random)),
+            applications: ApplicationSettings::draw(random),
             has_api_workload: true,
             failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),
             outages: (heals && random.random_ratio(2, 3)).then(|| Outages::draw(random)),
@@ -84,6 +83,7 @@ impl Scenario {
         add(self.failover.is_some(), &|it| it.failover = None);
         add(self.last_table_bytes.is_some(), &|it| it.last_table_bytes = None);
         add(self.has_api_workload, &|it| it.has_api_workload = false);
+        add(self.applications.has_faults, &|it| it.applications.has_faults = false);
         for settings in self.settings.simpler() {
             add(true, &|it| it.settings = settings.clone());
         }

@@ -72,6 +72,8 @@ pub struct PathState {
     pub latency_ms_max: u64,
     /// True if the bandwidth is limited, so that segments may queue for any time.
     pub is_thin: bool,
+    /// True if packets are lost at random, so that anything may pass in the end.
+    pub is_lossy: bool,
 }
 
 /// The kind of program that has opened a connection.
@@ -250,7 +252,12 @@ impl Network {
             Passage::All
         };
         let latency_ms_max = self.latency_ms_max + link.delay_ms + route.delay_ms;
-        PathState { passage, latency_ms_max, is_thin: route.bytes_per_ms.is_some() }
+        PathState {
+            passage,
+            latency_ms_max,
+            is_thin: route.bytes_per_ms.is_some(),
+            is_lossy: link.loss_percent > 0,
+        }
     }
 
     /// Breaks a machine's own ends of its connections to another machine.

@@ -40,6 +40,7 @@ const STATUS_GROUP: &str = "app-status";
 
 #[derive(Clone, Copy, Debug)]
 pub struct ApplicationSettings {
+    pub mode: Mode,
     pub ttl: Duration,
     /// True if the machines of the applications are paused, partitioned and restarted.
     pub has_faults: bool,
@@ -47,7 +48,11 @@ pub struct ApplicationSettings {
 
 impl ApplicationSettings {
     pub fn draw(random: &mut Random) -> Self {
-        Self { ttl: Duration::from_secs(pick(random, &[3, 3, 10])), has_faults: random.random() }
+        Self {
+            mode: pick(random, &Mode::ALL),
+            ttl: Duration::from_secs(pick(random, &[3, 3, 10])),
+            has_faults: random.random(),
+        }
     }
 }
 
@@ -82,8 +87,7 @@ impl RunningApplications {
     pub fn start(
         cluster: &Arc<Cluster>,
         servers: &[NodeId],
-        mode: Mode,
-        ApplicationSettings { ttl, has_faults }: ApplicationSettings,
+        ApplicationSettings { mode, ttl, has_faults }: ApplicationSettings,
     ) -> Self {
         let simulation = &cluster.simulation;
         let guarantees = Arc::new(Mutex::new(Guarantees::new(mode, ttl)));
@@ -95,7 +99,7 @@ impl RunningApplications {
         let mut changes = JoinSet::new();
         for home in HOMES {
             let host = Arc::new(Host {
-                machine: simulation.add_machine(&format!("{mode} app {home}")),
+                machine: simulation.add_machine(&format!("app {home}")),
                 home,
                 mode,
                 ttl,
@@ -276,7 +280,6 @@ async fn change_instances(host: Arc<Host>, mut random: Random) {
 }
 
 async fn inject_faults(cluster: Arc<Cluster>, host: Arc<Host>, mut random: Random) {
-    // A lock stays with a healthy holder, so the faults begin before the others can compete.
     loop {
         sleep(host.ttl.mul_f64(random.random_range(0.5..3.0))).await;
         lock(&host.guarantees).set_faulty(&host.machine, host.home, true);

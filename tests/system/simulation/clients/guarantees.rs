@@ -1,4 +1,4 @@
-//! Judges what the applications of one mode notice, by three guarantees to our users.
+//! Judges what the applications notice, by three guarantees to our users.
 //!
 //! - **One job, one holder.** In `cp`, two applications never rely on the same lock, even if one of
 //!   them is paused and would act on its belief when it resumes.

@@ -13,7 +13,6 @@ mod deployment;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use quorate_api::{Mode, NodeId};
 use quorate_client::{Call, CallOptions, Client};
 use rand::RngExt;
@@ -63,9 +62,12 @@ async fn run(simulation: Simulation, test: Process) {
 
     // A yes from `can-stop` holds only if no further fault begins. So the applications' machines stay
     // healthy, and no connections are reset.
-    let steady = ApplicationSettings { ttl: TTL, has_faults: false };
-    let mut applications =
-        Mode::ALL.map(|mode| RunningApplications::start(&nodes.cluster, &voters, mode, steady));
+    let steady = ApplicationSettings {
+        ttl: TTL,
+        has_faults: false,
+        ..ApplicationSettings::draw(&mut random)
+    };
+    let mut applications = RunningApplications::start(&nodes.cluster, &voters, steady);
     let greedy = GreedyClient::start(&nodes, &voters, &settings);
 
     let mut operator =
@@ -75,7 +77,7 @@ async fn run(simulation: Simulation, test: Process) {
         operator.play_episode().await;
     }
     drop(greedy);
-    try_join_all(applications.iter_mut().map(RunningApplications::check_recovery)).await.unwrap();
+    applications.check_recovery().await.unwrap();
     drop(applications);
 
     operator.add_small_learner().await;

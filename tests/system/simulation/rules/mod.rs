@@ -9,9 +9,14 @@
 //! - [`wire`]: the frames, requests and responses that the programs have sent and read
 //! - [`raft_safety`]: the invariants of Raft itself
 //! - [`responses`]: the content of every response and watch event of `cp`
+//! - [`health`]: what a server says about itself and its cluster
 //! - [`limits`]: deadlines, and the limits on clients
+//! - [`membership`], [`handshakes`]: who becomes a member, and whose connections are accepted
 
+mod handshakes;
+mod health;
 mod limits;
+mod membership;
 mod raft_safety;
 mod responses;
 mod wire;
@@ -47,7 +52,13 @@ trait Rule: Send {
 }
 
 fn all_rules() -> Vec<Box<dyn Rule>> {
-    vec![Box::<responses::CpResponses>::default(), Box::<limits::ClientLimits>::default()]
+    vec![
+        Box::<responses::CpResponses>::default(),
+        Box::<limits::ClientLimits>::default(),
+        Box::<membership::MembershipChanges>::default(),
+        Box::<handshakes::Handshakes>::default(),
+        Box::new(health::HealthClaims),
+    ]
 }
 
 /// Applies all rules to one cluster.
