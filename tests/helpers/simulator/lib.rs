@@ -1,5 +1,10 @@
 //! The part of the simulation that runs in every step. It is a crate of its own, because the test
 //! suites themselves are built without optimisation. `tests/system/simulation/` has the tests.
+//!
+//! - [`machines`]: the simulated environment
+//! - [`truth`]: which of its servers, disks and links work
+//! - [`rules`]: the rules of the protocol, which are checked after each step of every cluster
+//! - [`credentials`]: the access tokens of the simulated clients
 
 #![cfg(feature = "system-tests")]
 
@@ -9,4 +14,11 @@ compile_error!(
      rustflags in the environment or in your Cargo configuration, add that flag there"
 );
 
+pub mod credentials;
 pub mod machines;
+pub mod rules;
+pub mod truth;
+
+/// The ports of every simulated server.
+pub const HTTP_PORT: u16 = 7401;
+pub const PEER_PORT: u16 = 7501;

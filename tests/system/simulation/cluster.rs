@@ -12,15 +12,15 @@ use quorate_client::{Access, Call, CallOptions, Client, ServerClient};
 use quorate_referee::BrokenLinks;
 use quorate_server::internals::raft::{RaftInsight, Table};
 use quorate_server::{Config, RunningNode, ServeArgs};
+pub use simulator::{HTTP_PORT, PEER_PORT};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::credentials::{ADMIN, access_token};
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::rules::{Coverage, Monitor, ServerProcess};
+use crate::truth::Truth;
 
-pub const HTTP_PORT: u16 = 7401;
-pub const PEER_PORT: u16 = 7501;
 pub const POLL_PERIOD: Duration = Duration::from_millis(50);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than the leases of a seed, and than anything that a server keeps for a while.
@@ -182,6 +182,10 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    pub fn truth(&self) -> Truth {
+        Truth::of(self.nodes.iter().map(|(id, node)| (*id, &node.machine)))
     }
 
     pub fn urls(&self) -> Vec<String> {

@@ -24,7 +24,6 @@
 
 mod clients;
 mod cluster;
-mod credentials;
 mod failover;
 mod faults;
 mod feed;
@@ -37,16 +36,14 @@ mod matrix;
 mod openraft_assumptions;
 mod outages;
 mod recipes;
-mod rules;
 mod run;
 mod scenario;
 mod scenarios;
 mod seeds;
 mod settings;
 mod system;
-mod truth;
 
-use simulator::machines;
+use simulator::{credentials, machines, rules, truth};
 
 /// The allocator of the real program, which is faster than the system's.
 #[global_allocator]

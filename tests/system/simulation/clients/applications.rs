@@ -25,7 +25,6 @@ use crate::cluster::{Cluster, HTTP_PORT, REQUEST_TIMEOUT};
 use crate::credentials::{APPLICATION, access_token};
 use crate::machines::{Machine, Process, Random, lock};
 use crate::scenario::pick;
-use crate::truth::Truth;
 
 const HOMES: [NodeId; 3] = [1, 2, 3];
 /// The referee's own pause of 200 ms would double the cost of a seed.
@@ -295,10 +294,10 @@ async fn inject_faults(cluster: Arc<Cluster>, host: Arc<Host>, mut random: Rando
 
 /// Tells the guarantees when the servers have faults.
 async fn watch_servers(cluster: Arc<Cluster>, servers: Vec<NodeId>, host: Arc<Host>) {
-    let mut previous = Truth::of(&cluster);
+    let mut previous = cluster.truth();
     loop {
         sleep(CHECK_PERIOD).await;
-        let truth = Truth::of(&cluster);
+        let truth = cluster.truth();
         let is_faultless = truth == previous && truth.is_faultless(&servers);
         lock(&host.guarantees).note_servers(host.machine.true_time(), is_faultless);
         previous = truth;

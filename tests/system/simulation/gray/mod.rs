@@ -28,7 +28,6 @@ use crate::link_fault::Lost;
 use crate::machines::{NameServers, Process, Random, Simulation, simulate};
 use crate::scenarios::nodes::{Nodes, until};
 use crate::seeds::{run_seeds, seeds_or};
-use crate::truth::Truth;
 
 const EPISODES: usize = 4;
 /// The time within which a healthy cluster gets a yes, and accepts a write.
@@ -136,7 +135,7 @@ impl Operator {
             self.fault = Some(fault.disruption);
             faults.begin(fault).await;
         }
-        let has_quorum = Truth::of(&nodes).healthy_quorum(&servers).is_some();
+        let has_quorum = nodes.truth().healthy_quorum(&servers).is_some();
         sleep(Duration::from_millis(self.random.random_range(0..3_000))).await;
 
         match self.fault {
@@ -192,7 +191,7 @@ impl Operator {
             Some(_) => return,
         }
         let voters = Vec::from_iter(self.deployment.voters());
-        let leaves_quorum = Truth::of(&self.nodes).allows_stop(&voters, id);
+        let leaves_quorum = self.nodes.truth().allows_stop(&voters, id);
         assert!(leaves_quorum, "can-stop says yes, but leaves no quorum: server {id}");
 
         let lock_token = self.clients.lock_token();

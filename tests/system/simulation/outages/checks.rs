@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, POLL_PERIOD, REQUEST_TIMEOUT};
 use crate::scenario::pick;
-use crate::truth::Truth;
 
 /// The time within which a healthy quorum must accept a `cp` write, and any running node an `ap`
 /// write.
@@ -34,7 +33,7 @@ fn registration(name: &Name) -> Action {
 /// If there is a healthy quorum, checks that each of its nodes accepts a write in time. Beside a
 /// half-broken link, the leader may have another quorum, so any quorum will do.
 pub async fn write_at_quorum(cluster: &Cluster, may_be_full: bool) -> anyhow::Result<()> {
-    let truth = Truth::of(cluster);
+    let truth = cluster.truth();
     let voters = Vec::from_iter(cluster.nodes.keys().copied());
     let Some(quorum) = truth.healthy_quorum(&voters) else { return Ok(()) };
     let (needed, servers) = match truth.has_intact_side(quorum[0]) {
@@ -50,7 +49,7 @@ pub async fn write_at_quorum(cluster: &Cluster, may_be_full: bool) -> anyhow::Re
 pub async fn ask_can_stop(cluster: &Cluster) -> anyhow::Result<()> {
     let voters = Vec::from_iter(cluster.nodes.keys().copied());
     let id = pick(&mut cluster.simulation.fork(), &voters);
-    if !Truth::of(cluster).allows_stop(&voters, id)
+    if !cluster.truth().allows_stop(&voters, id)
         && let Ok(verdict) = cluster.client.can_stop(Some(&format!("node-{id}"))).await
     {
         ensure!(!verdict.can_stop, "can-stop says yes, but leaves no quorum: {verdict:?}");
@@ -94,10 +93,10 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId) -> anyhow::Error {
     let mut in_minority = None;
     loop {
         sleep(WATCH_PERIOD).await;
-        let before = Truth::of(&cluster);
+        let before = cluster.truth();
         let sent = Instant::now();
         let reply = caller.call(Call::execute(Mode::Ap, &action), &options).await;
-        let truth = Truth::of(&cluster);
+        let truth = cluster.truth();
         let now = truth.servers[&id];
 
         // A restarted node cannot serve until its disk responds.

@@ -98,7 +98,7 @@ impl World {
     }
 
     fn record_truth(&mut self) {
-        let truth = Truth::of_machines(self.servers.iter().map(|(id, it)| (*id, &it.machine)));
+        let truth = Truth::of(self.servers.iter().map(|(id, it)| (*id, &it.machine)));
         if self.truths.last().is_none_or(|(_, last)| *last != truth) {
             self.truths.push((self.now_ms, truth));
         }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{NodeId, quorum_of};
 
-use crate::cluster::Cluster;
 use crate::machines::{Health, Machine, NameServers, Passage, PathState};
 
 /// The true state of a cluster at one instant.
@@ -16,11 +15,7 @@ pub struct Truth {
 }
 
 impl Truth {
-    pub fn of(cluster: &Cluster) -> Self {
-        Self::of_machines(cluster.nodes.iter().map(|(id, node)| (*id, &node.machine)))
-    }
-
-    pub fn of_machines<'a>(machines: impl Iterator<Item = (NodeId, &'a Machine)> + Clone) -> Self {
+    pub fn of<'a>(machines: impl Iterator<Item = (NodeId, &'a Machine)> + Clone) -> Self {
         let mut servers = BTreeMap::new();
         let mut paths = BTreeMap::new();
         for (from, machine) in machines.clone() {

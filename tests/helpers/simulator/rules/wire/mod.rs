@@ -18,8 +18,8 @@ use quorate_api::NodeId;
 
 use self::frames::{Frame, FrameParser, Handshake, PeerLink};
 use self::http::{HttpParser, Request, Response, StreamEvent};
-use crate::cluster::{HTTP_PORT, PEER_PORT};
 use crate::machines::{Activity, DiskActivity, EndId, Step};
+use crate::{HTTP_PORT, PEER_PORT};
 
 /// Something that a server or one of its clients has done.
 #[derive(Clone)]
