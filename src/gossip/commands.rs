@@ -45,6 +45,13 @@ impl CommandHandler<'_> {
     /// Executes a command. A client with the credential `by` may bind entries only to its own
     /// leases. If `by` is `None`, it may use any lease.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action) -> Executed {
+        observe!(self.leases.replica, Executing(by, action));
+        let executed = self.dispatch(by, action);
+        observe!(self.leases.replica, Executed(action, &executed.outcome));
+        executed
+    }
+
+    fn dispatch(&mut self, by: Option<&CredentialName>, action: &Action) -> Executed {
         let leases = self.leases.view();
         let live = action.lease_bound_to().filter(|lease| leases.rejection(lease).is_none());
         if live.and_then(|lease| leases.terms(lease)).is_some_and(|terms| !may_act(by, &terms)) {

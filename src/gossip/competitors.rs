@@ -26,6 +26,11 @@ struct Contender {
 }
 
 impl Competitors {
+    #[cfg(feature = "injected-bugs")]
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
     /// Begins to record the grants of a name to other owners.
     pub fn watch(&mut self, name: &Name, inquiry: u64, owner: &Owner) {
         let contender = Contender { owner: owner.clone(), lost_to: None };

@@ -3,6 +3,9 @@
 //! The core reads no clock and touches no socket or disk. [`Core::step`] does everything that must
 //! follow a change, regardless of its cause.
 
+#[cfg(any(test, feature = "injected-bugs"))]
+pub(crate) mod test_access;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
@@ -72,7 +75,7 @@ impl Core {
             crate::injected_bugs::damage_visibility(config.bugs, visibility, incarnation.node);
         let startup = Startup::new(!peers.is_empty(), is_joining, now);
         let log = OperationLog::new(config.kept_operations, config.kept_bytes);
-        Self {
+        let core = Self {
             #[cfg(any(test, feature = "injected-bugs"))]
             bugs: crate::injected_bugs::BugInjector::new(config.bugs),
             replica: Replica::new(incarnation, visibility, log, clock),
@@ -90,7 +93,9 @@ impl Core {
             is_unfinished: false,
             seen_changes: 0,
             seen_own: 0,
-        }
+        };
+        observe!(core.replica, test_access::launched(&core));
+        core
     }
 
     /// Runs `work`, and then does everything that must follow a change: resolves conflicts,
@@ -101,6 +106,7 @@ impl Core {
         effects: &mut Effects,
         work: impl FnOnce(&mut Self, Now, &mut Effects) -> T,
     ) -> T {
+        observe!(self.replica, Stepping(now));
         self.replica.map.grants.limit_recounts(VIEW_LEN_MAX);
         // Input that queued up in the sockets during a pause must not be evaluated against the
         // state from before the pause.
@@ -109,7 +115,7 @@ impl Core {
         }
         let result = work(self, now, effects);
         #[cfg(any(test, feature = "injected-bugs"))]
-        self.damage_state(now);
+        test_access::damage_state(self, now);
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
@@ -117,7 +123,7 @@ impl Core {
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
         #[cfg(any(test, feature = "injected-bugs"))]
-        self.damage_state(now);
+        test_access::damage_state(self, now);
         self.replica.events.finish_step(&mut self.replica.map);
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
@@ -137,11 +143,13 @@ impl Core {
         if std::mem::take(&mut self.is_unfinished) || self.exchange.is_merging() {
             effects.push(Effect::Unfinished);
         }
+        observe!(self.replica, test_access::stepped(self, now, effects));
         result
     }
 
     /// Runs the periodic tasks. Call it about every 50 ms.
     pub fn tick(&mut self, now: Now, effects: &mut Effects) {
+        observe!(self.replica, Ticking);
         self.last_tick_ms = now.ms;
         // This comes first, so that records added in this step still exist for its events.
         self.is_unfinished |= self.retention.forget_some(&mut self.replica.map.records, now);
@@ -156,6 +164,7 @@ impl Core {
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
         self.undecided.resolve_some(&mut self.replica, &self.contacts, now);
         self.replica.map.grants.recount_some();
+        observe!(self.replica, Ticked { is_unfinished: self.is_unfinished });
         let timers = &mut self.replica.map.timers;
         let heartbeats = &mut self.contacts.heartbeats;
         heartbeats.forget(|incarnation| timers.has_incarnation(incarnation), now);
@@ -217,7 +226,9 @@ impl Core {
     ) -> Attempt {
         let Self { replica, contacts, leases: own, claims, .. } = self;
         let leases = LeaseHandler { replica, contacts, own, now };
-        CommandHandler { leases }.attempt(claims, inquiry, by, action)
+        let attempt = CommandHandler { leases }.attempt(claims, inquiry, by, action);
+        observe!(self.replica, Attempted(inquiry.insight(), action, &attempt));
+        attempt
     }
 
     /// Ends an inquiry whose command will not be executed.
@@ -237,9 +248,11 @@ impl Core {
         keep: &KeepAlive,
         now: Now,
     ) -> Vec<Result<KeepAliveReply, Rejection>> {
+        observe!(self.replica, KeepingAlive(keep));
         let replies = self.lease_handler(now).keep_alive(keep);
         #[cfg(any(test, feature = "injected-bugs"))]
         let replies = self.bugs.damage_replies(replies);
+        observe!(self.replica, KeptAlive(keep, &replies));
         replies
     }
 
@@ -276,7 +289,7 @@ impl Core {
 
     /// Evaluates a query locally. `include_hidden` adds the entries whose lease is hidden.
     pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> QueryResult {
-        match query {
+        let result = match query {
             Query::Lease { lease, page } => self.leases().status(lease, page, now),
             Query::Leases { page, of } => self.leases().list(page, of.as_ref()),
             Query::Whereis { .. }
@@ -286,7 +299,9 @@ impl Core {
             | Query::Groups { .. } => {
                 queries::query(&self.replica.map.grants, query, include_hidden)
             }
-        }
+        };
+        observe!(self.replica, Queried { query, include_hidden, result: &result });
+        result
     }
 
     /// Returns the conflict records after the one with this id, the oldest first.
@@ -302,12 +317,16 @@ impl Core {
 
     /// Returns how current and complete this node's responses are.
     pub fn provenance(&self, now: Now) -> Provenance {
-        self.contacts.provenance(now)
+        let provenance = self.contacts.provenance(now);
+        observe!(self.replica, Provenance(&provenance, now));
+        provenance
     }
 
     /// Returns the revision to include in a response now.
     pub fn revision(&self) -> Revision {
-        revision::of_result(self.map(), self.position())
+        let revision = revision::of_result(self.map(), self.position());
+        observe!(self.replica, Revision(&revision));
+        revision
     }
 
     /// Returns the state of each other member.
@@ -396,6 +415,7 @@ impl Core {
         let events = self.replica.events.take();
         #[cfg(any(test, feature = "injected-bugs"))]
         let events = self.bugs.damage_events(events);
+        observe!(self.replica, Events(&events));
         events
     }
 
@@ -454,8 +474,9 @@ impl Core {
         if !is_plausible(from, &message, &self.replica, &mut self.contacts) {
             return;
         }
+        observe!(self.replica, Received(from, &message));
         #[cfg(any(test, feature = "injected-bugs"))]
-        let Some(message) = self.damage_message(from, via, message, now) else { return };
+        let Some(message) = test_access::damage(self, from, via, message, now) else { return };
         // Pings and pongs are also exchanged with peers that are down. They carry no operations, so
         // they do not count as contact across a partition.
         if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
@@ -588,16 +609,19 @@ impl Core {
     fn update_leases(&mut self, now: Now) {
         let is_serving = self.is_serving();
         self.is_unfinished |= self.lease_handler(now).follow_heartbeats(is_serving);
+        observe!(self.replica, test_access::updated(self));
     }
 
     /// Handles a new connection to a peer by immediately resending what was lost without one.
     pub fn connected(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
+        observe!(self.replica, Dialled(node, DialProgress::Connected));
         effects.push(self.contacts.ping(node, now));
         self.sync(now).resume_pushes(node, effects);
     }
 
     /// Handles the first refusal by a peer to which there was a connection (protocol A16).
     pub fn refused(&mut self, node: NodeId, now: Now) {
+        observe!(self.replica, Dialled(node, DialProgress::Lost(now)));
         self.contacts.note_refusal(node, now);
     }
 
@@ -644,11 +668,13 @@ impl Core {
 
     /// Makes a new process wait for a peer that has accepted a connection but is still handshaking.
     pub fn start_waiting_for(&mut self, node: NodeId) {
+        observe!(self.replica, Dialled(node, DialProgress::Accepted));
         self.startup.note_process(node);
     }
 
     /// Stops waiting for the state of a peer that has refused or rejected a connection.
     pub fn stop_waiting_for(&mut self, node: NodeId) {
+        observe!(self.replica, Dialled(node, DialProgress::Failed));
         self.startup.forget(node);
         self.note_asked(node, self.last_tick_ms);
     }
@@ -661,27 +687,12 @@ impl Core {
     }
 
     fn update_startup(&mut self, now_ms: u64) {
+        if self.is_serving() {
+            return;
+        }
         self.startup.update(&self.contacts, &self.replica.map.version, now_ms);
-    }
-}
-
-/// Lends the core's private parts to the injected bugs.
-#[cfg(any(test, feature = "injected-bugs"))]
-impl Core {
-    fn damage_state(&mut self, now: Now) {
-        let Self { replica, contacts, exchange, undecided, bugs, .. } = self;
-        bugs.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
-    }
-
-    fn damage_message(
-        &mut self,
-        from: NodeId,
-        via: Option<NodeId>,
-        mut message: Message,
-        now: Now,
-    ) -> Option<Message> {
-        let Self { replica, contacts, exchange, bugs, .. } = self;
-        let sync = SyncHandler { replica, contacts, exchange, now };
-        bugs.damage_message(from, via, &mut message, sync).then_some(message)
+        if self.is_serving() {
+            observe!(self.replica, Started);
+        }
     }
 }

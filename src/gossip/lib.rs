@@ -5,6 +5,18 @@
 // Unit tests read files. `clippy.toml` is for the protocol.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+/// Reports an `insight::Observation` to the simulation. Release builds evaluate nothing.
+macro_rules! observe {
+    ($replica:expr, $observation:expr) => {
+        #[cfg(feature = "injected-bugs")]
+        crate::insight::report(&$replica, || {
+            #[allow(unused_imports, reason = "each call needs only some of these")]
+            use crate::insight::{DialProgress, Observation::*};
+            $observation
+        });
+    };
+}
+
 mod certainty;
 mod clock;
 mod commands;
@@ -13,6 +25,7 @@ mod config;
 mod conflicts;
 mod contacts;
 mod core;
+#[cfg_attr(feature = "injected-bugs", allow(missing_docs, reason = "`insight` exports parts"))]
 mod crdt;
 mod effects;
 mod entry_scan;
@@ -21,6 +34,9 @@ mod garbage;
 mod heartbeats;
 #[cfg(any(test, feature = "injected-bugs"))]
 mod injected_bugs;
+#[cfg(feature = "injected-bugs")]
+#[doc(hidden)]
+pub mod insight;
 mod leases;
 mod message;
 mod operation_log;

@@ -105,6 +105,7 @@ impl Replica {
 
     /// Applies an operation of this process.
     pub fn commit(&mut self, operation: Operation) {
+        observe!(self, Created(&operation));
         assert_eq!(self.apply(operation), ApplyResult::Now, "this node numbers its own operations");
     }
 
@@ -166,6 +167,7 @@ impl Replica {
                     self.reservations.note_grant(grant, &self.map);
                     self.competitors.note_grant(grant);
                 }
+                observe!(self, Applied(&operation));
                 self.log.push(operation);
             }
         }
@@ -179,12 +181,14 @@ impl Replica {
 
     /// Discards everything that is buffered for an operation that will never be applied.
     pub fn stop_waiting(&mut self, id: OpId) {
+        observe!(self, Discarding(id));
         self.map.stop_waiting(id);
         self.early.take(id);
     }
 
     /// Merges a page of a peer's state.
     pub fn merge_page(&mut self, page: MapDelta) {
+        observe!(self, Merging);
         self.events.make(&mut self.map, None);
         self.map.merge_page(page);
     }

@@ -56,6 +56,11 @@ impl Reservation {
 }
 
 impl Reservations {
+    #[cfg(feature = "injected-bugs")]
+    pub fn names(&self) -> impl Iterator<Item = &Name> {
+        self.by_name.keys()
+    }
+
     /// Returns whether a name is neither visible in the map nor reserved.
     fn is_available(&self, name: &Name, map: &ReplicatedMap) -> bool {
         map.grants.shown_entry(&GrantKey::Name(name.clone())).is_none()
@@ -192,6 +197,13 @@ impl Inquiry {
     /// that ends now has to [abandon](crate::Core::abandon) it.
     pub fn is_open(&self) -> bool {
         self.claim.is_some() || self.watched.is_some()
+    }
+
+    #[cfg(feature = "injected-bugs")]
+    pub(crate) fn insight(&self) -> crate::insight::InquiryInsight {
+        let Self { id, began_ms, deadline_ms, .. } = *self;
+        let arbiter = self.claim.as_ref().map(|(arbiter, _)| *arbiter);
+        crate::insight::InquiryInsight { id, began_ms, deadline_ms, arbiter }
     }
 
     /// Begins to record who else gets the name. An uncontested registration never pays for this.

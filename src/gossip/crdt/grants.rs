@@ -488,7 +488,7 @@ impl GrantTable {
         self.by_incarnation.values().map(BTreeMap::len).sum()
     }
 
-    pub(super) fn slots(&self) -> impl Iterator<Item = &GrantSlot> {
+    pub(crate) fn slots(&self) -> impl Iterator<Item = &GrantSlot> {
         self.names.values().chain(self.groups.values().flat_map(|members| members.slots.values()))
     }
 

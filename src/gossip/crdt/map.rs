@@ -101,16 +101,20 @@ impl ReplicatedMap {
             self.early_removes.iter().all(|id| self.grants.get(*id).is_none()),
             "a removed grant stays out"
         );
+        assert!(self.has_right_charges(), "the charges match a full recount");
+    }
 
+    /// Returns whether the charges match a full recount. Visits every grant and lease.
+    pub(crate) fn has_right_charges(&self) -> bool {
         let mut charges = MapCharges::default();
         self.grants.slots().flat_map(|slot| slot.all()).for_each(|held| charges.add_grant(held));
         for members in self.grants.groups().values() {
             charges.move_group(None, members.payer().map(Arc::as_ref));
         }
-        for lease in leases.keys() {
+        for lease in self.timers.leases().keys() {
             charges.set_lease(lease, self.timers.state(lease), self.timers.of(lease));
         }
-        assert_eq!(self.grants.charges, charges, "the charges match a full recount");
+        self.grants.charges == charges
     }
 
     /// Returns about how much memory the map takes, in bytes. Conflict records are not included,

@@ -206,6 +206,17 @@ impl GossipRuntime {
         self.view().contacts().responded_ms(peer)
     }
 
+    /// Returns this incarnation, and what it keeps only while it has work to do.
+    #[cfg(feature = "injected-bugs")]
+    pub fn leftovers(&self) -> (quorate_gossip::Incarnation, quorate_gossip::insight::Leftovers) {
+        let core = self.view();
+        let mut leftovers = quorate_gossip::insight::leftovers(&core);
+        if !(self.waiters.is_empty() && self.quorum_reads.is_empty() && self.inquiries.is_empty()) {
+            leftovers.local.push("waiting requests");
+        }
+        (core.incarnation(), leftovers)
+    }
+
     /// Waits until this node has applied `wanted`. Returns false on timeout.
     pub async fn has_applied(&self, wanted: &VersionVector, until: Instant) -> bool {
         loop {

@@ -96,6 +96,11 @@ impl<T> PeerRequests<T> {
         self.open.lock().expect("no panic while held")
     }
 
+    #[cfg(feature = "injected-bugs")]
+    pub fn is_empty(&self) -> bool {
+        self.lock().is_empty()
+    }
+
     pub fn ask(&self) -> PendingPeerRequest<'_, T> {
         self.listen(self.next_id())
     }

@@ -75,6 +75,14 @@ impl RunningNode {
         self.cp.get().map(|cp| cp.insight())
     }
 
+    #[cfg(feature = "injected-bugs")]
+    #[doc(hidden)]
+    pub fn ap_leftovers(
+        &self,
+    ) -> (quorate_gossip::Incarnation, quorate_gossip::insight::Leftovers) {
+        self.gossip.registry.runtime.leftovers()
+    }
+
     /// Waits until this node has finished joining, and returns a message for the operator. Never
     /// returns if the node was already a full member when it started.
     pub async fn joined(&self) -> String {

@@ -1,0 +1,59 @@
+//! Lends the core's private parts to the injected bugs and to the simulation's observer.
+
+use quorate_api::NodeId;
+
+use super::Core;
+use crate::clock::Now;
+#[cfg(feature = "injected-bugs")]
+use crate::effects::Effect;
+#[cfg(feature = "injected-bugs")]
+use crate::insight::{ContactsInsight, Leftovers, Observation, StepInsight};
+use crate::message::Message;
+use crate::sync::SyncHandler;
+
+pub(super) fn damage_state(core: &mut Core, now: Now) {
+    let Core { replica, contacts, exchange, undecided, bugs, .. } = core;
+    bugs.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
+}
+
+/// Returns a message as the injected bugs have changed it, or `None` if they have dropped it.
+pub(super) fn damage(
+    core: &mut Core,
+    from: NodeId,
+    via: Option<NodeId>,
+    mut message: Message,
+    now: Now,
+) -> Option<Message> {
+    let Core { replica, contacts, exchange, bugs, .. } = core;
+    let sync = SyncHandler { replica, contacts, exchange, now };
+    bugs.damage_message(from, via, &mut message, sync).then_some(message)
+}
+
+#[cfg(feature = "injected-bugs")]
+pub(super) fn launched(core: &Core) -> Observation<'static> {
+    let contacts = ContactsInsight::of(&core.contacts);
+    Observation::Launched { contacts, is_serving: core.is_serving() }
+}
+
+#[cfg(feature = "injected-bugs")]
+pub(super) fn updated(core: &Core) -> Observation<'static> {
+    let contacts = ContactsInsight::of(&core.contacts);
+    Observation::Updated { contacts, is_unfinished: core.is_unfinished }
+}
+
+#[cfg(feature = "injected-bugs")]
+pub(super) fn stepped<'a>(core: &'a Core, now: Now, effects: &'a [Effect]) -> Observation<'a> {
+    Observation::Stepped(StepInsight {
+        effects,
+        learners: &core.contacts.learners,
+        is_open_to_clients: core.is_open_to_clients,
+        is_sure: core.contacts.certainty.is_sure(now),
+        is_merging: core.exchange.is_merging(),
+    })
+}
+
+/// Returns what a core keeps only while it has work to do.
+#[cfg(feature = "injected-bugs")]
+pub fn leftovers(core: &Core) -> Leftovers {
+    Leftovers::of(&core.replica, &core.contacts, &core.exchange, &core.undecided)
+}
