@@ -125,15 +125,20 @@ fn end_reason(
     {
         return None;
     }
+    // The event of a contested name is held back, so it may follow an operation that has removed
+    // another grant of the name, for another reason.
     match operation {
         _ if !is_removed => {}
-        Some(Operation::Remove { reason: RemoveReason::LeaseEnded, .. }) => {
-            return Some(EndReason::LeaseExpired);
+        Some(Operation::Remove { grants, reason, .. }) if grants.contains(&id) => {
+            return Some(match reason {
+                RemoveReason::LeaseEnded => EndReason::LeaseExpired,
+                RemoveReason::Given | RemoveReason::Conflict(_) => EndReason::Given,
+            });
         }
-        Some(Operation::Remove { .. } | Operation::RemoveUnseen { .. }) => {
-            return Some(EndReason::Given);
-        }
-        Some(Operation::EndTimers { reason: TimerEnd::Revoked { .. }, .. }) => {
+        Some(Operation::RemoveUnseen { .. }) => return Some(EndReason::Given),
+        Some(Operation::EndTimers { reason: TimerEnd::Revoked { grants }, .. })
+            if grants.contains(&id) =>
+        {
             return Some(EndReason::LeaseRevoked);
         }
         _ => {}
