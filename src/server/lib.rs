@@ -99,6 +99,7 @@ pub mod internals {
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
         pub use crate::net::handshake::{Hello, HelloReply};
         pub use crate::net::link::{Link, encode_frame, to_payload};
+        pub use crate::net::link_table::{LinkReport, Measurement};
         pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
         pub use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse, ask};
     }
@@ -122,6 +123,7 @@ pub mod internals {
         pub use crate::net::identity::PROTOCOL_VERSION;
         pub use crate::raft::election::driver::campaign;
         pub use crate::raft::election::leadership::Contacts;
+        pub use crate::raft::gauges::RaftGauges;
         pub use crate::raft::log_command::LogCommand;
         pub use crate::raft::node::{RaftInsight, openraft_config};
         pub use crate::raft::replication::message::{
@@ -129,6 +131,7 @@ pub mod internals {
         };
         pub use crate::raft::requests::forward::{ForwardRequest, Forwarder};
         pub use crate::raft::state_machine::{Raft, StateMachine};
+        pub use crate::raft::storage::disk_budget::DiskCapacity;
         pub use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};
         pub use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
         pub use crate::raft::storage::snapshot::{Snapshot, SnapshotData, SnapshotStore};
@@ -145,7 +148,9 @@ pub mod internals {
         }
 
         pub mod forward {
-            pub use crate::raft::requests::forward::encode_requests;
+            pub use crate::raft::requests::forward::{
+                ForwardReply, ForwardResult, decode_requests, decode_results, encode_requests,
+            };
         }
 
         pub mod rpc {

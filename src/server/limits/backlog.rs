@@ -46,6 +46,13 @@ impl Default for Backlog {
 }
 
 impl Backlog {
+    /// Returns the reserved bytes, and those of large proposals among them.
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn reserved(&self) -> (usize, usize) {
+        let all = BACKLOG_BYTES_MAX - self.all.available_permits();
+        (all, LARGE_BYTES_MAX - self.large.available_permits())
+    }
+
     /// Reserves space for a proposal, if it is available now.
     pub fn try_reserve(&self, bytes: usize, is_large: bool) -> Option<BacklogPermit> {
         let take = |part: &Arc<Semaphore>, size: usize| {

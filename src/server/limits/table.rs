@@ -144,6 +144,11 @@ impl TableAdmission {
         Ok(Reservation { admission: self.clone(), growth })
     }
 
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn reserved_bytes(&self) -> usize {
+        self.state().pending.total()
+    }
+
     fn state(&self) -> MutexGuard<'_, AdmissionState> {
         self.0.lock().expect("no panic while held")
     }

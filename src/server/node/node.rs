@@ -83,6 +83,12 @@ impl RunningNode {
         self.gossip.registry.runtime.leftovers()
     }
 
+    #[cfg(any(test, feature = "injected-bugs"))]
+    #[doc(hidden)]
+    pub fn inspect_raft<T>(&self, inspect: impl FnOnce(&crate::raft::RaftNode) -> T) -> Option<T> {
+        self.cp.get().map(|cp| inspect(&cp))
+    }
+
     /// Waits until this node has finished joining, and returns a message for the operator. Never
     /// returns if the node was already a full member when it started.
     pub async fn joined(&self) -> String {

@@ -11,12 +11,15 @@
 //! The other modules:
 //!
 //! - [`election`]: who leads, and when this node campaigns, votes, sends heartbeats and resigns
+//! - `gauges`: read-only views for the simulation
 //! - [`lease`]: renews and expires leases
 //! - [`node`]: configuration, status and shutdown
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with
 
 pub mod election;
+#[cfg(any(test, feature = "injected-bugs"))]
+pub mod gauges;
 pub mod lease;
 pub mod log_command;
 pub mod node;

@@ -112,6 +112,11 @@ impl RaftRegistry {
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())
     }
 
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub(super) fn admitted_commands(&self) -> usize {
+        COMMANDS_MAX - self.commands.available_permits()
+    }
+
     /// Returns a permit for a command of `len` bytes, unless too many commands are in flight.
     fn admit(&self, len: usize) -> Result<SemaphorePermit<'_>, CommandFailure> {
         let permit = self.commands.try_acquire_many(1 + (len / COMMAND_UNIT) as u32);

@@ -19,6 +19,5 @@ pub mod machines;
 pub mod rules;
 pub mod truth;
 
-/// The ports of every simulated server.
+/// The port on which every simulated server listens for clients.
 pub const HTTP_PORT: u16 = 7401;
-pub const PEER_PORT: u16 = 7501;

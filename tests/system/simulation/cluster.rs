@@ -12,7 +12,7 @@ use quorate_client::{Access, Call, CallOptions, Client, ServerClient};
 use quorate_referee::BrokenLinks;
 use quorate_server::internals::raft::{RaftInsight, Table};
 use quorate_server::{Config, RunningNode, ServeArgs};
-pub use simulator::{HTTP_PORT, PEER_PORT};
+pub use simulator::HTTP_PORT;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -21,6 +21,7 @@ use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::rules::{Coverage, Monitor, ServerProcess};
 use crate::truth::Truth;
 
+const PEER_PORT: u16 = 7501;
 pub const POLL_PERIOD: Duration = Duration::from_millis(50);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than the leases of a seed, and than anything that a server keeps for a while.

@@ -80,6 +80,11 @@ impl LeaseTimers {
         self.leadership
     }
 
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn count(&self) -> usize {
+        self.leases.len()
+    }
+
     fn insert(&mut self, number: u64, ttl_ms: u64, now: Instant) {
         let ttl = Duration::from_millis(ttl_ms);
         let deadline = now + ttl;

@@ -57,6 +57,11 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         Self { queue }
     }
 
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn queued(&self) -> usize {
+        QUEUE_LEN_MAX - self.queue.capacity()
+    }
+
     /// Returns the response from a batch that starts after this call. A request that is cancelled
     /// before its batch starts is skipped.
     pub async fn call(&self, request: Q) -> Result<A, CommandFailure> {

@@ -189,6 +189,14 @@ impl Forwarder {
         }
     }
 
+    /// Returns the number of queued requests, plus the weight of the outstanding batch results.
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn queued(&self) -> usize {
+        let batchers = [&self.small_commands, &self.large_commands, &self.keep_alives];
+        let results = BATCH_RESULTS_IN_FLIGHT_MAX - self.batch_results.available_permits();
+        results + batchers.iter().map(|batcher| batcher.queued()).sum::<usize>()
+    }
+
     /// Opens the connection to a peer in the background, unless it is open.
     pub fn open(&self, peer: NodeId) {
         self.connections.with_peer(peer, |forwarder| forwarder.wanted.notify_one());

@@ -87,6 +87,11 @@ impl Reads {
         Self { served, indexes, leadership }
     }
 
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn queued(&self) -> usize {
+        self.served.queued() + self.indexes.queued()
+    }
+
     /// Waits until this node has applied every write that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), FailureReason> {
         self.served.call(()).await?

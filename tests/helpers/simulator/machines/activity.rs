@@ -51,6 +51,6 @@ pub enum Activity {
 pub enum DiskActivity {
     /// The bytes are in the page cache, and may not be durable yet.
     Wrote { path: PathBuf, bytes: Bytes },
-    /// Everything that was written to this file so far is durable.
+    /// Everything that was written to this file or directory so far is durable.
     Synced { path: PathBuf },
 }

@@ -138,6 +138,8 @@ pub struct Drive {
     pub is_blocked: AtomicBool,
     /// The files and directories that have been synced since this was last cleared.
     pub synced: Mutex<BTreeSet<PathBuf>>,
+    /// How often the files have been replaced by a copy, or deleted.
+    pub replacements: Mutex<u32>,
     random: Mutex<Random>,
     trace: Trace,
 }
@@ -152,6 +154,7 @@ impl Drive {
             changes_left: Mutex::default(),
             is_blocked: AtomicBool::new(false),
             synced: Mutex::default(),
+            replacements: Mutex::default(),
             random: Random::seed_from_u64(seed).into(),
             trace,
         }
@@ -299,6 +302,7 @@ impl Disk for ProcessDisk {
         for change in files.renames.extract_if(.., |change| change[0].0.parent() == Some(path)) {
             apply(&mut files.durable_names, &change);
         }
+        self.drive.record(DiskActivity::Synced { path: path.to_owned() });
         Ok(())
     }
 

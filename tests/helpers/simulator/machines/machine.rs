@@ -363,6 +363,11 @@ impl Machine {
             "GETS AN EMPTY DISK"
         });
         *lock(&self.0.drive.files) = files.unwrap_or_default();
+        *lock(&self.0.drive.replacements) += 1;
+    }
+
+    pub fn disk_replacements(&self) -> u32 {
+        *lock(&self.0.drive.replacements)
     }
 
     /// Returns the true time since the run began.

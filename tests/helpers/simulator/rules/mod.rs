@@ -8,11 +8,15 @@
 //! - [`world`]: the true state of the machines, and its history
 //! - [`wire`]: the frames, requests and responses that the programs have sent and read
 //! - [`raft_safety`]: the invariants of Raft itself
+//! - [`ap`]: the decisions and the responses of gossip
+//! - [`cp`]: the decisions about elections, leases, reads and disks
 //! - [`responses`]: the content of every response and watch event of `cp`
 //! - [`health`]: what a server says about itself and its cluster
 //! - [`limits`]: deadlines, and the limits on clients
 //! - [`membership`], [`handshakes`]: who becomes a member, and whose connections are accepted
 
+mod ap;
+mod cp;
 mod handshakes;
 mod health;
 mod limits;
@@ -58,6 +62,8 @@ fn all_rules() -> Vec<Box<dyn Rule>> {
         Box::<membership::MembershipChanges>::default(),
         Box::<handshakes::Handshakes>::default(),
         Box::new(health::HealthClaims),
+        Box::new(ap::ApRules::start()),
+        Box::<cp::CpRules>::default(),
     ]
 }
 

@@ -114,6 +114,17 @@ impl World {
         self.truths[first.saturating_sub(1)..].iter().rev().map(|(_, truth)| truth)
     }
 
+    /// Returns the time at which the present state of the machines began.
+    pub fn changed_ms(&self) -> u64 {
+        self.truths.last().map_or(0, |(began_ms, _)| *began_ms)
+    }
+
+    /// Returns whether a condition held for this many milliseconds up to a time in the past.
+    pub fn held_until(&self, until_ms: u64, ms: u64, condition: impl Fn(&Truth) -> bool) -> bool {
+        let later = self.truths.iter().rev().take_while(|(began_ms, _)| *began_ms > until_ms);
+        self.truths_since(until_ms.saturating_sub(ms)).skip(later.count()).all(condition)
+    }
+
     /// Returns for how many milliseconds a condition has held without interruption.
     pub fn held_for(&self, condition: impl Fn(&Truth) -> bool) -> u64 {
         let holding = self.truths.iter().rev().take_while(|(_, truth)| condition(truth));

@@ -6,10 +6,12 @@
 //! - [`bootstrap`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
 //! - [`degraded_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and
 //!   partitions
+//! - [`cp_decisions`]: rare situations in `cp`, which the rules of the protocol judge
 //! - [`gray_failures`]: faults that heartbeats do not notice
 //! - [`handovers`]: faults that begin while a leader hands over
 //! - [`regions`]: the round trips that requests take between distant servers
 //! - [`contests`]: busy names of `ap`, and contested ones while a server restarts
+//! - [`busy_ap`]: contested names and leases of `ap` under each kind of fault
 //! - [`thin_links`]: small requests beside another tenant's flood of large ones
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
@@ -19,7 +21,9 @@
 //! - [`requests`], [`elections`], [`recovery`], [`recipes`]: the real client
 
 mod bootstrap;
+mod busy_ap;
 mod contests;
+mod cp_decisions;
 mod degraded_nodes;
 mod disks;
 mod elections;

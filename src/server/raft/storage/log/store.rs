@@ -271,6 +271,11 @@ impl LogStore {
         self.cache().bytes()
     }
 
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn cached_entries(&self, first: u64) -> Vec<LogEntry> {
+        self.cache().read(first..u64::MAX, usize::MAX).1
+    }
+
     fn cache(&self) -> MutexGuard<'_, LogCache> {
         self.cache.lock().expect("no panic while held")
     }

@@ -19,7 +19,7 @@ use quorate_api::NodeId;
 use self::frames::{Frame, FrameParser, Handshake, PeerLink};
 use self::http::{HttpParser, Request, Response, StreamEvent};
 use crate::machines::{Activity, DiskActivity, EndId, Step};
-use crate::{HTTP_PORT, PEER_PORT};
+use crate::HTTP_PORT;
 
 /// Something that a server or one of its clients has done.
 #[derive(Clone)]
@@ -91,7 +91,16 @@ impl Wire {
                 Activity::Connected { end, to } => self.connect(*end, *machine, *to),
                 Activity::Sent { end, bytes } => {
                     if let Some(connection) = self.connections.get_mut(&(end & !1)) {
+                        let known = events.len();
                         connection.send(end & 1, bytes, step.end_ms, &mut events);
+                        // A paused server accepts connections that their dialler has long closed.
+                        if connection.directions[0].is_closed
+                            && matches!(events[known..], [Event::Handshake(_), ..])
+                            && let Parser::Frames(parser) = &connection.parser
+                            && let Some(link) = parser.link()
+                        {
+                            events.push(Event::LinkClosed(link.dialler, link));
+                        }
                     }
                 }
                 Activity::Read { end, len } => {
@@ -114,9 +123,7 @@ impl Wire {
         let Some(listener) = self.servers.get(&to.ip()) else { return };
         let parser = match (to.port(), self.servers.get(&from)) {
             (HTTP_PORT, _) => Parser::Http(HttpParser::new(end, from, *listener)),
-            (PEER_PORT, Some(dialler)) => {
-                Parser::Frames(FrameParser::new(end, *dialler, *listener))
-            }
+            (_, Some(dialler)) => Parser::Frames(FrameParser::new(end, *dialler, *listener)),
             _ => return,
         };
         self.connections.insert(end, Connection { parser, directions: Default::default() });

@@ -1,0 +1,187 @@
+//! A server forwards a command again only after an explicit "not leader", and only so often and so
+//! long. A command waits for a replaced leader for the grace period (protocol C3).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use quorate_api::{FailureReason, Mode};
+use quorate_server::internals::CommandFailure;
+use quorate_server::internals::net::Purpose;
+use quorate_server::internals::raft::ForwardRequest;
+
+use super::Check;
+use super::incarnation::InnerState;
+use super::scene::{Scene, at_least, at_most};
+use super::transcript::{Forward, ForwardResults, Message};
+use crate::rules::wire::http::{Request, Response};
+
+const FORWARDS_MAX: u32 = 10;
+const REQUEST_MS_MAX: u64 = 30_000;
+/// The time for which a command waits for those before it (protocol C9).
+const BATCH_MS_MAX: u64 = 20;
+
+#[derive(Default)]
+pub struct Forwarding {
+    /// The commands that have been forwarded and not applied, by their encoding.
+    commands: BTreeMap<Bytes, ForwardedCommand>,
+    /// The writes that clients have sent in the last steps.
+    recent_writes: Vec<Arc<Request>>,
+    /// The last time at which two equal writes arrived together. Their commands are equal too.
+    twins_ms: Option<u64>,
+    /// The times at which this server may have learned of a new leader.
+    new_leaders_ms: Vec<u64>,
+    leader_term: u64,
+    /// The last time at which a command may have become `unknown` for another reason.
+    lost_ms: u64,
+}
+
+struct ForwardedCommand {
+    first_ms: u64,
+    /// The time that was left at the first attempt, if the command travelled alone.
+    timeout_ms: Option<u64>,
+    /// The term of the leader that the last attempt was meant for.
+    term: u64,
+    attempts: u32,
+    may_repeat: bool,
+}
+
+impl Check for Forwarding {
+    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+        match message {
+            Message::HttpReceived(request) if request.method != "GET" => {
+                self.note_write(scene, request);
+            }
+            Message::RequestBegun(call) if call.suppresses_elections() => {
+                self.note_leader(scene, call.term());
+            }
+            Message::Closed(link) if link.hello.purpose == Purpose::Forward => {
+                if link.dialler == scene.node.server {
+                    self.lost_ms = scene.now_ms();
+                }
+            }
+            Message::ForwardSent(forward) => return self.check_attempts(scene, forward),
+            Message::ResultsReceived(results) => self.note_results(scene, results),
+            Message::HttpResponded(response, _) if response.status == 504 => {
+                return self.check_grace(scene, response);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_change(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+        self.note_leader(scene, state.raft.leads.unwrap_or(0));
+        Ok(())
+    }
+}
+
+impl Forwarding {
+    fn note_write(&mut self, scene: &Scene, request: &Arc<Request>) {
+        let is_recent =
+            |it: &Arc<Request>| it.received_ms.get().is_some_and(|ms| scene.age(*ms) < 2);
+        self.recent_writes.retain(is_recent);
+        if self.recent_writes.iter().any(|it| it.path == request.path && is_alike(it, request)) {
+            self.twins_ms = Some(scene.now_ms());
+        }
+        self.recent_writes.push(request.clone());
+    }
+
+    fn note_leader(&mut self, scene: &Scene, term: u64) {
+        // The first message of a leader does not count if the disk hangs.
+        let is_certain = scene.node.leader.certain.is_some_and(|heard| heard.term == term);
+        let is_doubtful = term == self.leader_term && term > scene.node.led_term && !is_certain;
+        if term > self.leader_term || is_doubtful {
+            self.leader_term = term;
+            self.new_leaders_ms.retain(|ms| scene.age(*ms) < REQUEST_MS_MAX);
+            self.new_leaders_ms.push(scene.now_ms());
+        }
+    }
+
+    fn check_attempts(&mut self, scene: &Scene, forward: &Forward) -> Result<()> {
+        let timeout_ms = (forward.requests.len() == 1).then_some(forward.timeout_ms);
+        for request in &forward.requests {
+            let ForwardRequest::Command { proposal } = request else { continue };
+            let first = ForwardedCommand {
+                first_ms: scene.now_ms(),
+                timeout_ms,
+                term: self.leader_term,
+                attempts: 0,
+                may_repeat: true,
+            };
+            let command = self.commands.entry(proposal.bytes().clone()).or_insert(first);
+            if self.twins_ms.is_none_or(|ms| ms + REQUEST_MS_MAX < command.first_ms) {
+                command.check_attempt(scene, self.leader_term, forward.timeout_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn note_results(&mut self, scene: &Scene, results: &ForwardResults) {
+        for (request, result) in results.forward.requests.iter().zip(&results.results) {
+            let ForwardRequest::Command { proposal } = request else { continue };
+            let Some(command) = self.commands.get_mut(proposal.bytes()) else { continue };
+            match result {
+                Ok(_) => _ = self.commands.remove(proposal.bytes()),
+                Err(CommandFailure::NotApplied(reason)) => {
+                    command.may_repeat = matches!(reason, FailureReason::NotLeader { .. });
+                }
+                Err(CommandFailure::Unknown(_)) => self.lost_ms = scene.now_ms(),
+            }
+        }
+    }
+
+    /// Checks the time at which a server gives up on a command because its leader was replaced.
+    fn check_grace(&self, scene: &Scene, response: &Response) -> Result<()> {
+        let request = &response.request;
+        let is_command = matches!(request.route()[..], ["names" | "groups", ..])
+            && matches!(request.method.as_str(), "PUT" | "DELETE");
+        let is_abandoned = is_command
+            && response.mode() == Some(Mode::Cp)
+            && response.content.json()["code"] == "no_leader";
+        if !is_abandoned || scene.age(self.lost_ms) <= at_most(BATCH_MS_MAX) {
+            return Ok(());
+        }
+
+        let grace_ms = scene.timeouts(0.5);
+        let ends_grace =
+            |ms: &u64| (at_least(grace_ms)..=at_most(grace_ms)).contains(&scene.age(*ms));
+        ensure!(
+            self.new_leaders_ms.iter().any(ends_grace) || !scene.is_settled_for(at_most(grace_ms)),
+            "abandons a command, but not {grace_ms} ms after it has learned of a new leader at \
+             {:?} ms: {response} (protocol C3)",
+            self.new_leaders_ms.last()
+        );
+        Ok(())
+    }
+}
+
+impl ForwardedCommand {
+    fn check_attempt(&mut self, scene: &Scene, term: u64, left_ms: u64) -> Result<()> {
+        ensure!(
+            std::mem::take(&mut self.may_repeat),
+            "forwards a command again, although no leader has said \"not leader\" (protocol C3)"
+        );
+        self.attempts += 1;
+        ensure!(
+            self.attempts <= FORWARDS_MAX,
+            "has forwarded one command more than {FORWARDS_MAX} times (protocol C3)"
+        );
+
+        let is_same_leader = std::mem::replace(&mut self.term, term) == term;
+        if let Some(timeout_ms) = self.timeout_ms {
+            ensure!(
+                at_most(left_ms + BATCH_MS_MAX) >= timeout_ms / 2
+                    || !is_same_leader
+                    || !scene.has_run_since(self.first_ms),
+                "tries the same leader again with {left_ms} of {timeout_ms} ms left (protocol C3)"
+            );
+        }
+        Ok(())
+    }
+}
+
+fn is_alike(one: &Request, other: &Request) -> bool {
+    one.method == other.method && one.content.body == other.content.body
+}

@@ -1,0 +1,178 @@
+//! A leader keeps to the limits of an entry, of its backlog, and of the requests in flight to a
+//! follower (protocol C9, C17 and C20).
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use quorate_api::FailureReason;
+use quorate_server::internals::CommandFailure;
+use quorate_server::internals::raft::{ForwardRequest, LogCommand, RaftRequest};
+
+use super::Check;
+use super::incarnation::{InnerState, OwnEntry};
+use super::scene::{Scene, at_least, at_most};
+use super::transcript::{Call, Forward, ForwardResults, Message};
+
+const KIB: usize = 1024;
+const COMMANDS_MAX: usize = 1_000;
+const SHARED_ENTRY_LEN_MAX: usize = 256 * KIB;
+const EXPIRIES_MAX: usize = 1_000;
+const SMALL_COMMAND_LEN_MAX: usize = 2 * KIB;
+const BACKLOG_LEN_MAX: usize = 2_048 * KIB;
+const LARGE_BACKLOG_LEN_MAX: usize = 1_536 * KIB;
+const IN_FLIGHT_MAX: usize = 64;
+const IN_FLIGHT_LEN_MAX: usize = 2_048 * KIB;
+
+#[derive(Default)]
+pub struct Proposals {
+    /// The round trip that each connection's last response has left the leader with.
+    round_trips_ms: BTreeMap<usize, u64>,
+}
+
+impl Check for Proposals {
+    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+        match message {
+            Message::RequestSent(call) if matches!(call.request, RaftRequest::Append(_)) => {
+                return self.check_window(scene, call);
+            }
+            Message::ResponseReceived(reply) if reply.call.has_entries() => {
+                let link = &reply.call.link;
+                let follower = scene.node.followers.get(&link.hello.to);
+                if let Some(round_trip_ms) = follower.and_then(|it| it.round_trip_ms()) {
+                    self.round_trips_ms.insert(link.id, round_trip_ms);
+                }
+            }
+            Message::ForwardSent(forward) => return check_separation(forward),
+            Message::ResultsSent(results) => return check_patience(scene, results),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_change(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+        scene.node.appended.iter().try_for_each(|entry| check_entry(entry))?;
+
+        let mut len = 0;
+        let mut large_len = 0;
+        let mut large_count = 0;
+        for entry in scene.node.pending.iter().filter(|entry| entry.is_from_clients()) {
+            len += entry.len;
+            if is_large(entry) {
+                large_len += entry.len;
+                large_count += 1;
+            }
+        }
+        ensure!(
+            len <= BACKLOG_LEN_MAX && (large_len <= LARGE_BACKLOG_LEN_MAX || large_count == 1),
+            "has {len} bytes of unapplied commands, {large_len} of them in large ones \
+             (protocol C17)"
+        );
+        // A leader learns that it is deposed only after it has discarded its entries.
+        ensure!(
+            state.gauges.backlog_bytes >= len || state.raft.leads != Some(state.term()),
+            "counts {} bytes in its backlog, but has {len} bytes of unapplied commands \
+             (protocol C17)",
+            state.gauges.backlog_bytes
+        );
+        Ok(())
+    }
+}
+
+impl Proposals {
+    fn check_window(&self, scene: &Scene, call: &Call) -> Result<()> {
+        let Some(open) = scene.node.links.get(&call.link.id) else { return Ok(()) };
+        // The oldest request may have been abandoned, and then no longer counts.
+        let in_flight = || open.in_flight.iter().skip(1);
+        let count = in_flight().count();
+        if count == 0 {
+            return Ok(());
+        }
+        let len = in_flight().map(|call| call.len).sum::<usize>();
+        ensure!(
+            count < IN_FLIGHT_MAX && len < IN_FLIGHT_LEN_MAX,
+            "sends entries behind {count} requests with {len} bytes (protocol C20)"
+        );
+
+        let mut with_entries = in_flight().filter(|call| call.has_entries());
+        let (Some(oldest), Some(newest)) = (with_entries.next(), with_entries.next_back()) else {
+            return Ok(());
+        };
+        let follower = scene.node.followers.get(&call.link.hello.to);
+        let latest_ms = follower.and_then(|follower| follower.round_trip_ms());
+        let (Some(earlier_ms), Some(latest_ms)) =
+            (self.round_trips_ms.get(&call.link.id), latest_ms)
+        else {
+            return Ok(());
+        };
+        // Both the span and the round trip are measured with a tolerance.
+        let span_ms = newest.sent.ms - oldest.sent.ms;
+        ensure!(
+            span_ms <= at_most(at_most(latest_ms.max(*earlier_ms))),
+            "has sent entries for {span_ms} ms without a response, at a round trip of \
+             {latest_ms} ms (protocol C20)"
+        );
+        Ok(())
+    }
+}
+
+fn check_entry(entry: &OwnEntry) -> Result<()> {
+    let Some(command) = &entry.command else { return Ok(()) };
+    if let LogCommand::Expire { leases } = command {
+        let count = leases.len();
+        ensure!(count <= EXPIRIES_MAX, "expires {count} leases in one entry (protocol C5)");
+    }
+
+    // The commands of a user's batch have the same origin, and may be larger.
+    let commands = command.commands();
+    let is_shared = commands.windows(2).any(|it| (it[0].node, it[0].at) != (it[1].node, it[1].at));
+    ensure!(
+        commands.len() <= COMMANDS_MAX && (entry.len <= SHARED_ENTRY_LEN_MAX || !is_shared),
+        "collects {} commands with {} bytes in one entry (protocol C9)",
+        commands.len(),
+        entry.len
+    );
+    Ok(())
+}
+
+/// Returns whether an entry certainly consists of one large command or batch.
+fn is_large(entry: &OwnEntry) -> bool {
+    let is_single = entry.command.as_ref().is_some_and(|it| it.commands().len() == 1);
+    entry.len > if is_single { SMALL_COMMAND_LEN_MAX } else { SHARED_ENTRY_LEN_MAX }
+}
+
+fn check_separation(forward: &Forward) -> Result<()> {
+    let is_large = |request: &ForwardRequest| match request {
+        ForwardRequest::Command { proposal } => proposal.bytes().len() > SMALL_COMMAND_LEN_MAX,
+        _ => false,
+    };
+    ensure!(
+        forward.requests.iter().all(is_large) || !forward.requests.iter().any(is_large),
+        "forwards a small command together with a large one (protocol C17)"
+    );
+    Ok(())
+}
+
+/// Checks how long a forwarded command has waited for room in the backlog.
+fn check_patience(scene: &Scene, results: &ForwardResults) -> Result<()> {
+    let forward = &results.forward;
+    let ([ForwardRequest::Command { .. }], [Err(CommandFailure::NotApplied(reason))]) =
+        (&forward.requests[..], &results.results[..])
+    else {
+        return Ok(());
+    };
+    let arrived_ms = forward.received.get().expect("it has a response").ms;
+    let waited_ms = scene.age(arrived_ms);
+    let limit_ms = forward.timeout_ms / 2;
+    // The response can queue behind large results, which need a round trip to leave.
+    let follower = forward.link.dialler;
+    let is_late = waited_ms > at_most(limit_ms) + scene.round_trip_ms(follower)
+        && scene.is_linked_for(follower, waited_ms);
+    ensure!(
+        *reason != FailureReason::Overloaded
+            || (waited_ms >= at_least(limit_ms) && !is_late)
+            || !scene.has_run_since(arrived_ms),
+        "rejects a command as overloaded after {waited_ms} ms, instead of {limit_ms} ms \
+         (protocol C17)"
+    );
+    Ok(())
+}
