@@ -12,7 +12,9 @@ use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
 use quorate_server::ConflictPolicy;
 use tokio::time::sleep;
 
-use self::Trial::{BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Script};
+use self::Trial::{
+    Applications, BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Rules, Script,
+};
 use crate::clients::applications::{ApplicationSettings, RunningApplications};
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::failover::Failover;
@@ -37,6 +39,10 @@ const SHORT_TTL: Duration = Duration::from_secs(3);
 enum Trial {
     /// Whole runs with these kinds of fault.
     Referee(Mode, &'static str),
+    /// The same with the rules, which the other trials turn off because they would come first.
+    Rules(Mode, &'static str),
+    /// Healthy servers, and applications whose machines have faults.
+    Applications(Mode),
     /// `ap` without faults, with so much load and latency that registrations of a name overlap.
     Races,
     /// Only the final failover of a seed, with this sync latency in milliseconds.
@@ -114,6 +120,15 @@ bugs! {
         "forget-records", Referee(Mode::Ap, "halves"), "one-record-per-loser";
     losers_that_are_not_notified_are_found:
         "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
+    two_holders_of_a_lock_are_found: "early-expiry", Applications(Mode::Cp), "two holders";
+    #[ignore = "long: the referee detects the same bug"]
+    a_stale_response_breaks_a_rule: "local-reads", Rules(Mode::Cp, "none"), "protocol C";
+    #[ignore = "long: the referee detects the same bug"]
+    a_wrong_fencing_token_breaks_a_rule: "no-fencing", Rules(Mode::Cp, "none"), "true outcomes";
+    #[ignore = "long: the referee detects the same bug"]
+    a_gap_in_a_watch_breaks_a_rule: "drop-on-resume", Rules(Mode::Cp, "none"), "protocol C10";
+    #[ignore = "long: the referee detects the same bug"]
+    a_lost_sync_breaks_a_rule: "lost-fsync", Rules(Mode::Cp, "none"), "protocol S3";
     #[ignore = "long: many seeds with outages"]
     leases_that_expire_during_an_outage_are_found:
         "expire-during-outage", Outages, "a service is taken away";
@@ -124,8 +139,7 @@ bugs! {
     an_unlimited_backlog_is_found: "unlimited-backlog", BulkOutages, "above its memory budget";
     #[ignore = "long: many seeds with outages"]
     a_node_that_fills_its_own_disk_is_found: "no-disk-budget", Outages, "filled its own disk";
-    #[ignore = "long: many seeds with outages"]
-    a_node_that_is_sure_too_early_is_found: "sure-with-majority", Outages, "sure too early";
+    a_node_that_is_sure_too_early_is_found: "sure-with-majority", Rules(Mode::Ap, "halves"), "protocol A15";
     #[ignore = "long: many seeds with outages"]
     entries_that_are_collected_too_early_are_found:
         "collect-at-once", Outages, "a service is taken away";
@@ -156,8 +170,10 @@ fn assert_found(bug: &'static str, trial: Trial, expected_failure: &str) {
 impl Trial {
     /// Runs one seed, and returns all its failures.
     fn failures(self, seed: u64, bugs: Vec<&'static str>) -> Vec<String> {
-        let (mode, faults) =
-            if let Referee(mode, faults) = self { (mode, faults) } else { (Mode::Cp, "none") };
+        let (mode, faults) = match self {
+            Referee(mode, faults) | Rules(mode, faults) => (mode, faults),
+            _ => (Mode::Cp, "none"),
+        };
         let nodes = if matches!(
             self,
             Script(ScriptName::ElectionWithUnevenDisks | ScriptName::PowerFailureAfterOneWrite)
@@ -184,6 +200,7 @@ impl Trial {
             plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
             rate: 30,
             settings,
+            checks_rules: matches!(self, Rules(..)),
             has_api_workload: false,
             outages: None,
             last_table_bytes: None,
@@ -191,7 +208,13 @@ impl Trial {
             ..drawn.clone()
         };
         match self {
-            Referee(..) => all_failures(Run::under_referee_alone(&scenario)),
+            Referee(..) | Rules(..) => all_failures(Run::under_referee_alone(&scenario)),
+            Applications(mode) => play(&scenario, async |cluster| {
+                let settings = ApplicationSettings { mode, ttl: SHORT_TTL, has_faults: true };
+                let mut applications = RunningApplications::start(cluster, &[1, 2, 3], settings);
+                sleep(10 * SHORT_TTL).await;
+                applications.check_recovery().await
+            }),
             Races => {
                 scenario.settings.latency_ms_max = 40;
                 let busy = Scenario { mode: Mode::Ap, rate: 150, ..scenario };
@@ -247,9 +270,7 @@ fn play(
     script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::Result<()>,
 ) -> Vec<String> {
     let ending = simulate(scenario.seed, async |simulation, test| {
-        let cluster = SimulatedSystem::new(&simulation, &test, scenario).await?.cluster;
-        cluster.disable_rules();
-        script(&cluster).await
+        script(&SimulatedSystem::new(&simulation, &test, scenario).await?.cluster).await
     });
     Vec::from_iter(
         ending.result.and_then(|result| result.map_err(|error| format!("{error:#}"))).err(),

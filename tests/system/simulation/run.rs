@@ -49,10 +49,9 @@ impl Run {
         })
     }
 
-    /// Runs only the referee's phase, and without the rules, which would detect a bug first.
+    /// Runs only the referee's phase.
     pub fn under_referee_alone(scenario: &Scenario) -> Self {
         Self::simulate(scenario, async |system, _, out, _| {
-            system.cluster.disable_rules();
             Ok((run_referee(scenario, system, out).await?, Coverage::default()))
         })
     }
@@ -148,7 +147,7 @@ async fn run_all_phases(
 
     if let Some(outages) = &scenario.outages {
         workloads.extend(start_workload(scenario.mode));
-        let _greedy = GreedyClient::start(&cluster, &servers, &scenario.settings);
+        let _greedy = GreedyClient::start(&cluster, test, &servers, &scenario.settings);
         outages.check(&cluster, scenario.settings.memory).await?;
     }
 

@@ -28,6 +28,8 @@ pub struct Scenario {
     /// The referee's operations per second.
     pub rate: u32,
     pub settings: Settings,
+    /// False if an injected bug has to reach a check that comes after the rules.
+    pub checks_rules: bool,
     pub applications: ApplicationSettings,
     /// True if a client uses the whole API, provided that no fault is permanent.
     pub has_api_workload: bool,
@@ -56,6 +58,7 @@ impl Scenario {
             plan: plan(kinds, nodes, seed, pick(random, &[1, 1, 3, 10])),
             rate: pick(random, &[15, 30, 60]),
             settings: Settings::draw(random),
+            checks_rules: true,
             applications: ApplicationSettings::draw(random),
             has_api_workload: true,
             failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),

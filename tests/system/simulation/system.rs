@@ -45,6 +45,9 @@ impl SimulatedSystem {
         scenario: &Scenario,
     ) -> anyhow::Result<Self> {
         let cluster = scenario.settings.add_nodes(simulation, test, scenario.plan.nodes).cluster;
+        if !scenario.checks_rules {
+            cluster.disable_rules();
+        }
         timeout(START_TIMEOUT, cluster.start_all()).await??;
         Ok(Self {
             cluster,

@@ -250,10 +250,12 @@ impl Change<'_> {
             })
         };
 
-        let blocked_ms = self.world.held_for(is_blocked);
-        let member_ms = self.world.now_ms - self.view.listed_ms[&learner];
+        // Only members probe their links, and another leader may have added this one.
+        let listed_ms = self.views.values().filter_map(|view| view.listed_ms.get(&learner)).min();
+        let member_ms = self.world.now_ms - listed_ms.expect("the leader lists it");
         ensure!(
-            blocked_ms <= member_ms + NOTICED_AFTER_MS || self.world.held_for(works) < blocked_ms,
+            self.world.held_for(is_blocked) <= member_ms
+                || self.world.held_for(works) < NOTICED_AFTER_MS,
             "{learner} is promoted without a working link to the voter {voter} (protocol T10)"
         );
         Ok(())

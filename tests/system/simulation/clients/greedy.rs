@@ -4,18 +4,20 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use quorate_api::{Mode, NodeId};
 use rand::RngExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, HTTP_PORT};
-use crate::credentials::{GREEDY, authorization};
+use crate::credentials::{ADMIN, GREEDY, authorization};
 use crate::machines::{Machine, Process, Random};
 use crate::scenario::pick;
 use crate::settings::{ClientLimits, Settings};
 
+/// The time in which a flood usually reaches its limit.
+const FILLED_AFTER: Duration = Duration::from_millis(500);
 const META_LEN: usize = 16_000;
 /// This many large writes exceed a tenant's window of 512 KiB (protocol M7).
 const LARGE_WRITES: usize = 40;
@@ -39,7 +41,12 @@ pub struct GreedyClient(Machine);
 
 impl GreedyClient {
     /// Returns `None` unless the settings have tiny limits.
-    pub fn start(cluster: &Cluster, servers: &[NodeId], settings: &Settings) -> Option<Self> {
+    pub fn start(
+        cluster: &Cluster,
+        test: &Process,
+        servers: &[NodeId],
+        settings: &Settings,
+    ) -> Option<Self> {
         let limits = settings.limits?;
         let mut floods = vec![Flood::Streams, Flood::Connections];
         floods.extend(Mode::ALL.map(Flood::LargeWrites));
@@ -52,7 +59,10 @@ impl GreedyClient {
         let addresses = servers.iter().map(address).collect();
         let random = cluster.simulation.fork();
         let machine = cluster.simulation.add_machine("greedy");
-        machine.start(move |process| keep_flooding(process, addresses, floods, limits, random));
+        let test = test.clone();
+        machine.start(move |process| {
+            keep_flooding([process, test], addresses, floods, limits, random)
+        });
         Some(Self(machine))
     }
 }
@@ -63,8 +73,9 @@ impl Drop for GreedyClient {
     }
 }
 
+/// During each flood, the second process opens a watch, for which it must get room.
 async fn keep_flooding(
-    process: Process,
+    [process, modest]: [Process; 2],
     addresses: Vec<SocketAddr>,
     floods: Vec<Flood>,
     limits: ClientLimits,
@@ -78,8 +89,13 @@ async fn keep_flooding(
 
         let requests = flood.requests(limits, &mut random);
         let sending = join_all(requests.iter().map(|request| send(&process, address, request)));
-        let _ =
-            timeout(Duration::from_millis(pick(&mut random, &[30, 1_000, 4_000])), sending).await;
+        let watching = async {
+            sleep(FILLED_AFTER).await;
+            let request = head(ADMIN, "GET /v1/ap/watch?name=none", 0);
+            send(&modest, address, &request).await
+        };
+        let duration = Duration::from_millis(pick(&mut random, &[30, 1_000, 4_000]));
+        let _ = timeout(duration, join(sending, watching)).await;
     }
 }
 
@@ -87,19 +103,21 @@ impl Flood {
     fn requests(self, limits: ClientLimits, random: &mut Random) -> Vec<String> {
         let mode = pick(random, &Mode::ALL);
         let (count, request) = match self {
-            Self::Streams => (limits.streams, head(&format!("GET /v1/{mode}/watch?name=none"), 0)),
-            Self::Connections => (limits.connections, head("GET /v1/ap/names/none", 0)),
+            Self::Streams => {
+                (limits.streams, head(GREEDY, &format!("GET /v1/{mode}/watch?name=none"), 0))
+            }
+            Self::Connections => (limits.connections, head(GREEDY, "GET /v1/ap/names/none", 0)),
             Self::WaitingReads => {
-                (limits.requests, head("GET /v1/cp/names/none?min_revision=1000000000", 0))
+                (limits.requests, head(GREEDY, "GET /v1/cp/names/none?min_revision=1000000000", 0))
             }
             Self::UnfinishedBodies => {
-                (limits.requests, head(&format!("PUT /v1/{mode}/names/none"), 2) + "{")
+                (limits.requests, head(GREEDY, &format!("PUT /v1/{mode}/names/none"), 2) + "{")
             }
             Self::LargeWrites(mode) => {
                 let write = |_| {
                     let padding = random.random::<u32>();
                     let body = format!(r#"{{"owner":"o","meta":{{"x":"{padding:0META_LEN$}"}}}}"#);
-                    head(&format!("PUT /v1/{mode}/names/app-greedy"), body.len()) + &body
+                    head(GREEDY, &format!("PUT /v1/{mode}/names/app-greedy"), body.len()) + &body
                 };
                 return (0..LARGE_WRITES).map(write).collect();
             }
@@ -108,8 +126,8 @@ impl Flood {
     }
 }
 
-fn head(line: &str, body_len: usize) -> String {
-    let authorization = authorization(GREEDY);
+fn head(credential: &str, line: &str, body_len: usize) -> String {
+    let authorization = authorization(credential);
     format!(
         "{line} HTTP/1.1\r\nHost: localhost\r\n{authorization}Content-Length: {body_len}\r\n\r\n"
     )

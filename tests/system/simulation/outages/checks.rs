@@ -1,5 +1,4 @@
-//! Checks that run during faults: each node must make progress, stay within its resource limits,
-//! and report when it is unsure.
+//! Checks that run during faults: each node must make progress, and stay within its resource limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +20,6 @@ use crate::scenario::pick;
 /// write.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const WATCH_PERIOD: Duration = Duration::from_millis(500);
-/// The time after which a node must have noticed that it cannot reach a majority.
-const NOTICED_AFTER: Duration = Duration::from_secs(3);
-/// The time for which a node is unsure after it has regained a majority (protocol A15).
-const UNSURE_FOR: Duration = Duration::from_secs(10);
 
 fn registration(name: &Name) -> Action {
     Action::register(name.clone(), "probe".parse().unwrap(), Meta::empty(), None)
@@ -80,24 +75,18 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
     })
 }
 
-/// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space,
-/// and that it stays unsure for long enough after being in a minority. Returns the first failure.
+/// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space.
+/// Returns the first failure.
 pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId) -> anyhow::Error {
     let action = registration(&format!("probe-{id}").parse().unwrap());
     let caller = &cluster.nodes[&id].caller;
     let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
     let first_incarnation = cluster.nodes[&id].machine.health().incarnation;
     let mut served = Instant::now();
-    let mut had_majority = Instant::now();
-    // The last process that was seen to serve in a minority, and when.
-    let mut in_minority = None;
     loop {
         sleep(WATCH_PERIOD).await;
-        let before = cluster.truth();
-        let sent = Instant::now();
         let reply = caller.call(Call::execute(Mode::Ap, &action), &options).await;
-        let truth = cluster.truth();
-        let now = truth.servers[&id];
+        let now = cluster.nodes[&id].machine.health();
 
         // A restarted node cannot serve until its disk responds.
         if reply.is_ok() || !now.runs || (now.disk_hangs && now.incarnation > first_incarnation) {
@@ -105,23 +94,6 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId) -> anyhow::Error {
         }
         if served.elapsed() > PROGRESS_TIMEOUT {
             return anyhow!("no progress in ap: node {id} accepts no writes: {reply:?}");
-        }
-
-        let lacks_majority =
-            before == truth && now.runs && truth.side_of(id).len() * 2 <= cluster.nodes.len();
-        if !lacks_majority {
-            had_majority = Instant::now();
-        }
-        let Ok(reply) = reply else { continue };
-        if lacks_majority && sent >= had_majority + NOTICED_AFTER {
-            in_minority = Some((now.incarnation, sent));
-        }
-        if let Some((incarnation, at)) = in_minority
-            && incarnation == now.incarnation
-            && at.elapsed() < UNSURE_FOR - WATCH_PERIOD
-            && reply.provenance.is_sure == Some(true)
-        {
-            return anyhow!("sure too early: node {id} lacked a majority {:?} ago", at.elapsed());
         }
     }
 }

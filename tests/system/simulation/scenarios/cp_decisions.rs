@@ -156,6 +156,19 @@ fn c14_a_leader_that_hears_nobody_is_replaced_and_its_heartbeats_are_rejected() 
 }
 
 #[test]
+fn c14_the_heartbeats_of_a_leader_without_a_majority_do_not_prevent_an_election() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 5).await;
+        let [leader, _needed, one, other, dead] = ranks(&nodes).await;
+        wait(2_000).await;
+        nodes.kill(dead);
+        partition(&nodes, &[(leader, one), (one, leader), (leader, other), (other, leader)]);
+        wait(4_000).await;
+        assert_ne!(nodes.leader(), Some(leader));
+    });
+}
+
+#[test]
 fn c15_a_leader_keeps_a_slightly_slow_disk_and_gives_up_a_very_slow_one() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
@@ -251,6 +264,9 @@ fn c19_idle_servers_probe_their_links_redial_and_hand_over_to_a_live_voter() {
             simulation.disconnect(nodes.machine(one), nodes.machine(other));
             wait(2_300).await;
         }
+        // A closed connection alone must not make a follower campaign.
+        simulation.disconnect(nodes.machine(one), nodes.machine(leader));
+        wait(1_000).await;
 
         nodes.kill(dead);
         wait(9_000).await;

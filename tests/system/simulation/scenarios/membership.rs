@@ -153,6 +153,23 @@ fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
 }
 
 #[test]
+fn t10_a_learner_that_one_voter_cannot_dial_is_promoted_only_after_the_repair() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::sure(&simulation, &test, 3).await;
+        let follower = nodes.leader_known_to(1).await % 3 + 1;
+        let four = nodes.join();
+        let fault = FaultyRoutes { lost: Lost::NewConnections, routes: [(follower, four)].into() };
+        fault.set(&nodes, true);
+        sleep(Duration::from_secs(10)).await;
+        assert!(nodes.nodes[&four].insight().is_some(), "the newcomer has not joined");
+        assert!(!nodes.nodes[&four].is_ready(Some(Mode::Cp)).await);
+
+        fault.set(&nodes, false);
+        nodes.wait_ready(four).await;
+    });
+}
+
+#[test]
 fn t3_a_newcomer_that_is_removed_before_it_has_any_log_entry_exits() {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 3).await;

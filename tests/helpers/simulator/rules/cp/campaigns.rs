@@ -220,7 +220,7 @@ fn overdue_campaign(
     if was_disconnected {
         let closed_ms = disconnected_ms.max(heard_ms);
         let process = &scene.facts.nodes[&leader.server];
-        let refuses = |truth: &Truth| {
+        let is_port_closed = |truth: &Truth| {
             let health = truth.servers[&leader.server];
             let passes = |path| truth.paths[path].passage == Passage::All;
             !health.runs && health.incarnation == process.number && passes(&there) && passes(&back)
@@ -228,7 +228,7 @@ fn overdue_campaign(
         let is_dead = !scene.world.servers[&leader.server].machine.is_alive();
         // A dial that began before the links worked again is repeated after 250 ms.
         let limit_ms = at_most(turn_ms + scene.dial_ms(leader.server) + 250);
-        if is_dead && scene.age(closed_ms) > limit_ms && since(closed_ms + 1, &refuses) {
+        if is_dead && scene.age(closed_ms) > limit_ms && since(closed_ms + 1, &is_port_closed) {
             return Some("its leader has crashed, and has been silent");
         }
     } else if silence > at_most(scene.timeouts(2.5) + turn_ms) {

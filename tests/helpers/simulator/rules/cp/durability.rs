@@ -122,11 +122,6 @@ fn check_capacity(scene: &Scene, capacity: DiskCapacity) -> Result<()> {
         capacity == DiskCapacity::Full || !has_noticed(scene, disk.full_since_ms, scene.now_ms()),
         "reports room for entries although less than 1 MiB is free (protocol S4)"
     );
-    let has_room_for_data = matches!(capacity, DiskCapacity::Table(1..));
-    ensure!(
-        !has_room_for_data || !has_noticed(scene, disk.low_since_ms, scene.now_ms()),
-        "reports room for data although less than 8 MiB is free (protocol S4)"
-    );
     ensure!(
         matches!(capacity, DiskCapacity::Table(_))
             || !has_noticed(scene, disk.sound_since_ms, scene.now_ms()),

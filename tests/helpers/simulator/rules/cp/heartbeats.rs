@@ -104,7 +104,8 @@ impl Heartbeats {
         }
         ensure!(
             term >= voted_term,
-            "acknowledges a heartbeat of term {term} after voting in term {voted_term} (protocol C14)"
+            "acknowledges a heartbeat of term {term} after voting in term {voted_term} \
+             (protocol C14)"
         );
 
         // A stall below two timeouts may go unreported.

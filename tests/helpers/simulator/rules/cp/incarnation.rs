@@ -19,7 +19,7 @@ use crate::machines::Health;
 use crate::rules::wire::frames::PeerLink;
 use crate::rules::world::Server;
 
-pub const MIB: u64 = 1 << 20;
+const MIB: u64 = 1 << 20;
 /// A disk is *sound* if it has room, and its syncs take at most this long.
 const SOUND_SYNC_MS: u64 = 50;
 /// The time that one operation of the log takes on a sound disk, with all its syncs.
@@ -96,9 +96,8 @@ pub struct DiskCondition {
     pub sound_since_ms: Option<u64>,
     /// The last time at which that had lasted for a whole operation.
     pub last_sound_ms: u64,
-    /// The times since which less than 1 MiB, and less than 8 MiB, have been free.
+    /// The time since which less than 1 MiB has been free.
     pub full_since_ms: Option<u64>,
-    pub low_since_ms: Option<u64>,
 }
 
 /// An entry that a leader has appended in its own term.
@@ -232,7 +231,6 @@ impl Incarnation {
 
         let free = server.machine.disk_space().free;
         disk.full_since_ms = since(self.is_running && free < MIB, disk.full_since_ms);
-        disk.low_since_ms = since(self.is_running && free < 8 * MIB, disk.low_since_ms);
 
         // No row of the table in protocol S4 needs more, and a snapshot triples in sled.
         let table_bytes = self.state.as_ref().map_or(0, |state| state.raft.table.bytes() as u64);

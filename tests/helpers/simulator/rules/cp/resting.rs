@@ -78,7 +78,10 @@ fn check_connections(scene: &Scene, state: &InnerState) -> Result<()> {
         );
         let is_sound =
             scene.of(&scene.facts.nodes[&open.link.listener]).has_sound_disk_for(REST_MS);
-        let waited_ms = open.in_flight.front().map_or(0, |call| scene.age(call.sent.ms));
+        // The response to an abandoned request stays unread until the connection is used again.
+        let is_awaited = |term| purpose != Purpose::Election && Some(term) == state.raft.leads;
+        let awaited = open.in_flight.iter().find(|call| is_awaited(call.term()));
+        let waited_ms = awaited.map_or(0, |call| scene.age(call.sent.ms));
         ensure!(
             waited_ms <= at_most(HANG_MS) || !is_sound,
             "has been waiting for {waited_ms} ms for a response of member {member} (protocol C20)"

@@ -18,8 +18,8 @@ use quorate_api::NodeId;
 
 use self::frames::{Frame, FrameParser, Handshake, PeerLink};
 use self::http::{HttpParser, Request, Response, StreamEvent};
-use crate::machines::{Activity, DiskActivity, EndId, Step};
 use crate::HTTP_PORT;
+use crate::machines::{Activity, DiskActivity, EndId, Step};
 
 /// Something that a server or one of its clients has done.
 #[derive(Clone)]
@@ -34,7 +34,6 @@ pub enum Event {
     RequestReceived(Arc<Request>),
     /// A stream counts as a response without a body as soon as its head is sent.
     ResponseSent(Arc<Response>),
-    ResponseReceived(Arc<Response>),
     StreamEventSent(Arc<StreamEvent>),
     /// A client has closed its end of a connection. The server learns of that later.
     ClientLeft {
@@ -175,9 +174,6 @@ impl Connection {
                 // A server can respond before it has read the body.
                 Event::RequestSent(request) => {
                     Some((start + 1, Event::RequestReceived(request.clone())))
-                }
-                Event::ResponseSent(response) => {
-                    Some((end, Event::ResponseReceived(response.clone())))
                 }
                 _ => None,
             }));
