@@ -332,7 +332,9 @@ impl TestCluster {
         let mut effects = Effects::new();
         let result = core.step(now, &mut effects, work);
         let events = core.take_events();
-        self.watchers.iter_mut().for_each(|watchers| watchers.follow(core, &events, now));
+        if let Some(watchers) = &mut self.watchers {
+            watchers.follow(core, &events, &effects, now);
+        }
         self.events.entry(node).or_default().extend(events);
         if effects.contains(&Effect::Changed) {
             self.collect(node);

@@ -1,8 +1,8 @@
 //! Leases under a virtual clock: how long they live, which node times them, and how they end.
 
 use quorate_api::{
-    Action, CredentialName, DeleteOutcome, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page,
-    Query, QueryResult, Rejection,
+    Action, Change, CredentialName, DeleteOutcome, EndReason, KeepAlive, LeaseId, LeaseStatus,
+    Meta, Outcome, Page, Query, QueryResult, Rejection,
 };
 use test_kit::allocations::largest_allocation;
 
@@ -63,6 +63,21 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
         let rejected = cluster.register_with(2, "x", "o", &lease);
         assert_eq!(rejected, Outcome::Rejected(Rejection::LeaseExpired));
         granted(cluster.register(3, "x", "next"));
+    }
+}
+
+#[test]
+fn a2_a_keep_alive_does_not_revive_a_timer_that_has_run_out_since_the_last_tick() {
+    for (late_ms, rejection) in [(499, None), (500, Some(Rejection::LeaseExpired))] {
+        let mut cluster = healthy_cluster(1);
+        let lease = cluster.lease(1, 1_000);
+        cluster.run(1_000);
+
+        // The pause is so short that the node does not notice it, and runs no tick first.
+        cluster.pause(1);
+        cluster.run(late_ms);
+        cluster.resume();
+        assert_eq!(cluster.keep(1, &lease).err(), rejection, "{late_ms} ms after the TTL");
     }
 }
 
@@ -442,5 +457,12 @@ fn a_lease_with_the_same_id_keeps_no_entry_of_another_credential_alive() {
             [None, None],
             "{outlives_partition} {loses_node}"
         );
+
+        // No client has released the name, so watchers must not be told that one has.
+        for change in cluster.events.values().flatten().flat_map(|event| &event.changes) {
+            if let Change::Ended { reason, .. } = change {
+                assert_eq!(*reason, EndReason::LeaseExpired, "{outlives_partition} {loses_node}");
+            }
+        }
     }
 }

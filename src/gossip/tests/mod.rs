@@ -23,7 +23,9 @@ mod script;
 mod simulation;
 mod transfers;
 mod views;
+mod waits;
 mod watchers;
+mod weights;
 
 use std::alloc::System;
 

@@ -59,6 +59,8 @@ impl Clients {
             }
             match cluster.with(*node, |core, now, _| core.attempt(inquiry, None, action, now)) {
                 Attempt::Pending { until_ms } => {
+                    // A server would otherwise repeat the attempt in a busy loop.
+                    assert!(until_ms > cluster.now(*node).ms, "a pending request has to sleep");
                     *due_ms = until_ms;
                     true
                 }

@@ -1,9 +1,13 @@
 //! Large transfers over links with a given latency and bandwidth.
 
+use std::collections::BTreeSet;
+
 use quorate_api::{Action, Condition, Meta};
 
 use super::cluster::{LinkSpeed, SimConfig, TestCluster, granted};
-use crate::contacts::Liveness;
+use crate::clock::Now;
+use crate::contacts::{Liveness, PeerContacts};
+use crate::crdt::version_vector::Incarnation;
 use crate::message::BATCH_BYTES_MAX;
 
 /// The number of batches or pages in each transfer.
@@ -129,4 +133,43 @@ fn a_pull_over_a_thin_link_sends_nothing_twice() {
 #[test]
 fn a_backlog_on_a_thin_link_does_not_hold_up_the_heartbeats() {
     finish(&mut begin(Transfer::Backlog, LinkSpeed { round_trip_ms: 140, bytes_per_ms: 900 }));
+}
+
+#[test]
+fn a_timeout_is_500_ms_or_two_round_trips_and_doubles_with_each_attempt_up_to_4_s() {
+    for (round_trip_ms, timeouts_ms) in
+        [(2, [500, 1_000, 2_000, 4_000, 4_000]), (400, [800, 1_600, 3_200, 4_000, 4_000])]
+    {
+        let me = Incarnation { node: 1, bits: 1 };
+        let mut contacts =
+            PeerContacts::new(me, &[2], BTreeSet::new(), 1, Now { ms: 0, wall_ms: 0 });
+        contacts.peers.get_mut(&2).unwrap().window.on_pong(round_trip_ms);
+        for timeout_ms in timeouts_ms {
+            assert_eq!(contacts.response_timeout_ms(2), timeout_ms);
+            contacts.has_not_responded(2);
+        }
+
+        contacts.has_responded(2);
+        assert_eq!(contacts.response_timeout_ms(2), timeouts_ms[0]);
+    }
+}
+
+#[test]
+fn a_pull_from_a_peer_that_has_gone_down_does_not_hold_up_the_next_pull() {
+    let mut cluster = TestCluster::new(1, 3, SimConfig::default());
+    let leases = [2, 3].map(|node| cluster.lease(node, 60_000));
+    cluster.kill(2);
+    cluster.run(1_200);
+
+    // A node pulls from one peer at a time, so the pull from node 3 has to wait.
+    cluster.pulls.clear();
+    for lease in &leases {
+        cluster.with(1, |core, now, effects| core.look_for(lease, now, effects));
+    }
+    assert!(cluster.pulls.keys().eq(&[(1, 2)]));
+
+    // This is less than the timeout of the first pull.
+    cluster.run(350);
+    assert_eq!(cluster.liveness(1, 2), Liveness::Down);
+    assert!(cluster.pulls.contains_key(&(1, 3)));
 }

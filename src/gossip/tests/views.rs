@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::{Change, ChangeSet, Page, Query, QueryResult, RecordId};
 use test_kit::view::{View, kind};
 
-use crate::{Core, Incarnation, Now};
+use crate::{Core, Effect, Effects, Incarnation, Now, VersionVector};
 
 /// One watcher for each process, which has watched since the process started.
 #[derive(Default)]
@@ -14,6 +14,8 @@ pub struct Watchers {
     views: BTreeMap<Incarnation, View>,
     /// The conflict records that each watcher has received.
     records: BTreeMap<Incarnation, BTreeSet<RecordId>>,
+    /// The version vector of each process after its last step.
+    versions: BTreeMap<Incarnation, VersionVector>,
     /// The kinds of changes that have occurred.
     pub kinds: BTreeSet<String>,
     /// The first error.
@@ -22,13 +24,30 @@ pub struct Watchers {
 
 impl Watchers {
     /// Applies the events of one step, and compares the result with the node's state.
-    pub fn follow(&mut self, core: &Core, events: &[ChangeSet], now: Now) {
+    pub fn follow(&mut self, core: &Core, events: &[ChangeSet], effects: &Effects, now: Now) {
         if self.wrong.is_none() {
-            let checked = self.check(core, events, now);
+            let checked =
+                self.check_wake_up(core, effects).and_then(|()| self.check(core, events, now));
             self.wrong = checked.err().map(|reason| {
                 format!("the watcher of {} after {} ms: {reason}", core.incarnation(), now.ms)
             });
         }
+    }
+
+    /// Checks that a step that advances the version vector wakes the requests that wait for a
+    /// revision (protocol A8, A11). On an idle node, no later step would wake them.
+    fn check_wake_up(&mut self, core: &Core, effects: &Effects) -> Result<(), String> {
+        let version = core.version();
+        let before = self.versions.entry(core.incarnation()).or_insert_with(|| version.clone());
+        if before == version {
+            return Ok(());
+        }
+
+        before.clone_from(version);
+        if !effects.contains(&Effect::Changed) {
+            return Err("its node has applied operations without waking any request".to_owned());
+        }
+        Ok(())
     }
 
     fn check(&mut self, core: &Core, events: &[ChangeSet], now: Now) -> Result<(), String> {

@@ -10,13 +10,13 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_kit::text;
 use test_kit::view::kind;
 
-use super::cluster::{SimConfig, TestCluster, granted, unregister};
+use super::cluster::{SimConfig, TestCluster, granted, register, unregister};
 use super::simulation::{lossy_config, seeds};
 use super::views::{Watchers, listed};
-use crate::EntryScan;
 use crate::crdt::operation::Operation;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::OpId;
+use crate::{Core, CoreConfig, Effects, EntryScan, HybridClock, Incarnation, Now};
 
 /// Clients that contend for a few keys, so that both sides of a partition write the same keys.
 struct Clients {
@@ -156,6 +156,26 @@ fn a_watcher_that_keeps_a_departed_member_forever_is_detected() {
     assert!(wrong.contains("Member") && wrong.ends_with("its node shows None"), "{wrong}");
 }
 
+#[test]
+fn a10_a_core_makes_events_only_once_it_is_watched_but_every_change_moves_its_position() {
+    let now = Now { ms: 0, wall_ms: 1 };
+    let config = CoreConfig::new(Incarnation { node: 1, bits: 1 }, Vec::new());
+    let mut core = Core::new(config, HybridClock::default(), now);
+    for (name, is_watched) in [("unwatched", false), ("watched", true)] {
+        if is_watched {
+            core.start_events();
+        }
+        // A server starts the events only if the core says that it makes none yet.
+        assert_eq!(core.makes_events(), is_watched);
+
+        let before = core.position().next;
+        let action = register(name, "o", Condition::Free);
+        core.step(now, &mut Effects::new(), |core, now, _| core.execute(None, &action, now));
+        assert_eq!(core.take_events().len(), usize::from(is_watched));
+        assert_eq!(core.position().next, before + 1);
+    }
+}
+
 /// Returns a quiet cluster with watchers.
 fn watched(size: u64, bugs: InjectedBugs) -> TestCluster {
     let mut cluster = TestCluster::new(1, size, SimConfig { bugs, ..SimConfig::default() });
@@ -213,6 +233,30 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
             "node {node}"
         );
     }
+}
+
+/// The reason matters, because a client keeps an expired entry for as long as its server is unsure.
+#[test]
+fn a10_an_entry_that_a_peers_state_lacks_is_not_reported_as_expired() {
+    // Node 1 keeps too few operations for node 2, which therefore gets a state.
+    let config = SimConfig { kept_operations: 1, ..SimConfig::default() };
+    let mut cluster = TestCluster::new(1, 2, config);
+    cluster.watchers = Some(Watchers::default());
+    let lease = cluster.lease(2, 60_000);
+    granted(cluster.register_with(2, "leased", "o", &lease));
+    granted(cluster.register(2, "permanent", "o"));
+    cluster.run_until_all_have_caught_up();
+
+    cluster.partition(&[&[1], &[2]]);
+    for name in ["leased", "permanent"] {
+        cluster.execute(1, unregister(name, None));
+    }
+    // The creation of a lease displaces the last removal from the log, and causes no event.
+    cluster.lease(1, 60_000);
+    cluster.run(2_000);
+    cluster.heal();
+    cluster.run_until_all_have_caught_up();
+    assert_eq!(kinds_at(&cluster, 2), ["registered", "registered", "ended given", "ended given"]);
 }
 
 #[test]
