@@ -4,7 +4,7 @@
 //! follow a change, regardless of its cause.
 
 #[cfg(any(test, feature = "injected-bugs"))]
-pub(crate) mod test_access;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,7 +94,7 @@ impl Core {
             seen_changes: 0,
             seen_own: 0,
         };
-        observe!(core.replica, test_access::launched(&core));
+        observe!(core.replica, tests::launched(&core));
         core
     }
 
@@ -115,7 +115,7 @@ impl Core {
         }
         let result = work(self, now, effects);
         #[cfg(any(test, feature = "injected-bugs"))]
-        test_access::damage_state(self, now);
+        tests::damage_state(self, now);
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
@@ -123,7 +123,7 @@ impl Core {
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
         #[cfg(any(test, feature = "injected-bugs"))]
-        test_access::damage_state(self, now);
+        tests::damage_state(self, now);
         self.replica.events.finish_step(&mut self.replica.map);
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
@@ -143,7 +143,7 @@ impl Core {
         if std::mem::take(&mut self.is_unfinished) || self.exchange.is_merging() {
             effects.push(Effect::Unfinished);
         }
-        observe!(self.replica, test_access::stepped(self, now, effects));
+        observe!(self.replica, tests::stepped(self, now, effects));
         result
     }
 
@@ -476,7 +476,7 @@ impl Core {
         }
         observe!(self.replica, Received(from, &message));
         #[cfg(any(test, feature = "injected-bugs"))]
-        let Some(message) = test_access::damage(self, from, via, message, now) else { return };
+        let Some(message) = tests::damage(self, from, via, message, now) else { return };
         // Pings and pongs are also exchanged with peers that are down. They carry no operations, so
         // they do not count as contact across a partition.
         if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
@@ -609,7 +609,7 @@ impl Core {
     fn update_leases(&mut self, now: Now) {
         let is_serving = self.is_serving();
         self.is_unfinished |= self.lease_handler(now).follow_heartbeats(is_serving);
-        observe!(self.replica, test_access::updated(self));
+        observe!(self.replica, tests::updated(self));
     }
 
     /// Handles a new connection to a peer by immediately resending what was lost without one.

@@ -129,6 +129,8 @@ fn end_reason(
     // another grant of the name, for another reason.
     match operation {
         _ if !is_removed => {}
+        // A lying peer may name a lease as the reason for any removal (protocol T2).
+        _ if before.lease.is_none() => return Some(EndReason::Given),
         Some(Operation::Remove { grants, reason, .. }) if grants.contains(&id) => {
             return Some(match reason {
                 RemoveReason::LeaseEnded => EndReason::LeaseExpired,

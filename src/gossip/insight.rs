@@ -16,7 +16,7 @@ use quorate_api::{
 use crate::clock::Now;
 use crate::conflicts::UndecidedNames;
 use crate::contacts::{Liveness, Peer, PeerContacts};
-pub use crate::core::test_access::leftovers;
+pub use crate::core::tests::leftovers;
 pub use crate::crdt::lease_timers::LeaseTimer;
 pub use crate::crdt::losses::LossRecord;
 pub use crate::crdt::operation::{
@@ -29,6 +29,7 @@ use crate::effects::Effect;
 use crate::message::Message;
 use crate::replica::Replica;
 use crate::reservations::Attempt;
+pub use crate::reservations::InquiryInsight;
 use crate::sync::Exchange;
 
 type Observer = Box<dyn FnMut(ReplicaInsight<'_>, Observation<'_>)>;
@@ -152,17 +153,6 @@ impl ContactsInsight {
         });
         Self { peers: peers.collect(), removed: contacts.removed.iter().copied().collect() }
     }
-}
-
-/// The state of an [`Inquiry`](crate::Inquiry) after an attempt.
-#[derive(Clone, Copy, Debug)]
-#[allow(missing_docs, reason = "the fields are those of the inquiry")]
-pub struct InquiryInsight {
-    pub id: u64,
-    pub began_ms: u64,
-    pub deadline_ms: u64,
-    /// The arbiter that has the inquiry's claim.
-    pub arbiter: Option<NodeId>,
 }
 
 /// What a node keeps only while it has work to do. Each item is named in the plural.

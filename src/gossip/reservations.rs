@@ -167,6 +167,18 @@ pub enum Advice {
     GiveUp,
 }
 
+/// The state of an [`Inquiry`] after an attempt.
+#[cfg(feature = "injected-bugs")]
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the fields are those of the inquiry")]
+pub struct InquiryInsight {
+    pub id: u64,
+    pub began_ms: u64,
+    pub deadline_ms: u64,
+    /// The arbiter that has the inquiry's claim.
+    pub arbiter: Option<NodeId>,
+}
+
 impl Inquiry {
     /// Returns how long a request with this timeout may wait for other nodes before it is executed
     /// anyway.
@@ -200,10 +212,10 @@ impl Inquiry {
     }
 
     #[cfg(feature = "injected-bugs")]
-    pub(crate) fn insight(&self) -> crate::insight::InquiryInsight {
+    pub(crate) fn insight(&self) -> InquiryInsight {
         let Self { id, began_ms, deadline_ms, .. } = *self;
         let arbiter = self.claim.as_ref().map(|(arbiter, _)| *arbiter);
-        crate::insight::InquiryInsight { id, began_ms, deadline_ms, arbiter }
+        InquiryInsight { id, began_ms, deadline_ms, arbiter }
     }
 
     /// Begins to record who else gets the name. An uncontested registration never pays for this.

@@ -458,7 +458,7 @@ fn a_lease_with_the_same_id_keeps_no_entry_of_another_credential_alive() {
             "{outlives_partition} {loses_node}"
         );
 
-        // No client has released the name, so watchers must not be told that one has.
+        // No client has released the name, so watchers must not be notified that one has.
         for change in cluster.events.values().flatten().flat_map(|event| &event.changes) {
             if let Change::Ended { reason, .. } = change {
                 assert_eq!(*reason, EndReason::LeaseExpired, "{outlives_partition} {loses_node}");

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::{Change, ChangeSet, Page, Query, QueryResult, RecordId};
+use quorate_api::{Change, ChangeSet, EndReason, Page, Query, QueryResult, RecordId};
 use test_kit::view::{View, kind};
 
 use crate::{Core, Effect, Effects, Incarnation, Now, VersionVector};
@@ -55,6 +55,7 @@ impl Watchers {
         let records = self.records.entry(core.incarnation()).or_default();
         for change in events.iter().flat_map(|event| &event.changes) {
             view.apply(change)?;
+            check_reason(change)?;
             self.kinds.insert(kind(change));
             if let Change::Conflict { record } = change
                 && !records.insert(record.id.clone())
@@ -71,6 +72,18 @@ impl Watchers {
         }
         if core.map().grants.is_stale() { Ok(()) } else { view.compare(&listed(core, now)) }
     }
+}
+
+/// Checks that only an entry with a lease ends because of its lease. While a server is unsure, a
+/// client keeps the entries that are reported as expired.
+fn check_reason(change: &Change) -> Result<(), String> {
+    if let Change::Ended { entry, reason } | Change::Left { entry, reason } = change
+        && matches!(reason, EndReason::LeaseExpired | EndReason::LeaseRevoked)
+        && entry.lease.is_none()
+    {
+        return Err(format!("it got {change:?} for an entry without a lease"));
+    }
+    Ok(())
 }
 
 /// Returns the entries that a node lists.

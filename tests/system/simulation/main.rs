@@ -1,11 +1,10 @@
 //! Deterministic simulation of whole clusters, on one thread and in simulated time.
 //! `docs/internals/testing.md` explains how to run more seeds, and which bugs they have found.
 //!
-//! - [`machines`]: the simulated environment
-//! - [`cluster`]: real nodes in that environment
-//! - [`rules`]: the rules of the protocol, which are checked after each step of every cluster
-//! - [`faults`], [`truth`]: the faults that all families of seeds draw, and what still works
-//! - [`settings`], [`credentials`]: the settings that all families draw
+//! The crate [`simulator`] has the simulated machines, and the checks of the protocol's rules.
+//!
+//! - [`cluster`]: real nodes on those machines
+//! - [`settings`], [`faults`]: what all families of seeds draw
 //! - [`clients`]: the applications and other clients that use a cluster meanwhile
 //! - [`scenario`], [`system`]: the faults of a seed under the referee, and the cluster for it
 //! - [`outages`]: overlapping faults, with checks of progress and limits while they last
@@ -17,7 +16,6 @@
 //! - [`link_fault`], [`matrix`]: every way in which links can be half broken, under one oracle
 //! - [`recipes`]: the client's semaphore, shards and configuration under random faults
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
-//! - [`clusters`]: nodes of one mode, whose registries some of those tests call directly
 //! - [`openraft_assumptions`]: the undocumented behaviour that our elections rely on
 //! - [`feed`]: the timing of a watcher's wakeups
 //! - [`injected_bugs`]: injected bugs, which these checks must detect

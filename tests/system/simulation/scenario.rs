@@ -8,6 +8,7 @@ use std::fmt;
 
 use quorate_api::Mode;
 use quorate_referee::{FaultKind, FaultKinds, FaultPlan, NodeEffect};
+use quorate_server::ConflictPolicy;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
@@ -52,7 +53,7 @@ impl Scenario {
         kinds.shuffle(random);
         kinds.truncate(random.random_range(1..=3));
         let heals = !kinds.iter().any(is_final);
-        Self {
+        let mut scenario = Self {
             seed,
             mode: pick(random, &[Mode::Cp, Mode::Cp, Mode::Ap]),
             plan: plan(kinds, nodes, seed, pick(random, &[1, 1, 3, 10])),
@@ -64,7 +65,13 @@ impl Scenario {
             failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),
             outages: (heals && random.random_ratio(2, 3)).then(|| Outages::draw(random)),
             last_table_bytes: Some(pick(random, &[512 << 10, 1 << 20])),
+        };
+
+        // The referee expects that the older grant wins a conflict.
+        if scenario.mode == Mode::Ap {
+            scenario.settings.conflicts = ConflictPolicy::Oldest;
         }
+        scenario
     }
 
     /// Returns the scenarios that result from removing one fault or unusual setting.

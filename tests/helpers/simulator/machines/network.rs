@@ -339,7 +339,7 @@ impl Network {
                     }
                 }
                 Segment::Data(bytes) => {
-                    self.trace.add_bytes(from as u64, without_head(&bytes));
+                    self.trace.add_bytes(from as u64, deterministic_part(&bytes));
                     self.ends[from].sent_bytes -= bytes.len();
                     self.ends[to].unread.extend_from_slice(&bytes);
                 }
@@ -549,11 +549,13 @@ fn wake(waker: &mut Option<Waker>) {
     }
 }
 
-/// Strips the head of an HTTP response, because hyper's `Date` header is not deterministic.
-fn without_head(bytes: &[u8]) -> &[u8] {
+/// Strips the head of an HTTP response, because hyper's `Date` header is not deterministic. Nor
+/// are the metrics, whose timestamps come from the real clock.
+fn deterministic_part(bytes: &[u8]) -> &[u8] {
     let end = bytes
         .starts_with(b"HTTP/1.1 ")
         .then(|| bytes.windows(4).position(|it| it == b"\r\n\r\n"))
         .flatten();
-    &bytes[end.unwrap_or(0)..]
+    let body = &bytes[end.unwrap_or(0)..];
+    if body.starts_with(b"\r\n\r\n# HELP ") { &[] } else { body }
 }

@@ -113,7 +113,7 @@ impl Rule for ClientLimits {
             let counted = node.client_insight();
             ensure!(
                 counted == expected,
-                "server {id} counts {counted:?} at rest, instead of {expected:?} (protocol M5 and M7)"
+                "server {id} counts {counted:?} at rest, and not {expected:?} (protocol M5)"
             );
         }
         Ok(())
@@ -215,8 +215,8 @@ impl ServerClients {
         Some(format!("{count} requests of {tenant} in progress"))
     }
 
-    /// Checks that a rejected read belongs to a tenant that has used up a share. A write can also be
-    /// rejected for the sake of a window or of the leader's backlog.
+    /// Checks that a rejected read belongs to a tenant that has used up a share. A write can also
+    /// be rejected for the sake of a window or of the leader's backlog.
     fn check_rejection(&self, config: &Config, response: &Response) -> anyhow::Result<()> {
         let request = &response.request;
         let Some(ClientConnection { tenant, .. }) = self.connections.get(&request.id.0) else {

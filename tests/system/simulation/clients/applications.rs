@@ -132,8 +132,8 @@ impl RunningApplications {
         }
     }
 
-    /// Waits until all applications have recovered. The servers must have no faults any more, except
-    /// that a minority of `cp` may be lost.
+    /// Waits until all applications have recovered. The servers must have no faults any more,
+    /// except that a minority of `cp` may be lost.
     pub async fn check_recovery(&mut self) -> anyhow::Result<()> {
         self.changes.shutdown().await;
         self.hosts.iter().for_each(|host| repair(&self.cluster, &host.machine));

@@ -4,8 +4,8 @@
 //!   them is paused and would act on its belief when it resumes.
 //! - **A fault of the registry does not take services away.** No local copy drops an instance that
 //!   runs on a healthy machine, whatever happens to the servers.
-//! - **`ap` is right while the network is.** Without a fault, a lock is not granted twice. After the
-//!   faults, each lock has one holder, and each copy has exactly the instances that run.
+//! - **`ap` is right while the network is.** Without a fault, a lock is not granted twice. After
+//!   the faults, each lock has one holder, and each copy has exactly the instances that run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,7 +41,7 @@ struct Home {
     is_settled: bool,
     /// The locks on which they rely, and since when.
     terms: BTreeMap<NodeId, Duration>,
-    /// The locks that they have not been told to give up. In `ap`, that can outlast a term.
+    /// The locks whose loss the library has not reported. In `ap`, a claim can outlast a term.
     claims: BTreeSet<NodeId>,
     instances: BTreeSet<String>,
     listed: BTreeSet<String>,
@@ -80,7 +80,7 @@ impl Guarantees {
         }
     }
 
-    /// Records a violation instead of panicking, because a term also ends while its task is dropped.
+    /// Records a violation instead of panicking, because dropping a task also ends a term.
     pub fn observe(&mut self, machine: &Machine, Noticed { home, event }: Noticed) {
         if let Err(error) = self.check(machine, home, event) {
             self.violation.get_or_insert(format!("{error} ({})", self.mode));

@@ -59,8 +59,8 @@ async fn run(simulation: Simulation, test: Process) {
     let clients = Clients::start(&nodes, &deployment);
     let voters = Vec::from_iter(deployment.voters());
 
-    // A yes from `can-stop` holds only if no further fault begins. So the applications' machines stay
-    // healthy, and no connections are reset.
+    // A yes from `can-stop` holds only if no further fault begins. So the applications' machines
+    // stay healthy, and no connections are reset.
     let steady = ApplicationSettings {
         ttl: TTL,
         has_faults: false,

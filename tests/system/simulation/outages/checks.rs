@@ -1,4 +1,4 @@
-//! Checks that run during faults: each node must make progress, and stay within its resource limits.
+//! Checks that run during faults: each node must make progress, and stay within its limits.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -25,10 +25,12 @@ pub struct Events {
 impl Check for Events {
     fn observe(&mut self, at: &Context, observation: &Observation) -> Result<()> {
         match observation {
-            Observation::Stepping(_) if self.copy.is_none() => {
-                if at.table.is_watched() && !at.table.has_pending_events() {
-                    self.copy = Some(visible_entries(at));
-                }
+            Observation::Stepping(_)
+                if self.copy.is_none()
+                    && at.table.is_watched()
+                    && !at.table.has_pending_events() =>
+            {
+                self.copy = Some(visible_entries(at));
             }
             Observation::Applied(Operation::Add(grant)) => {
                 self.written.push(GrantKey::of(&grant.holder));

@@ -58,10 +58,10 @@ impl Check for Inquiries {
             Observation::Attempted(inquiry, action, attempt) => {
                 return self.check_attempt(at, inquiry, action, attempt);
             }
-            Observation::Updated { .. } => {
-                if at.node.changed_peers.iter().any(|change| change.is_coming_or_going()) {
-                    self.changed_ms = now_ms;
-                }
+            Observation::Updated { .. }
+                if at.node.changed_peers.iter().any(|change| change.is_coming_or_going()) =>
+            {
+                self.changed_ms = now_ms;
             }
             Observation::Dialled(node, DialProgress::Lost(now)) => {
                 self.refused_ms.insert(*node, now.ms);

@@ -7,8 +7,8 @@ use quorate_api::NodeId;
 use quorate_server::internals::net::Purpose;
 
 use super::Check;
+use super::context::{Context, at_most};
 use super::incarnation::InnerState;
-use super::scene::{Scene, at_most};
 use super::transcript::{Message, candidate_of};
 
 const REDIALLED_WITHIN_MS: u64 = 400;
@@ -24,29 +24,29 @@ pub struct Connections {
 }
 
 impl Check for Connections {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         if let Message::Closed(link) = message
-            && link.dialler == scene.node.server
+            && link.dialler == context.node.server
         {
-            self.closed_ms.insert((link.hello.to, link.hello.purpose), scene.now_ms());
+            self.closed_ms.insert((link.hello.to, link.hello.purpose), context.now_ms());
         }
         Ok(())
     }
 
-    fn on_tick(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
-        if scene.age(self.checked_ms) < REDIALLED_WITHIN_MS / 2 {
+    fn on_tick(&mut self, context: &Context, state: &InnerState) -> Result<()> {
+        if context.age(self.checked_ms) < REDIALLED_WITHIN_MS / 2 {
             return Ok(());
         }
-        self.checked_ms = scene.now_ms();
+        self.checked_ms = context.now_ms();
 
-        for (member, purpose) in missing_connections(scene, state) {
-            let Some(peer) = scene.settled_server(member, HEARD_WITHIN_MS) else { continue };
-            let limit_ms = at_most(REDIALLED_WITHIN_MS) + scene.dial_ms(peer);
+        for (member, purpose) in missing_connections(context, state) {
+            let Some(peer) = context.settled_server(member, HEARD_WITHIN_MS) else { continue };
+            let limit_ms = at_most(REDIALLED_WITHIN_MS) + context.dial_ms(peer);
             let closed_ms = self.closed_ms.get(&(member, purpose)).copied().unwrap_or(0);
-            let is_overdue = scene.age(closed_ms.max(scene.node.vote_changed_ms)) > limit_ms
-                && scene.is_settled_for(HEARD_WITHIN_MS + limit_ms)
-                && scene.is_linked_for(peer, HEARD_WITHIN_MS + limit_ms)
-                && scene.age(scene.facts.rejected_ms) > HEARD_WITHIN_MS + limit_ms;
+            let is_overdue = context.age(closed_ms.max(context.node.vote_changed_ms)) > limit_ms
+                && context.is_settled_for(HEARD_WITHIN_MS + limit_ms)
+                && context.is_linked_for(peer, HEARD_WITHIN_MS + limit_ms)
+                && context.age(context.facts.rejected_ms) > HEARD_WITHIN_MS + limit_ms;
             ensure!(
                 !is_overdue,
                 "has no connection for {purpose:?} to member {member} (protocol C19)"
@@ -57,14 +57,14 @@ impl Check for Connections {
 }
 
 /// Returns the connections that this server has to keep open, and has not.
-fn missing_connections(scene: &Scene, state: &InnerState) -> Vec<(NodeId, Purpose)> {
+fn missing_connections(context: &Context, state: &InnerState) -> Vec<(NodeId, Purpose)> {
     let mut purposes = vec![Purpose::Forward];
     if state.is_voter(state.member) {
         purposes.extend([Purpose::Election, Purpose::Heartbeat]);
         // A server that may be leading opens its connections for entries when it has some.
         if state.gauges.latest_vote.map(candidate_of) != Some(state.member)
-            && state.term() <= scene.node.storage.durable_term
-            && scene.has_sound_disk_for(REDIALLED_WITHIN_MS + HEARD_WITHIN_MS)
+            && state.term() <= context.node.storage.durable_term
+            && context.has_sound_disk_for(REDIALLED_WITHIN_MS + HEARD_WITHIN_MS)
         {
             purposes.push(Purpose::Replication);
         }
@@ -74,7 +74,7 @@ fn missing_connections(scene: &Scene, state: &InnerState) -> Vec<(NodeId, Purpos
     for voter in state.raft.last_membership.voter_ids().filter(|it| *it != state.member) {
         missing.extend(purposes.iter().map(|purpose| (voter, *purpose)));
     }
-    for open in scene.node.links.values() {
+    for open in context.node.links.values() {
         let hello = &open.link.hello;
         missing.retain(|(member, purpose)| *member != hello.to || *purpose != hello.purpose);
     }

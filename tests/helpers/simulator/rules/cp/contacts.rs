@@ -10,8 +10,8 @@ use std::collections::VecDeque;
 use quorate_api::NodeId;
 use quorate_server::internals::raft::{DiskCapacity, RaftRequest, SmallRequest};
 
-use super::scene::at_least;
-use super::transcript::{Call, Moment, Reply};
+use super::context::at_least;
+use super::transcript::{Call, EventTime, Reply};
 
 /// The stall from which a follower's disk counts as hanging (protocol C15).
 pub const FOLLOWER_HANG_MS: u64 = 2_500;
@@ -89,7 +89,7 @@ pub struct FollowerContact {
     pub possibly_working_ms: u64,
     pub certainly_working_ms: u64,
     /// The moment at which the leader sent the last request that the follower has confirmed.
-    pub confirmed: Moment,
+    pub confirmed: EventTime,
     /// The stall that the leader knows, or less.
     pub stall_ms: u64,
     /// The time since which the follower has kept reporting a stall of two timeouts or more.

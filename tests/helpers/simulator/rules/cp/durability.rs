@@ -8,8 +8,8 @@ use quorate_server::internals::raft::{
 };
 
 use super::Check;
+use super::context::Context;
 use super::incarnation::InnerState;
-use super::scene::Scene;
 use super::storage::{LOG_DATABASE, SNAPSHOT_DATABASE};
 use super::transcript::{Call, Message, Reply, candidate_of, term_of};
 
@@ -20,17 +20,17 @@ const SYNCED_AT_START: [&str; 6] =
 pub struct Durability;
 
 impl Check for Durability {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         match message {
-            Message::RequestSent(call) => check_request(scene, call),
-            Message::ResponseSent(reply) => check_response(scene, reply),
+            Message::RequestSent(call) => check_request(context, call),
+            Message::ResponseSent(reply) => check_response(context, reply),
             _ => Ok(()),
         }
     }
 
-    fn on_change(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
-        let storage = &scene.node.storage;
-        if scene.node.before.is_none() {
+    fn on_change(&mut self, context: &Context, state: &InnerState) -> Result<()> {
+        let storage = &context.node.storage;
+        if context.node.before.is_none() {
             for path in SYNCED_AT_START {
                 ensure!(
                     storage.process.synced_paths.contains(path),
@@ -44,22 +44,22 @@ impl Check for Durability {
             Some(applied) <= storage.durable_last,
             "has applied {applied}, which is not on its own disk (protocol C8)"
         );
-        check_commit(scene, applied)
+        check_commit(context, applied)
     }
 }
 
-fn check_request(scene: &Scene, call: &Call) -> Result<()> {
+fn check_request(context: &Context, call: &Call) -> Result<()> {
     match &call.request {
-        RaftRequest::Other(SmallRequest::Vote(candidacy)) => check_vote(scene, candidacy.vote),
-        _ => call.committed().map_or(Ok(()), |committed| check_commit(scene, committed)),
+        RaftRequest::Other(SmallRequest::Vote(candidacy)) => check_vote(context, candidacy.vote),
+        _ => call.committed().map_or(Ok(()), |committed| check_commit(context, committed)),
     }
 }
 
-fn check_response(scene: &Scene, reply: &Reply) -> Result<()> {
-    let storage = &scene.node.storage;
+fn check_response(context: &Context, reply: &Reply) -> Result<()> {
+    let storage = &context.node.storage;
     match (&reply.call.request, &reply.response) {
         (RaftRequest::Other(SmallRequest::Vote(candidacy)), _) if reply.is_granted() => {
-            check_vote(scene, candidacy.vote)?;
+            check_vote(context, candidacy.vote)?;
         }
         (RaftRequest::Append(append), RaftResponse::Append(AppendResponse::Success)) => {
             let last = append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id);
@@ -70,7 +70,7 @@ fn check_response(scene: &Scene, reply: &Reply) -> Result<()> {
             let received_ms = *reply.call.received_ms.get().expect("it has a response");
             ensure!(
                 !reply.call.has_entries()
-                    || !has_noticed(scene, scene.node.disk.full_since_ms, received_ms),
+                    || !has_noticed(context, context.node.disk.full_since_ms, received_ms),
                 "accepts entries although less than 1 MiB is free (protocol S4)"
             );
         }
@@ -82,17 +82,17 @@ fn check_response(scene: &Scene, reply: &Reply) -> Result<()> {
         }
         _ => {}
     }
-    reply.capacity.map_or(Ok(()), |capacity| check_capacity(scene, capacity))
+    reply.capacity.map_or(Ok(()), |capacity| check_capacity(context, capacity))
 }
 
 /// Checks a vote that a server grants, or requests for itself.
-fn check_vote(scene: &Scene, vote: Vote) -> Result<()> {
+fn check_vote(context: &Context, vote: Vote) -> Result<()> {
     let term = term_of(vote);
     ensure!(
-        term <= scene.node.storage.durable_term,
+        term <= context.node.storage.durable_term,
         "lets its vote {vote} count before it is durable (protocol C14)"
     );
-    if let Some(earlier) = scene.node.memory.vote {
+    if let Some(earlier) = context.node.memory.vote {
         ensure!(
             term_of(earlier) != term || candidate_of(earlier) == candidate_of(vote),
             "casts two votes in one term, {earlier} and {vote} (protocol C13)"
@@ -102,36 +102,37 @@ fn check_vote(scene: &Scene, vote: Vote) -> Result<()> {
 }
 
 /// Checks an entry that a server treats as committed, if it is the first to do so.
-fn check_commit(scene: &Scene, entry: LogId) -> Result<()> {
-    let (Some(before), Some(state)) = (&scene.node.before, &scene.node.state) else {
+fn check_commit(context: &Context, entry: LogId) -> Result<()> {
+    let (Some(before), Some(state)) = (&context.node.before, &context.node.state) else {
         return Ok(());
     };
     ensure!(
-        Some(entry.index()) <= scene.facts.committed
-            || scene.is_on_quorum(state, entry)
-            || scene.is_on_quorum(before, entry),
+        Some(entry.index()) <= context.facts.committed
+            || context.is_on_quorum(state, entry)
+            || context.is_on_quorum(before, entry),
         "commits {entry} before a quorum has it on disk (protocol S1)"
     );
     Ok(())
 }
 
 /// Checks the room that a follower reports with a heartbeat.
-fn check_capacity(scene: &Scene, capacity: DiskCapacity) -> Result<()> {
-    let disk = &scene.node.disk;
+fn check_capacity(context: &Context, capacity: DiskCapacity) -> Result<()> {
+    let disk = &context.node.disk;
     ensure!(
-        capacity == DiskCapacity::Full || !has_noticed(scene, disk.full_since_ms, scene.now_ms()),
+        capacity == DiskCapacity::Full
+            || !has_noticed(context, disk.full_since_ms, context.now_ms()),
         "reports room for entries although less than 1 MiB is free (protocol S4)"
     );
     ensure!(
         matches!(capacity, DiskCapacity::Table(_))
-            || !has_noticed(scene, disk.sound_since_ms, scene.now_ms()),
+            || !has_noticed(context, disk.sound_since_ms, context.now_ms()),
         "reports no room for a snapshot although one fits (protocol S4)"
     );
     Ok(())
 }
 
 /// Returns whether a server had to have measured a state of its disk by a time.
-fn has_noticed(scene: &Scene, since_ms: Option<u64>, by_ms: u64) -> bool {
-    let delay_ms = scene.node.disk.measured_within_ms();
+fn has_noticed(context: &Context, since_ms: Option<u64>, by_ms: u64) -> bool {
+    let delay_ms = context.node.disk.measured_within_ms();
     since_ms.is_some_and(|since_ms| since_ms + delay_ms < by_ms)
 }

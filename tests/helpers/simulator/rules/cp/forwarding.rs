@@ -12,8 +12,8 @@ use quorate_server::internals::net::Purpose;
 use quorate_server::internals::raft::ForwardRequest;
 
 use super::Check;
+use super::context::{Context, at_least, at_most};
 use super::incarnation::InnerState;
-use super::scene::{Scene, at_least, at_most};
 use super::transcript::{Forward, ForwardResults, Message};
 use crate::rules::wire::http::{Request, Response};
 
@@ -48,63 +48,64 @@ struct ForwardedCommand {
 }
 
 impl Check for Forwarding {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         match message {
             Message::HttpReceived(request) if request.method != "GET" => {
-                self.note_write(scene, request);
+                self.note_write(context, request);
             }
             Message::RequestBegun(call) if call.suppresses_elections() => {
-                self.note_leader(scene, call.term());
+                self.note_leader(context, call.term());
             }
-            Message::Closed(link) if link.hello.purpose == Purpose::Forward => {
-                if link.dialler == scene.node.server {
-                    self.lost_ms = scene.now_ms();
-                }
+            Message::Closed(link)
+                if link.hello.purpose == Purpose::Forward
+                    && link.dialler == context.node.server =>
+            {
+                self.lost_ms = context.now_ms();
             }
-            Message::ForwardSent(forward) => return self.check_attempts(scene, forward),
-            Message::ResultsReceived(results) => self.note_results(scene, results),
+            Message::ForwardSent(forward) => return self.check_attempts(context, forward),
+            Message::ResultsReceived(results) => self.note_results(context, results),
             Message::HttpResponded(response, _) if response.status == 504 => {
-                return self.check_grace(scene, response);
+                return self.check_grace(context, response);
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn on_change(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
-        self.note_leader(scene, state.raft.leads.unwrap_or(0));
+    fn on_change(&mut self, context: &Context, state: &InnerState) -> Result<()> {
+        self.note_leader(context, state.raft.leads.unwrap_or(0));
         Ok(())
     }
 }
 
 impl Forwarding {
-    fn note_write(&mut self, scene: &Scene, request: &Arc<Request>) {
+    fn note_write(&mut self, context: &Context, request: &Arc<Request>) {
         let is_recent =
-            |it: &Arc<Request>| it.received_ms.get().is_some_and(|ms| scene.age(*ms) < 2);
+            |it: &Arc<Request>| it.received_ms.get().is_some_and(|ms| context.age(*ms) < 2);
         self.recent_writes.retain(is_recent);
         if self.recent_writes.iter().any(|it| it.path == request.path && is_alike(it, request)) {
-            self.twins_ms = Some(scene.now_ms());
+            self.twins_ms = Some(context.now_ms());
         }
         self.recent_writes.push(request.clone());
     }
 
-    fn note_leader(&mut self, scene: &Scene, term: u64) {
+    fn note_leader(&mut self, context: &Context, term: u64) {
         // The first message of a leader does not count if the disk hangs.
-        let is_certain = scene.node.leader.certain.is_some_and(|heard| heard.term == term);
-        let is_doubtful = term == self.leader_term && term > scene.node.led_term && !is_certain;
+        let is_certain = context.node.leader.certain.is_some_and(|heard| heard.term == term);
+        let is_doubtful = term == self.leader_term && term > context.node.led_term && !is_certain;
         if term > self.leader_term || is_doubtful {
             self.leader_term = term;
-            self.new_leaders_ms.retain(|ms| scene.age(*ms) < REQUEST_MS_MAX);
-            self.new_leaders_ms.push(scene.now_ms());
+            self.new_leaders_ms.retain(|ms| context.age(*ms) < REQUEST_MS_MAX);
+            self.new_leaders_ms.push(context.now_ms());
         }
     }
 
-    fn check_attempts(&mut self, scene: &Scene, forward: &Forward) -> Result<()> {
+    fn check_attempts(&mut self, context: &Context, forward: &Forward) -> Result<()> {
         let timeout_ms = (forward.requests.len() == 1).then_some(forward.timeout_ms);
         for request in &forward.requests {
             let ForwardRequest::Command { proposal } = request else { continue };
             let first = ForwardedCommand {
-                first_ms: scene.now_ms(),
+                first_ms: context.now_ms(),
                 timeout_ms,
                 term: self.leader_term,
                 attempts: 0,
@@ -112,13 +113,13 @@ impl Forwarding {
             };
             let command = self.commands.entry(proposal.bytes().clone()).or_insert(first);
             if self.twins_ms.is_none_or(|ms| ms + REQUEST_MS_MAX < command.first_ms) {
-                command.check_attempt(scene, self.leader_term, forward.timeout_ms)?;
+                command.check_attempt(context, self.leader_term, forward.timeout_ms)?;
             }
         }
         Ok(())
     }
 
-    fn note_results(&mut self, scene: &Scene, results: &ForwardResults) {
+    fn note_results(&mut self, context: &Context, results: &ForwardResults) {
         for (request, result) in results.forward.requests.iter().zip(&results.results) {
             let ForwardRequest::Command { proposal } = request else { continue };
             let Some(command) = self.commands.get_mut(proposal.bytes()) else { continue };
@@ -127,30 +128,36 @@ impl Forwarding {
                 Err(CommandFailure::NotApplied(reason)) => {
                     command.may_repeat = matches!(reason, FailureReason::NotLeader { .. });
                 }
-                Err(CommandFailure::Unknown(_)) => self.lost_ms = scene.now_ms(),
+                Err(CommandFailure::Unknown(_)) => self.lost_ms = context.now_ms(),
             }
         }
     }
 
     /// Checks the time at which a server gives up on a command because its leader was replaced.
-    fn check_grace(&self, scene: &Scene, response: &Response) -> Result<()> {
+    fn check_grace(&self, context: &Context, response: &Response) -> Result<()> {
         let request = &response.request;
         let is_command = matches!(request.route()[..], ["names" | "groups", ..])
             && matches!(request.method.as_str(), "PUT" | "DELETE");
+        // Such a request waits for the revocation of its lease before it responds (protocol H7).
+        let creates_lease = !request.content.json()["ttl_ms"].is_null();
         let is_abandoned = is_command
+            && !creates_lease
             && response.mode() == Some(Mode::Cp)
             && response.content.json()["code"] == "no_leader";
-        if !is_abandoned || scene.age(self.lost_ms) <= at_most(BATCH_MS_MAX) {
+        if !is_abandoned || context.age(self.lost_ms) <= at_most(BATCH_MS_MAX) {
             return Ok(());
         }
 
-        let grace_ms = scene.timeouts(0.5);
+        let grace_ms = context.timeouts(0.5);
         let ends_grace =
-            |ms: &u64| (at_least(grace_ms)..=at_most(grace_ms)).contains(&scene.age(*ms));
+            |ms: &u64| (at_least(grace_ms)..=at_most(grace_ms)).contains(&context.age(*ms));
         ensure!(
-            self.new_leaders_ms.iter().any(ends_grace) || !scene.is_settled_for(at_most(grace_ms)),
-            "abandons a command, but not {grace_ms} ms after it has learned of a new leader at \
-             {:?} ms: {response} (protocol C3)",
+            self.new_leaders_ms.iter().any(ends_grace)
+                || !context.is_settled_for(at_most(grace_ms)),
+            "abandons a command at {} ms, although it has lost a connection at {} ms, and has \
+             learned of a new leader at {:?} ms: {response} (protocol C3)",
+            context.now_ms(),
+            self.lost_ms,
             self.new_leaders_ms.last()
         );
         Ok(())
@@ -158,7 +165,7 @@ impl Forwarding {
 }
 
 impl ForwardedCommand {
-    fn check_attempt(&mut self, scene: &Scene, term: u64, left_ms: u64) -> Result<()> {
+    fn check_attempt(&mut self, context: &Context, term: u64, left_ms: u64) -> Result<()> {
         ensure!(
             std::mem::take(&mut self.may_repeat),
             "forwards a command again, although no leader has said \"not leader\" (protocol C3)"
@@ -174,7 +181,7 @@ impl ForwardedCommand {
             ensure!(
                 at_most(left_ms + BATCH_MS_MAX) >= timeout_ms / 2
                     || !is_same_leader
-                    || !scene.has_run_since(self.first_ms),
+                    || !context.has_run_since(self.first_ms),
                 "tries the same leader again with {left_ms} of {timeout_ms} ms left (protocol C3)"
             );
         }

@@ -11,8 +11,8 @@ use quorate_server::internals::raft::{
 
 use super::Check;
 use super::contacts::FOLLOWER_HANG_MS;
+use super::context::{Context, HANG_MS, at_least, at_most};
 use super::incarnation::{InnerState, OwnEntry};
-use super::scene::{HANG_MS, Scene, at_least, at_most};
 use super::transcript::{Call, Message};
 
 /// The time for which a leader must have lost on reach, and the pause after a transfer.
@@ -52,7 +52,7 @@ struct UnstoredEntry {
 }
 
 impl Check for Handovers {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         let is_requested = match message {
             Message::HttpReceived(request) => {
                 request.method != "GET" && request.path.get(1).is_some_and(|it| it == "cluster")
@@ -62,42 +62,42 @@ impl Check for Handovers {
             }
             Message::RequestBegun(call) => {
                 if successor_in(call) == Some(call.link.hello.to) {
-                    self.succession = Some((call.term(), scene.now_ms()));
+                    self.succession = Some((call.term(), context.now_ms()));
                 }
                 false
             }
-            Message::RequestSent(call) => return self.check_transfer(scene, call),
+            Message::RequestSent(call) => return self.check_transfer(context, call),
             _ => false,
         };
         if is_requested {
-            self.requested_ms = Some(scene.now_ms());
+            self.requested_ms = Some(context.now_ms());
         }
         Ok(())
     }
 
-    fn on_change(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+    fn on_change(&mut self, context: &Context, state: &InnerState) -> Result<()> {
         if self.leadership.as_ref().map(|it| it.term) != state.raft.leads {
-            self.leadership = state.raft.leads.map(|term| Leadership::new(term, scene.now_ms()));
+            self.leadership = state.raft.leads.map(|term| Leadership::new(term, context.now_ms()));
         }
         let Some(leadership) = &mut self.leadership else { return Ok(()) };
-        leadership.has_handed_over |= scene.begins_handover();
-        for entry in &scene.node.appended {
+        leadership.has_handed_over |= context.begins_handover();
+        for entry in &context.node.appended {
             let OwnEntry { id, appended_ms, .. } = **entry;
             leadership.unstored.push_back(UnstoredEntry { id, appended_ms, committed_ms: None });
         }
         Ok(())
     }
 
-    fn on_tick(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+    fn on_tick(&mut self, context: &Context, state: &InnerState) -> Result<()> {
         let Some(leadership) = &mut self.leadership else { return Ok(()) };
-        leadership.follow_disk(scene);
+        leadership.follow_disk(context);
         // A leader whose disk hangs cannot record that it has been deposed.
-        if state.term().max(scene.node.leader.possible_term()) > leadership.term {
+        if state.term().max(context.node.leader.possible_term()) > leadership.term {
             return Ok(());
         }
-        let Some(problem) = leadership.overdue_problem(scene) else { return Ok(()) };
+        let Some(problem) = leadership.overdue_problem(context) else { return Ok(()) };
         ensure!(
-            leadership.has_handed_over || !has_better_quorum(scene, state, leadership.began_ms),
+            leadership.has_handed_over || !has_better_quorum(context, state, leadership.began_ms),
             "keeps the leadership, although its disk {problem} and a quorum has sound disks \
              (protocol C15)"
         );
@@ -106,41 +106,41 @@ impl Check for Handovers {
 }
 
 impl Handovers {
-    fn check_transfer(&mut self, scene: &Scene, call: &Call) -> Result<()> {
+    fn check_transfer(&mut self, context: &Context, call: &Call) -> Result<()> {
         let Some(successor) = successor_in(call) else { return Ok(()) };
-        check_awaited_entry(scene, call, successor)?;
-        let Some(state) = &scene.node.state else {
+        check_awaited_entry(context, call, successor)?;
+        let Some(state) = &context.node.state else {
             // The server is stopping.
-            return if call.is_prompt { check_successor(scene, successor) } else { Ok(()) };
+            return if call.is_prompt { check_successor(context, successor) } else { Ok(()) };
         };
-        let is_requested = self.requested_ms.is_some_and(|ms| scene.age(ms) < REQUEST_MS_MAX);
+        let is_requested = self.requested_ms.is_some_and(|ms| context.age(ms) < REQUEST_MS_MAX);
         let Some(leadership) = &mut self.leadership else { return Ok(()) };
-        if is_requested || !scene.begins_handover() {
+        if is_requested || !context.begins_handover() {
             return Ok(());
         }
 
-        check_successor(scene, successor)?;
-        leadership.follow_disk(scene);
+        check_successor(context, successor)?;
+        leadership.follow_disk(context);
         let may_have_bad_disk =
-            leadership.bad_disk_ms.is_some_and(|ms| scene.age(ms) < scene.timeouts(1.0));
-        if may_have_bad_disk || !scene.is_settled_for(LINKS_KNOWN_AFTER_MS) {
+            leadership.bad_disk_ms.is_some_and(|ms| context.age(ms) < context.timeouts(1.0));
+        if may_have_bad_disk || !context.is_settled_for(LINKS_KNOWN_AFTER_MS) {
             return Ok(());
         }
         let Leadership { term, began_ms, .. } = *leadership;
-        self.check_links(scene, state, term, began_ms)
+        self.check_links(context, state, term, began_ms)
     }
 
     /// Checks a resignation that only the links can justify.
     fn check_links(
         &self,
-        scene: &Scene,
+        context: &Context,
         state: &InnerState,
         term: u64,
         began_ms: u64,
     ) -> Result<()> {
         let voters = Vec::from_iter(state.raft.last_membership.voter_ids());
         let reach = |ms: u64| {
-            let is_reached = |member: &&NodeId| is_sound_peer(scene, **member, ms);
+            let is_reached = |member: &&NodeId| is_sound_peer(context, **member, ms);
             1 + voters.iter().filter(|it| **it != state.member).filter(is_reached).count()
         };
         ensure!(
@@ -153,28 +153,28 @@ impl Handovers {
 
         // The leader is fit, so it can lose only on reach.
         ensure!(
-            scene.age(began_ms) >= at_least(BETTER_FOR_MS - scene.heartbeat_ms()),
+            context.age(began_ms) >= at_least(BETTER_FOR_MS - context.heartbeat_ms()),
             "is fit, but resigns after leading for {} ms (protocol C18)",
-            scene.age(began_ms)
+            context.age(began_ms)
         );
-        let onset_ms = scene.now_ms() - at_least(BETTER_FOR_MS - scene.heartbeat_ms());
-        let servers = voters.iter().filter_map(|member| scene.facts.homes.get(member).copied());
+        let onset_ms = context.now_ms() - at_least(BETTER_FOR_MS - context.heartbeat_ms());
+        let servers = voters.iter().filter_map(|member| context.facts.homes.get(member).copied());
         let servers = Vec::from_iter(servers);
-        let was_faultless = scene.world.held_until(onset_ms, LINKS_KNOWN_AFTER_MS, |truth| {
+        let was_faultless = context.world.held_until(onset_ms, LINKS_KNOWN_AFTER_MS, |truth| {
             truth.is_faultless(&servers) && truth.paths.values().all(|path| !path.is_thin)
         });
         ensure!(
-            !was_faultless || !scene.is_settled_for(BETTER_FOR_MS + LINKS_KNOWN_AFTER_MS),
+            !was_faultless || !context.is_settled_for(BETTER_FOR_MS + LINKS_KNOWN_AFTER_MS),
             "is fit, but resigns for a fault that has not lasted for 10 s (protocol C18)"
         );
         if let Some((ended_term, transferred_ms)) = self.succession {
             // A successor forgets the transfer if it has missed its predecessor meanwhile.
-            let was_prompt = began_ms < transferred_ms + scene.timeouts(1.0);
+            let was_prompt = began_ms < transferred_ms + context.timeouts(1.0);
             ensure!(
                 !(was_prompt && ended_term + 1 == term)
-                    || scene.age(transferred_ms) >= at_least(TRANSFER_SPACING_MS),
+                    || context.age(transferred_ms) >= at_least(TRANSFER_SPACING_MS),
                 "is fit, but resigns {} ms after the last transfer (protocol C18)",
-                scene.age(transferred_ms)
+                context.age(transferred_ms)
             );
         }
         Ok(())
@@ -194,32 +194,32 @@ impl Leadership {
         }
     }
 
-    fn follow_disk(&mut self, scene: &Scene) {
-        let late_ms = at_least(scene.timeouts(2.0));
-        let is_late = |entry: &UnstoredEntry| scene.age(entry.appended_ms) >= late_ms;
-        let durable = scene.node.storage.durable_last;
+    fn follow_disk(&mut self, context: &Context) {
+        let late_ms = at_least(context.timeouts(2.0));
+        let is_late = |entry: &UnstoredEntry| context.age(entry.appended_ms) >= late_ms;
+        let durable = context.node.storage.durable_last;
         while let Some(entry) = self.unstored.pop_front_if(|entry| Some(entry.id) <= durable) {
             self.was_late = is_late(&entry);
         }
-        for entry in self.unstored.iter_mut().take_while(|it| it.is_committed(scene)) {
-            entry.committed_ms.get_or_insert(scene.now_ms());
+        for entry in self.unstored.iter_mut().take_while(|it| it.is_committed(context)) {
+            entry.committed_ms.get_or_insert(context.now_ms());
         }
 
         let may_be_slow = self.was_late || self.unstored.front().is_some_and(is_late);
-        if may_be_slow || scene.stall_ms_max() >= HANG_MS || !scene.node.disk.has_room {
-            self.bad_disk_ms = Some(scene.now_ms());
+        if may_be_slow || context.stall_ms_max() >= HANG_MS || !context.node.disk.has_room {
+            self.bad_disk_ms = Some(context.now_ms());
         }
     }
 
     /// Returns the problem of the disk for which the leader should have resigned by now, if any.
-    fn overdue_problem(&self, scene: &Scene) -> Option<&'static str> {
-        let noticed_ms = at_most(scene.heartbeat_ms());
-        if scene.stall_ms_min() > at_most(HANG_MS) + noticed_ms {
+    fn overdue_problem(&self, context: &Context) -> Option<&'static str> {
+        let noticed_ms = at_most(context.heartbeat_ms());
+        if context.stall_ms_min() > at_most(HANG_MS) + noticed_ms {
             return Some("hangs");
         }
-        let full_since_ms = scene.node.disk.full_since_ms;
+        let full_since_ms = context.node.disk.full_since_ms;
         if full_since_ms
-            .is_some_and(|ms| scene.age(ms) > scene.node.disk.measured_within_ms() + noticed_ms)
+            .is_some_and(|ms| context.age(ms) > context.node.disk.measured_within_ms() + noticed_ms)
         {
             return Some("is full");
         }
@@ -230,14 +230,14 @@ impl Leadership {
         let sampled_ms = oldest.appended_ms + noticed_ms;
         let sample = self.unstored.iter().take_while(|it| it.appended_ms <= sampled_ms).last()?;
         let committed_ms = sample.committed_ms? + noticed_ms;
-        let grace_ms = at_most(committed_ms - oldest.appended_ms + scene.timeouts(2.0));
-        (scene.age(committed_ms) > grace_ms + noticed_ms).then_some("is slow")
+        let grace_ms = at_most(committed_ms - oldest.appended_ms + context.timeouts(2.0));
+        (context.age(committed_ms) > grace_ms + noticed_ms).then_some("is slow")
     }
 }
 
 impl UnstoredEntry {
-    fn is_committed(&self, scene: &Scene) -> bool {
-        Some(self.id.index()) <= scene.facts.committed
+    fn is_committed(&self, context: &Context) -> bool {
+        Some(self.id.index()) <= context.facts.committed
     }
 }
 
@@ -248,12 +248,14 @@ fn successor_in(call: &Call) -> Option<NodeId> {
     }
 }
 
-/// Checks that a successor is told to wait for the leader's entries, if those can reach it.
-fn check_awaited_entry(scene: &Scene, call: &Call, successor: NodeId) -> Result<()> {
+/// Checks that a successor is asked to wait for the leader's entries, if those can reach it.
+fn check_awaited_entry(context: &Context, call: &Call, successor: NodeId) -> Result<()> {
     let RaftRequest::Other(SmallRequest::Transfer(transfer)) = &call.request else { return Ok(()) };
     let ms = LINKS_KNOWN_AFTER_MS;
     let is_reached = || {
-        scene.settled_server(successor, ms).is_some_and(|server| scene.is_linked_for(server, ms))
+        context
+            .settled_server(successor, ms)
+            .is_some_and(|server| context.is_linked_for(server, ms))
     };
     ensure!(
         transfer.last_log_id().is_some() || !call.is_prompt || !is_reached(),
@@ -263,17 +265,18 @@ fn check_awaited_entry(scene: &Scene, call: &Call, successor: NodeId) -> Result<
 }
 
 /// Checks a successor that the leader itself has chosen.
-fn check_successor(scene: &Scene, successor: NodeId) -> Result<()> {
-    let Some(process) = scene.process_of(successor) else { return Ok(()) };
+fn check_successor(context: &Context, successor: NodeId) -> Result<()> {
+    let Some(process) = context.process_of(successor) else { return Ok(()) };
     ensure!(
-        process.is_running || scene.age(process.paused_ms) < LINKS_KNOWN_AFTER_MS,
+        process.is_running || context.age(process.paused_ms) < LINKS_KNOWN_AFTER_MS,
         "hands over to member {successor}, which has long been down (protocol C18)"
     );
-    if let (Some(follower), Some(_)) = (scene.node.followers.get(&successor), &scene.node.state) {
+    if let (Some(follower), Some(_)) = (context.node.followers.get(&successor), &context.node.state)
+    {
         let is_stalled =
             follower.stall_ms >= FOLLOWER_HANG_MS || follower.capacity == Some(DiskCapacity::Full);
         ensure!(
-            !is_stalled || follower.certain_ms < scene.node.vote_changed_ms,
+            !is_stalled || follower.certain_ms < context.node.vote_changed_ms,
             "resigns to member {successor}, whose disk is stalled (protocol C18)"
         );
     }
@@ -281,27 +284,27 @@ fn check_successor(scene: &Scene, successor: NodeId) -> Result<()> {
 }
 
 /// Returns whether a member has had a sound disk and working links to this server for this long.
-fn is_sound_peer(scene: &Scene, member: NodeId, ms: u64) -> bool {
-    scene.settled_server(member, ms).is_some_and(|server| {
-        scene.is_linked_for(server, ms)
-            && scene.of(&scene.facts.nodes[&server]).has_sound_disk_for(ms)
+fn is_sound_peer(context: &Context, member: NodeId, ms: u64) -> bool {
+    context.settled_server(member, ms).is_some_and(|server| {
+        context.is_linked_for(server, ms)
+            && context.of(&context.facts.nodes[&server]).has_sound_disk_for(ms)
     })
 }
 
 /// Returns whether the leader must know that the other voters would do better without its disk.
-fn has_better_quorum(scene: &Scene, state: &InnerState, began_ms: u64) -> bool {
+fn has_better_quorum(context: &Context, state: &InnerState, began_ms: u64) -> bool {
     let ms = LINKS_KNOWN_AFTER_MS;
     let members = Vec::from_iter(state.raft.last_membership.nodes().map(|(member, _)| *member));
     let is_sound = |member: &NodeId| {
-        let Some(process) = scene.process_of(*member) else { return false };
+        let Some(process) = context.process_of(*member) else { return false };
         let mut peers = members.iter().filter(|peer| ![*member, state.member].contains(peer));
-        let scene_of_member = scene.of(process);
-        peers.all(|peer| is_sound_peer(&scene_of_member, *peer, ms))
+        let context_of_member = context.of(process);
+        peers.all(|peer| is_sound_peer(&context_of_member, *peer, ms))
     };
     let voters = state.raft.last_membership.voter_ids().count();
     // Any fault among the members can begin a round, which puts all links in doubt.
     voters > quorum_of(voters)
-        && scene.is_settled_for(ms)
-        && scene.age(began_ms) > scene.timeouts(2.0)
+        && context.is_settled_for(ms)
+        && context.age(began_ms) > context.timeouts(2.0)
         && members.iter().all(is_sound)
 }

@@ -12,7 +12,7 @@ use quorate_server::internals::raft::{
 
 use super::TICK_MS;
 use super::contacts::{FollowerContact, LeaderContact};
-use super::scene::at_most;
+use super::context::at_most;
 use super::storage::{ProcessWrites, Storage};
 use super::transcript::{Call, Message, term_of};
 use crate::machines::Health;
@@ -326,11 +326,9 @@ impl Incarnation {
                 self.links.insert(link.id, open);
             }
             Message::Closed(link) if link.dialler == self.server => _ = self.links.remove(&link.id),
-            Message::Closed(link) => {
-                if link.hello.purpose != Purpose::Probe {
-                    let process = (link.dialler, link.hello.from.incarnation);
-                    self.disconnected_ms.insert(process, now_ms);
-                }
+            Message::Closed(link) if link.hello.purpose != Purpose::Probe => {
+                let process = (link.dialler, link.hello.from.incarnation);
+                self.disconnected_ms.insert(process, now_ms);
             }
             Message::RequestSent(call) => {
                 self.note_vote(call);

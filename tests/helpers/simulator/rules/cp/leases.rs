@@ -10,8 +10,8 @@ use quorate_server::internals::raft::{ForwardRequest, LogCommand};
 use serde_json::Value;
 
 use super::contacts::FOLLOWER_HANG_MS;
+use super::context::{Context, HANG_MS, at_least, at_most};
 use super::incarnation::InnerState;
-use super::scene::{HANG_MS, Scene, at_least, at_most};
 use super::transcript::{Forward, ForwardResults, Message, Reply};
 use super::{Check, TICK_MS};
 use crate::rules::wire::http::{Request, Response};
@@ -59,30 +59,32 @@ struct Timer {
 }
 
 impl Check for Leases {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         let Some(leadership) = &mut self.leadership else { return Ok(()) };
         match message {
             Message::ResponseReceived(reply) if leadership.outage_since_ms.is_some() => {
-                // The scene lacks this response, which may be the one that completes a quorum.
-                leadership.follow_outage(scene, Some(reply.as_ref()));
+                // The context lacks this response, which may be the one that completes a quorum.
+                leadership.follow_outage(context, Some(reply.as_ref()));
             }
-            Message::HttpReceived(request) => leadership.touch(scene, &leases_in_request(request)),
-            Message::ForwardReceived(it) => leadership.touch(scene, &leases_in_forward(it)),
+            Message::HttpReceived(request) => {
+                leadership.touch(context, &leases_in_request(request))
+            }
+            Message::ForwardReceived(it) => leadership.touch(context, &leases_in_forward(it)),
             Message::HttpResponded(response, arrival) => {
-                leadership.touch(scene, &leases_in_request(&response.request));
-                return leadership.renew(scene, &renewed_by_response(response), arrival.ms);
+                leadership.touch(context, &leases_in_request(&response.request));
+                return leadership.renew(context, &renewed_by_response(response), arrival.ms);
             }
             Message::ResultsSent(results) => {
-                leadership.touch(scene, &leases_in_forward(&results.forward));
+                leadership.touch(context, &leases_in_forward(&results.forward));
                 let arrival = results.forward.received.get().expect("it has a response");
-                return leadership.renew(scene, &renewed_by_results(results), arrival.ms);
+                return leadership.renew(context, &renewed_by_results(results), arrival.ms);
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn on_change(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+    fn on_change(&mut self, context: &Context, state: &InnerState) -> Result<()> {
         let term = state.established_term();
         if let Some((timers_term, count)) = state.gauges.lease_timers {
             ensure!(
@@ -98,55 +100,55 @@ impl Check for Leases {
         }
 
         if self.leadership.as_ref().map(|it| it.term) != term {
-            self.leadership = term.map(|term| Leadership::new(term, scene, state));
+            self.leadership = term.map(|term| Leadership::new(term, context, state));
         }
         let Some(leadership) = &mut self.leadership else { return Ok(()) };
         if state.gauges.lease_timers.is_some() {
-            leadership.timers_ms.get_or_insert(scene.now_ms());
+            leadership.timers_ms.get_or_insert(context.now_ms());
         }
-        leadership.is_handing_over |= scene.begins_handover();
-        leadership.add_new_leases(scene, state);
+        leadership.is_handing_over |= context.begins_handover();
+        leadership.add_new_leases(context, state);
 
-        for entry in &scene.node.appended {
+        for entry in &context.node.appended {
             let numbers = match &entry.command {
                 Some(LogCommand::Expire { leases }) => leases.as_slice(),
                 Some(LogCommand::Release { lease, .. }) => std::slice::from_ref(lease),
                 _ => continue,
             };
-            leadership.follow_outage(scene, None);
-            leadership.check_expiry(scene, numbers)?;
+            leadership.follow_outage(context, None);
+            leadership.check_expiry(context, numbers)?;
         }
         Ok(())
     }
 
-    fn on_tick(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+    fn on_tick(&mut self, context: &Context, state: &InnerState) -> Result<()> {
         let Some(leadership) = &mut self.leadership else { return Ok(()) };
-        leadership.follow_calm(scene, state);
-        leadership.follow_outage(scene, None);
-        leadership.check_overdue(scene, state)
+        leadership.follow_calm(context, state);
+        leadership.follow_outage(context, None);
+        leadership.check_overdue(context, state)
     }
 }
 
 impl Leadership {
-    fn new(term: u64, scene: &Scene, state: &InnerState) -> Self {
+    fn new(term: u64, context: &Context, state: &InnerState) -> Self {
         let table = &state.raft.table;
-        let resumed_ms = scene.node.resumed_ms;
+        let resumed_ms = context.node.resumed_ms;
         let mut new = Self { term, revision: table.revision(), resumed_ms, ..Self::default() };
         // A server that has only just begun to serve may have been leading for a while.
         let began_ms =
-            if scene.node.before.is_some() { scene.now_ms() } else { scene.node.started_ms };
+            if context.node.before.is_some() { context.now_ms() } else { context.node.started_ms };
         for lease in table.leases() {
             new.add_timer(lease.number, lease.ttl_ms, began_ms);
         }
         new
     }
 
-    fn add_new_leases(&mut self, scene: &Scene, state: &InnerState) {
+    fn add_new_leases(&mut self, context: &Context, state: &InnerState) {
         let table = &state.raft.table;
         // A lease's number is the revision that has created it.
         for number in std::mem::replace(&mut self.revision, table.revision()) + 1..=self.revision {
             if let Some(lease) = table.lease_numbered(number) {
-                self.add_timer(number, lease.ttl_ms, scene.now_ms());
+                self.add_timer(number, lease.ttl_ms, context.now_ms());
             }
         }
     }
@@ -164,26 +166,26 @@ impl Leadership {
     }
 
     /// Returns the timer of a lease that was live before this step.
-    fn timer(&mut self, scene: &Scene, lease: &LeaseId) -> Option<&mut Timer> {
-        let table = &scene.node.before.as_ref()?.raft.table;
+    fn timer(&mut self, context: &Context, lease: &LeaseId) -> Option<&mut Timer> {
+        let table = &context.node.before.as_ref()?.raft.table;
         self.timers.get_mut(&table.renewable(lease, None).ok()?.number)
     }
 
-    fn touch(&mut self, scene: &Scene, leases: &[LeaseId]) {
+    fn touch(&mut self, context: &Context, leases: &[LeaseId]) {
         for lease in leases {
-            if let Some(timer) = self.timer(scene, lease) {
-                timer.touched_ms = scene.now_ms();
+            if let Some(timer) = self.timer(context, lease) {
+                timer.touched_ms = context.now_ms();
             }
         }
     }
 
-    fn renew(&mut self, scene: &Scene, leases: &[LeaseId], arrived_ms: u64) -> Result<()> {
+    fn renew(&mut self, context: &Context, leases: &[LeaseId], arrived_ms: u64) -> Result<()> {
         // A server that has lost the leadership passes on the responses of the next leader.
-        if scene.node.leader.possible_term() > self.term {
+        if context.node.leader.possible_term() > self.term {
             return Ok(());
         }
         for lease in leases {
-            let Some(timer) = self.timer(scene, lease) else { continue };
+            let Some(timer) = self.timer(context, lease) else { continue };
             ensure!(
                 timer.expired_ms.is_none_or(|ms| ms >= arrived_ms + at_least(timer.ttl_ms)),
                 "acknowledges a keep-alive of {lease}, whose expiry it has proposed (protocol C4)"
@@ -194,21 +196,21 @@ impl Leadership {
         Ok(())
     }
 
-    fn check_expiry(&mut self, scene: &Scene, numbers: &[u64]) -> Result<()> {
-        let Some(before) = &scene.node.before else { return Ok(()) };
+    fn check_expiry(&mut self, context: &Context, numbers: &[u64]) -> Result<()> {
+        let Some(before) = &context.node.before else { return Ok(()) };
         for number in numbers {
             // A lease that is already ending is deleted without regard to time.
             let Some(timer) = self.timers.get_mut(number) else { continue };
             if timer.expired_ms.is_some() || before.raft.table.lease_numbered(*number).is_none() {
                 continue;
             }
-            timer.expired_ms = Some(scene.now_ms());
+            timer.expired_ms = Some(context.now_ms());
 
             ensure!(
-                self.outage_since_ms.is_none() && scene.stall_ms_min() < at_most(HANG_MS),
+                self.outage_since_ms.is_none() && context.stall_ms_min() < at_most(HANG_MS),
                 "proposes an expiry without a quorum that has working disks (protocol C16)"
             );
-            let lived_ms = scene.age(timer.started_ms);
+            let lived_ms = context.age(timer.started_ms);
             let rule = if timer.started_ms > timer.renewed_ms { "C16" } else { "C5" };
             ensure!(
                 lived_ms >= at_least(timer.ttl_ms),
@@ -220,10 +222,10 @@ impl Leadership {
         Ok(())
     }
 
-    fn check_overdue(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+    fn check_overdue(&mut self, context: &Context, state: &InnerState) -> Result<()> {
         let Some(calm_since_ms) = self.calm_since_ms else { return Ok(()) };
         while let Some((due_ms, number)) = self.queue.first().copied()
-            && due_ms <= scene.now_ms()
+            && due_ms <= context.now_ms()
         {
             self.queue.pop_first();
             if state.raft.table.lease_numbered(number).is_none() {
@@ -235,28 +237,28 @@ impl Leadership {
             let since_ms = timer.touched_ms.max(calm_since_ms);
             let overdue_ms = since_ms + at_most(timer.ttl_ms + LATE_MS_MAX);
             ensure!(
-                overdue_ms > scene.now_ms() || timer.expired_ms.is_some(),
+                overdue_ms > context.now_ms() || timer.expired_ms.is_some(),
                 "has not expired lease number {number} within {} ms, although its TTL is {} ms \
                  (protocol C5)",
-                scene.age(since_ms),
+                context.age(since_ms),
                 timer.ttl_ms
             );
-            self.queue.insert((overdue_ms.max(scene.now_ms() + LATE_MS_MAX / 10), number));
+            self.queue.insert((overdue_ms.max(context.now_ms() + LATE_MS_MAX / 10), number));
         }
         Ok(())
     }
 
     /// Ends the calm whenever the leader may have an outage, or an expiry may have to wait.
-    fn follow_calm(&mut self, scene: &Scene, state: &InnerState) {
-        let silence = scene.quorum_silence(state, |follower| follower.certainly_working_ms);
-        let oldest = scene.node.pending.front();
-        let is_calm = silence < scene.timeouts(1.25)
-            && oldest.is_none_or(|entry| scene.age(entry.appended_ms) < LATE_MS_MAX / 2)
-            && scene.stall_ms_max() < HANG_MS
-            && scene.is_settled_for(2 * TICK_MS)
+    fn follow_calm(&mut self, context: &Context, state: &InnerState) {
+        let silence = context.quorum_silence(state, |follower| follower.certainly_working_ms);
+        let oldest = context.node.pending.front();
+        let is_calm = silence < context.timeouts(1.25)
+            && oldest.is_none_or(|entry| context.age(entry.appended_ms) < LATE_MS_MAX / 2)
+            && context.stall_ms_max() < HANG_MS
+            && context.is_settled_for(2 * TICK_MS)
             && !self.is_handing_over;
 
-        let now_ms = scene.now_ms();
+        let now_ms = context.now_ms();
         if !is_calm {
             self.calm_since_ms = None;
             return;
@@ -265,21 +267,21 @@ impl Leadership {
     }
 
     /// Notices the beginning and the end of an outage, perhaps with a response that just arrives.
-    fn follow_outage(&mut self, scene: &Scene, arriving: Option<&Reply>) {
-        let node = scene.node;
+    fn follow_outage(&mut self, context: &Context, arriving: Option<&Reply>) {
+        let node = context.node;
         let Some(state) = &node.state else { return };
         if std::mem::replace(&mut self.resumed_ms, node.resumed_ms) != node.resumed_ms {
             self.outage_since_ms.get_or_insert(node.paused_ms);
         }
 
-        let now_ms = scene.now_ms();
+        let now_ms = context.now_ms();
         let sender = arriving.and_then(|reply| node.followers.get(&reply.call.link.hello.to));
         let is_working = arriving.is_some_and(|reply| reply.stall_ms() < FOLLOWER_HANG_MS);
-        let heard_ms = scene.quorum_value(state, now_ms, |follower| {
+        let heard_ms = context.quorum_value(state, now_ms, |follower| {
             let is_sender = sender.is_some_and(|sender| std::ptr::eq(sender, follower));
             if is_sender && is_working { now_ms } else { follower.possibly_working_ms }
         });
-        let lapsed_ms = heard_ms + at_most(2 * scene.heartbeat_ms());
+        let lapsed_ms = heard_ms + at_most(2 * context.heartbeat_ms());
         if lapsed_ms < now_ms && node.members_changed_ms < now_ms {
             self.outage_since_ms.get_or_insert(lapsed_ms.max(node.members_changed_ms));
             return;
@@ -287,7 +289,7 @@ impl Leadership {
 
         let Some(since_ms) = self.outage_since_ms.take() else { return };
         let since_ms = since_ms.max(self.timers_ms.unwrap_or(now_ms));
-        if now_ms - since_ms >= at_most(scene.timeouts(2.0)) {
+        if now_ms - since_ms >= at_most(context.timeouts(2.0)) {
             self.end_outage(since_ms, now_ms);
         }
     }

@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 use quorate_server::internals::net::{LinkReport, Measurement};
 
 use super::Check;
-use super::scene::{Scene, at_least, at_most};
+use super::context::{Context, at_least, at_most};
 use super::transcript::{Message, PROBE_LEN};
 use crate::rules::wire::frames::PeerLink;
 
@@ -47,15 +47,15 @@ struct Peer {
 }
 
 impl Check for LinkReports {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
-        let now_ms = scene.now_ms();
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
+        let now_ms = context.now_ms();
         match message {
-            Message::ReportSent(link, report) => return self.check_report(scene, link, report),
+            Message::ReportSent(link, report) => return self.check_report(context, link, report),
             Message::ReportReceived(link, report) => {
                 let peer = self.peers.entry(report.from).or_default();
                 peer.heard_ms = Some(now_ms);
                 peer.round = if peer.reported.is_some() { report.round } else { 0 };
-                if link.dialler == scene.node.server {
+                if link.dialler == context.node.server {
                     peer.exchange = Some((link.id, now_ms));
                 }
             }
@@ -77,16 +77,21 @@ impl LinkReports {
         self.peers.entry(member).or_default().passed_ms = now_ms;
     }
 
-    fn check_report(&mut self, scene: &Scene, link: &PeerLink, report: &LinkReport) -> Result<()> {
+    fn check_report(
+        &mut self,
+        context: &Context,
+        link: &PeerLink,
+        report: &LinkReport,
+    ) -> Result<()> {
         let is_new_round = std::mem::replace(&mut self.round, report.round) < report.round;
         if is_new_round {
             self.earlier_round_ms = self.reported_ms;
         }
-        self.reported_ms = scene.now_ms();
+        self.reported_ms = context.now_ms();
 
         for (member, [outgoing, _]) in &report.links {
             // The wire does not show the traffic of a member that a test imitates.
-            if !scene.facts.homes.contains_key(member) {
+            if !context.facts.homes.contains_key(member) {
                 continue;
             }
             let peer = self.peers.entry(*member).or_default();
@@ -104,23 +109,23 @@ impl LinkReports {
                 "begins no round although member {member} has gone silent (protocol T15)"
             );
 
-            peer.check_silence(scene, *member, *outgoing)?;
+            peer.check_silence(context, *member, *outgoing)?;
             match outgoing {
-                Measurement::Works => peer.check_proof(scene, *member, self.earlier_round_ms)?,
+                Measurement::Works => peer.check_proof(context, *member, self.earlier_round_ms)?,
                 Measurement::Unknown => {}
-                _ => check_failure(scene, *member, *outgoing)?,
+                _ => check_failure(context, *member, *outgoing)?,
             }
         }
-        self.check_pace(scene, link)
+        self.check_pace(context, link)
     }
 
-    fn check_pace(&self, scene: &Scene, link: &PeerLink) -> Result<()> {
+    fn check_pace(&self, context: &Context, link: &PeerLink) -> Result<()> {
         if let Some((id, last_ms)) = self.peers.get(&link.hello.to).and_then(|peer| peer.exchange)
             && id == link.id
         {
-            let pause_ms = scene.age(last_ms);
+            let pause_ms = context.age(last_ms);
             ensure!(
-                pause_ms <= at_most(EXCHANGE_EVERY_MS) || !scene.has_run_since(last_ms),
+                pause_ms <= at_most(EXCHANGE_EVERY_MS) || !context.has_run_since(last_ms),
                 "pauses for {pause_ms} ms between two exchanges of reports (protocol T15)"
             );
         }
@@ -129,12 +134,17 @@ impl LinkReports {
 }
 
 impl Peer {
-    fn check_silence(&self, scene: &Scene, member: NodeId, reported: Measurement) -> Result<()> {
-        let silence = self.heard_ms.map_or(u64::MAX, |ms| scene.age(ms));
+    fn check_silence(
+        &self,
+        context: &Context,
+        member: NodeId,
+        reported: Measurement,
+    ) -> Result<()> {
+        let silence = self.heard_ms.map_or(u64::MAX, |ms| context.age(ms));
         let is_true = match reported {
             Measurement::Silent => silence >= at_least(SILENT_AFTER_MS),
             // The timer that a pause has delayed fires in the step in which the pause ends.
-            _ => silence <= at_most(SILENT_AFTER_MS) || !scene.has_run_since(scene.now_ms()),
+            _ => silence <= at_most(SILENT_AFTER_MS) || !context.has_run_since(context.now_ms()),
         };
         ensure!(
             is_true,
@@ -143,7 +153,7 @@ impl Peer {
         Ok(())
     }
 
-    fn check_proof(&self, scene: &Scene, member: NodeId, earlier_round_ms: u64) -> Result<()> {
+    fn check_proof(&self, context: &Context, member: NodeId, earlier_round_ms: u64) -> Result<()> {
         ensure!(
             self.passed_ms > 0 && self.passed_ms >= earlier_round_ms,
             "calls its link to member {member} proven, although no large message has passed in \
@@ -151,23 +161,23 @@ impl Peer {
         );
 
         // While the next probe is in progress, the exchanges are less than a second apart.
-        let age_ms = scene.age(self.passed_ms);
+        let age_ms = context.age(self.passed_ms);
         let limit_ms = at_most(PROBE_EVERY_MS + EXCHANGES_MAX * EXCHANGE_EVERY_MS);
         ensure!(
             age_ms <= limit_ms + SILENT_AFTER_MS
-                || !scene.is_settled_for(limit_ms - PROBE_EVERY_MS),
+                || !context.is_settled_for(limit_ms - PROBE_EVERY_MS),
             "has not probed its link to member {member} for {age_ms} ms (protocol T15)"
         );
         Ok(())
     }
 }
 
-fn check_failure(scene: &Scene, member: NodeId, failure: Measurement) -> Result<()> {
-    let Some(server) = scene.settled_server(member, REPAIRED_WITHIN_MS) else { return Ok(()) };
-    let works = scene.is_settled_for(REPAIRED_WITHIN_MS)
-        && scene.age(scene.facts.rejected_ms) > REPAIRED_WITHIN_MS
-        && scene.round_trip_ms(server) <= ROUND_TRIP_MS_MAX
-        && scene.is_linked_for(server, REPAIRED_WITHIN_MS);
+fn check_failure(context: &Context, member: NodeId, failure: Measurement) -> Result<()> {
+    let Some(server) = context.settled_server(member, REPAIRED_WITHIN_MS) else { return Ok(()) };
+    let works = context.is_settled_for(REPAIRED_WITHIN_MS)
+        && context.age(context.facts.rejected_ms) > REPAIRED_WITHIN_MS
+        && context.round_trip_ms(server) <= ROUND_TRIP_MS_MAX
+        && context.is_linked_for(server, REPAIRED_WITHIN_MS);
     ensure!(
         !works,
         "describes its link to member {member} as {failure:?}, but that link has long been \

@@ -4,25 +4,26 @@
 //! - [`storage`]: what a disk has stored durably
 //! - [`contacts`]: when a server has heard its leader, or its followers
 //! - [`incarnation`]: all of that for one process, and its inner state
-//! - [`scene`]: the questions that checks ask about it, and the tolerance for time
+//! - [`context`]: the questions that checks ask about it, and the tolerance for time
 //!
 //! The other files have the checks:
 //!
 //! - [`durability`]: Raft's rules for disks, and protocol S1, S3 and S4
-//! - [`voting`], [`campaigns`]: C13
-//! - [`heartbeats`]: C14
-//! - [`handovers`]: C15 and C18
-//! - [`reads`]: C8 and C10
-//! - [`leases`]: C4, C5 and C16
-//! - [`forwarding`]: C3
-//! - [`proposals`]: C9, C17 and C20
-//! - [`connections`]: C19
-//! - [`link_reports`]: T15
+//! - [`voting`], [`campaigns`]: protocol C13
+//! - [`heartbeats`]: protocol C14
+//! - [`handovers`]: protocol C15 and C18
+//! - [`reads`]: protocol C8 and C10
+//! - [`leases`]: protocol C4, C5 and C16
+//! - [`forwarding`]: protocol C3
+//! - [`proposals`]: protocol C9, C17 and C20
+//! - [`connections`]: protocol C19
+//! - [`link_reports`]: protocol T15
 //! - [`resting`]: the values to which everything returns
 
 mod campaigns;
 mod connections;
 mod contacts;
+mod context;
 mod durability;
 mod forwarding;
 mod handovers;
@@ -33,7 +34,6 @@ mod link_reports;
 mod proposals;
 mod reads;
 mod resting;
-mod scene;
 mod storage;
 mod transcript;
 mod voting;
@@ -43,8 +43,8 @@ use std::collections::BTreeMap;
 use anyhow::{Result, anyhow};
 use quorate_api::NodeId;
 
+use self::context::Context;
 use self::incarnation::{Incarnation, InnerState};
-use self::scene::Scene;
 use self::transcript::{Message, Transcript};
 use super::Rule;
 use super::wire::Event;
@@ -56,18 +56,18 @@ const TICK_MS: u64 = 50;
 /// Some checks of one process, which end with it. An error continues a sentence that begins with
 /// the server's name.
 trait Check: Send {
-    /// Receives a message of the process. The scene does not include that message yet.
-    fn on_message(&mut self, _scene: &Scene, _message: &Message) -> Result<()> {
+    /// Receives a message of the process. The context does not include that message yet.
+    fn on_message(&mut self, _context: &Context, _message: &Message) -> Result<()> {
         Ok(())
     }
 
     /// Runs at the end of each step that has changed the inner state.
-    fn on_change(&mut self, _scene: &Scene, _state: &InnerState) -> Result<()> {
+    fn on_change(&mut self, _context: &Context, _state: &InnerState) -> Result<()> {
         Ok(())
     }
 
     /// Runs every [`TICK_MS`] while the process serves `cp` and is not paused.
-    fn on_tick(&mut self, _scene: &Scene, _state: &InnerState) -> Result<()> {
+    fn on_tick(&mut self, _context: &Context, _state: &InnerState) -> Result<()> {
         Ok(())
     }
 }
@@ -123,7 +123,7 @@ impl Rule for CpRules {
             return name_server(*server, storage.follow(activity, world.now_ms));
         }
         for (server, message) in self.transcript.follow(event, world.now_ms) {
-            self.run_checks(world, server, |check, scene| check.on_message(scene, &message))?;
+            self.run_checks(world, server, |check, context| check.on_message(context, &message))?;
             self.facts.note_message(server, &message, world.now_ms);
         }
         Ok(())
@@ -140,7 +140,7 @@ impl Rule for CpRules {
             if node.has_changed
                 && let Some(state) = node.state.clone()
             {
-                self.run_checks(world, *server, |check, scene| check.on_change(scene, &state))?;
+                self.run_checks(world, *server, |check, context| check.on_change(context, &state))?;
                 let applied = state.raft.applied.map(|applied| applied.index());
                 self.facts.committed = self.facts.committed.max(applied);
             }
@@ -157,8 +157,8 @@ impl Rule for CpRules {
             return Ok(());
         }
         for node in self.facts.nodes.values().filter(|node| node.is_running) {
-            let scene = Scene { world, facts: &self.facts, node };
-            name_server(node.server, resting::check(&scene))?;
+            let context = Context { world, facts: &self.facts, node };
+            name_server(node.server, resting::check(&context))?;
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl CpRules {
             if node.is_running
                 && let Some(state) = node.state.clone()
             {
-                self.run_checks(world, *id, |check, scene| check.on_tick(scene, &state))?;
+                self.run_checks(world, *id, |check, context| check.on_tick(context, &state))?;
             }
         }
         Ok(())
@@ -212,11 +212,11 @@ impl CpRules {
         &mut self,
         world: &World,
         server: NodeId,
-        run: impl Fn(&mut dyn Check, &Scene) -> Result<()>,
+        run: impl Fn(&mut dyn Check, &Context) -> Result<()>,
     ) -> Result<()> {
-        let scene = Scene { world, facts: &self.facts, node: &self.facts.nodes[&server] };
+        let context = Context { world, facts: &self.facts, node: &self.facts.nodes[&server] };
         for check in self.checks.get_mut(&server).expect("the step has begun") {
-            name_server(server, run(check.as_mut(), &scene))?;
+            name_server(server, run(check.as_mut(), &context))?;
         }
         Ok(())
     }

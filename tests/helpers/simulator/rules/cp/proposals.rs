@@ -9,8 +9,8 @@ use quorate_server::internals::CommandFailure;
 use quorate_server::internals::raft::{ForwardRequest, LogCommand, RaftRequest};
 
 use super::Check;
+use super::context::{Context, at_least, at_most};
 use super::incarnation::{InnerState, OwnEntry};
-use super::scene::{Scene, at_least, at_most};
 use super::transcript::{Call, Forward, ForwardResults, Message};
 
 const KIB: usize = 1024;
@@ -30,32 +30,32 @@ pub struct Proposals {
 }
 
 impl Check for Proposals {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         match message {
             Message::RequestSent(call) if matches!(call.request, RaftRequest::Append(_)) => {
-                return self.check_window(scene, call);
+                return self.check_window(context, call);
             }
             Message::ResponseReceived(reply) if reply.call.has_entries() => {
                 let link = &reply.call.link;
-                let follower = scene.node.followers.get(&link.hello.to);
+                let follower = context.node.followers.get(&link.hello.to);
                 if let Some(round_trip_ms) = follower.and_then(|it| it.round_trip_ms()) {
                     self.round_trips_ms.insert(link.id, round_trip_ms);
                 }
             }
             Message::ForwardSent(forward) => return check_separation(forward),
-            Message::ResultsSent(results) => return check_patience(scene, results),
+            Message::ResultsSent(results) => return check_timeout(context, results),
             _ => {}
         }
         Ok(())
     }
 
-    fn on_change(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
-        scene.node.appended.iter().try_for_each(|entry| check_entry(entry))?;
+    fn on_change(&mut self, context: &Context, state: &InnerState) -> Result<()> {
+        context.node.appended.iter().try_for_each(|entry| check_entry(entry))?;
 
         let mut len = 0;
         let mut large_len = 0;
         let mut large_count = 0;
-        for entry in scene.node.pending.iter().filter(|entry| entry.is_from_clients()) {
+        for entry in context.node.pending.iter().filter(|entry| entry.is_from_clients()) {
             len += entry.len;
             if is_large(entry) {
                 large_len += entry.len;
@@ -79,8 +79,8 @@ impl Check for Proposals {
 }
 
 impl Proposals {
-    fn check_window(&self, scene: &Scene, call: &Call) -> Result<()> {
-        let Some(open) = scene.node.links.get(&call.link.id) else { return Ok(()) };
+    fn check_window(&self, context: &Context, call: &Call) -> Result<()> {
+        let Some(open) = context.node.links.get(&call.link.id) else { return Ok(()) };
         // The oldest request may have been abandoned, and then no longer counts.
         let in_flight = || open.in_flight.iter().skip(1);
         let count = in_flight().count();
@@ -97,7 +97,7 @@ impl Proposals {
         let (Some(oldest), Some(newest)) = (with_entries.next(), with_entries.next_back()) else {
             return Ok(());
         };
-        let follower = scene.node.followers.get(&call.link.hello.to);
+        let follower = context.node.followers.get(&call.link.hello.to);
         let latest_ms = follower.and_then(|follower| follower.round_trip_ms());
         let (Some(earlier_ms), Some(latest_ms)) =
             (self.round_trips_ms.get(&call.link.id), latest_ms)
@@ -153,7 +153,7 @@ fn check_separation(forward: &Forward) -> Result<()> {
 }
 
 /// Checks how long a forwarded command has waited for room in the backlog.
-fn check_patience(scene: &Scene, results: &ForwardResults) -> Result<()> {
+fn check_timeout(context: &Context, results: &ForwardResults) -> Result<()> {
     let forward = &results.forward;
     let ([ForwardRequest::Command { .. }], [Err(CommandFailure::NotApplied(reason))]) =
         (&forward.requests[..], &results.results[..])
@@ -161,16 +161,16 @@ fn check_patience(scene: &Scene, results: &ForwardResults) -> Result<()> {
         return Ok(());
     };
     let arrived_ms = forward.received.get().expect("it has a response").ms;
-    let waited_ms = scene.age(arrived_ms);
+    let waited_ms = context.age(arrived_ms);
     let limit_ms = forward.timeout_ms / 2;
     // The response can queue behind large results, which need a round trip to leave.
     let follower = forward.link.dialler;
-    let is_late = waited_ms > at_most(limit_ms) + scene.round_trip_ms(follower)
-        && scene.is_linked_for(follower, waited_ms);
+    let is_late = waited_ms > at_most(limit_ms) + context.round_trip_ms(follower)
+        && context.is_linked_for(follower, waited_ms);
     ensure!(
         *reason != FailureReason::Overloaded
             || (waited_ms >= at_least(limit_ms) && !is_late)
-            || !scene.has_run_since(arrived_ms),
+            || !context.has_run_since(arrived_ms),
         "rejects a command as overloaded after {waited_ms} ms, instead of {limit_ms} ms \
          (protocol C17)"
     );

@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 use quorate_api::Mode;
 use quorate_server::internals::raft::forward::ForwardReply;
 
+use super::context::{Context, at_least, at_most};
 use super::incarnation::InnerState;
-use super::scene::{Scene, at_least, at_most};
-use super::transcript::{Call, ForwardResults, Message, Moment, Reply};
+use super::transcript::{Call, EventTime, ForwardResults, Message, Reply};
 use super::{Check, TICK_MS};
 use crate::rules::wire::http::{Response, StreamEvent};
 
@@ -21,9 +21,9 @@ const UNBLOCKED_STREAM_LEN: usize = 128 * 1024;
 #[derive(Default)]
 pub struct Reads {
     /// The moment at which this server sent the last request that a leader's round has confirmed.
-    confirmed: Moment,
+    confirmed: EventTime,
     /// For each forwarded request in progress, the commit index at its arrival.
-    committed_at_arrival: BTreeMap<Moment, Option<u64>>,
+    committed_at_arrival: BTreeMap<EventTime, Option<u64>>,
     freshness: Freshness,
     watches: BTreeMap<(usize, usize), Watch>,
 }
@@ -50,45 +50,46 @@ struct Watch {
 }
 
 impl Check for Reads {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         match message {
-            Message::RequestBegun(call) => self.freshness.note_commit(scene, call),
-            Message::ResponseSent(reply) => self.freshness.note_heartbeat(scene, reply),
+            Message::RequestBegun(call) => self.freshness.note_commit(context, call),
+            Message::ResponseSent(reply) => self.freshness.note_heartbeat(context, reply),
             Message::ForwardReceived(forward) => {
-                self.committed_at_arrival.insert(forward.sent, scene.facts.committed);
+                self.committed_at_arrival.insert(forward.sent, context.facts.committed);
             }
-            Message::ResultsSent(results) => return self.check_results(scene, results),
+            Message::ResultsSent(results) => return self.check_results(context, results),
             Message::ResultsReceived(results) if needs_round(results) => {
                 self.confirmed = self.confirmed.max(results.forward.sent);
             }
             Message::HttpResponded(response, arrival) if response.status == 200 => {
-                return self.check_response(scene, response, *arrival);
+                return self.check_response(context, response, *arrival);
             }
             Message::StreamEventSent(event) if event.response.mode() == Some(Mode::Cp) => {
-                return self.check_event(scene, event);
+                return self.check_event(context, event);
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn on_tick(&mut self, scene: &Scene, state: &InnerState) -> Result<()> {
+    fn on_tick(&mut self, context: &Context, state: &InnerState) -> Result<()> {
         // A server examines its staleness twice in each timeout.
-        let period_ms = at_most(scene.timeouts(0.5));
+        let period_ms = at_most(context.timeouts(0.5));
         let freshness = &mut self.freshness;
-        let fresh_ms = freshness.latest_ms(scene, state).unwrap_or(scene.node.members_changed_ms);
-        if scene.age(fresh_ms) > at_most(scene.timeouts(4.0)) + period_ms
-            && scene.is_settled_for(period_ms)
+        let fresh_ms =
+            freshness.latest_ms(context, state).unwrap_or(context.node.members_changed_ms);
+        if context.age(fresh_ms) > at_most(context.timeouts(4.0)) + period_ms
+            && context.is_settled_for(period_ms)
         {
-            freshness.certain_stall_ms = scene.now_ms();
+            freshness.certain_stall_ms = context.now_ms();
         }
-        freshness.note_possible_stall(scene);
+        freshness.note_possible_stall(context);
         Ok(())
     }
 }
 
 impl Reads {
-    fn check_results(&mut self, scene: &Scene, results: &ForwardResults) -> Result<()> {
+    fn check_results(&mut self, context: &Context, results: &ForwardResults) -> Result<()> {
         let committed = self.committed_at_arrival.remove(&results.forward.sent).flatten();
         if let [Ok(ForwardReply::Index(index) | ForwardReply::Lease { index, .. })] =
             results.results[..]
@@ -100,7 +101,7 @@ impl Reads {
         }
         let arrival = *results.forward.received.get().expect("it has a response");
         ensure!(
-            !needs_round(results) || has_held_round(scene, arrival),
+            !needs_round(results) || has_held_round(context, arrival),
             "confirms a forwarded read or keep-alive without a quorum round that began after its \
              arrival (protocol C8)"
         );
@@ -109,9 +110,9 @@ impl Reads {
 
     fn check_response(
         &mut self,
-        scene: &Scene,
+        context: &Context,
         response: &Response,
-        arrival: Moment,
+        arrival: EventTime,
     ) -> Result<()> {
         let request = &response.request;
         let route = request.route();
@@ -123,10 +124,10 @@ impl Reads {
         }
 
         if is_read && request.parameter("consistency") == Some("stale") {
-            return self.check_stale_read(scene, response, arrival.ms);
+            return self.check_stale_read(context, response, arrival.ms);
         }
         ensure!(
-            self.confirmed > arrival || has_held_round(scene, arrival),
+            self.confirmed > arrival || has_held_round(context, arrival),
             "responds without a quorum round that began after the request: {response} \
              (protocol C8)"
         );
@@ -135,16 +136,16 @@ impl Reads {
 
     fn check_stale_read(
         &mut self,
-        scene: &Scene,
+        context: &Context,
         response: &Response,
         asked_ms: u64,
     ) -> Result<()> {
-        let Some(state) = &scene.node.state else { return Ok(()) };
+        let Some(state) = &context.node.state else { return Ok(()) };
         ensure!(
-            state.raft.applied >= scene.node.memory.applied,
+            state.raft.applied >= context.node.memory.applied,
             "serves a stale read at {:?}, but had applied {:?} before its restart (protocol C8)",
             state.raft.applied,
-            scene.node.memory.applied
+            context.node.memory.applied
         );
 
         let header = response.content.header("quorate-staleness-ms");
@@ -152,16 +153,16 @@ impl Reads {
             return Ok(());
         };
         // The server measures the staleness when the request arrives.
-        let latest_ms = self.freshness.latest_ms(scene, state);
+        let latest_ms = self.freshness.latest_ms(context, state);
         let least_ms = latest_ms.map_or(UNKNOWN_MS, |ms| at_least(asked_ms.saturating_sub(ms)));
         ensure!(
             staleness_ms >= least_ms,
             "claims a staleness of {staleness_ms} ms, instead of {least_ms} or more (protocol C8)"
         );
         if let Some(earliest_ms) = self.freshness.earliest_ms.filter(|ms| *ms < asked_ms) {
-            let most_ms = staleness_ms_max(scene, earliest_ms);
+            let most_ms = staleness_ms_max(context, earliest_ms);
             ensure!(
-                staleness_ms <= most_ms || scene.age(asked_ms) > 0,
+                staleness_ms <= most_ms || context.age(asked_ms) > 0,
                 "admits a staleness of {staleness_ms} ms, instead of {most_ms} or less \
                  (protocol C8)"
             );
@@ -169,14 +170,14 @@ impl Reads {
         Ok(())
     }
 
-    fn check_event(&mut self, scene: &Scene, event: &StreamEvent) -> Result<()> {
+    fn check_event(&mut self, context: &Context, event: &StreamEvent) -> Result<()> {
         let request = &event.response.request;
         if request.path.last().is_none_or(|last| last != "watch") {
             return Ok(());
         }
         let watch = self.watches.entry(request.id).or_default();
         watch.len += event.data.len();
-        let event_ms = (event.name != "state").then(|| scene.now_ms());
+        let event_ms = (event.name != "state").then(|| context.now_ms());
         let previous_ms = std::mem::replace(&mut watch.last_event_ms, event_ms);
         if watch.len > UNBLOCKED_STREAM_LEN {
             return Ok(());
@@ -185,12 +186,12 @@ impl Reads {
         let is_progress = event.name == "progress";
         let has_quorum = is_progress && event.data.contains(r#""quorum":true"#);
         // The server's last examination may be half a timeout old.
-        let recent_ms = at_most(scene.timeouts(0.5)) + TICK_MS;
+        let recent_ms = at_most(context.timeouts(0.5)) + TICK_MS;
         if event.name == "stalled" || (is_progress && !has_quorum) {
-            self.freshness.note_possible_stall(scene);
+            self.freshness.note_possible_stall(context);
             ensure!(
-                scene.age(self.freshness.possible_stall_ms) <= recent_ms
-                    || !scene.is_settled_for(recent_ms),
+                context.age(self.freshness.possible_stall_ms) <= recent_ms
+                    || !context.is_settled_for(recent_ms),
                 "sends the event {} {} although it has just caught up with a leader (protocol C10)",
                 event.name,
                 event.data
@@ -200,15 +201,15 @@ impl Reads {
         let stall_ms = self.freshness.certain_stall_ms;
         ensure!(
             watch.is_stalled || previous_ms.is_none_or(|previous_ms| previous_ms >= stall_ms),
-            "had not told a watcher about its stall by {stall_ms} ms (protocol C10)"
+            "had not reported its stall to a watcher by {stall_ms} ms (protocol C10)"
         );
         watch.is_stalled |= event.name == "stalled";
         if has_quorum {
             watch.is_stalled = false;
             let latest_ms =
-                scene.node.state.as_ref().and_then(|it| self.freshness.latest_ms(scene, it));
+                context.node.state.as_ref().and_then(|it| self.freshness.latest_ms(context, it));
             ensure!(
-                latest_ms.is_none_or(|ms| ms + scene.timeouts(4.0) > stall_ms),
+                latest_ms.is_none_or(|ms| ms + context.timeouts(4.0) > stall_ms),
                 "tells a watcher that it has a quorum while it is stalled (protocol C10)"
             );
         }
@@ -217,27 +218,27 @@ impl Reads {
 }
 
 impl Freshness {
-    fn note_commit(&mut self, scene: &Scene, call: &Call) {
+    fn note_commit(&mut self, context: &Context, call: &Call) {
         let Some(index) = current_commit(call) else { return };
         self.highest_index = self.highest_index.max(index);
-        self.unapplied.push_back((index, scene.now_ms()));
-        if let Some(state) = &scene.node.state {
+        self.unapplied.push_back((index, context.now_ms()));
+        if let Some(state) = &context.node.state {
             self.note_applied(state);
         }
     }
 
     /// Notes a heartbeat that has found this server with nothing to apply.
-    fn note_heartbeat(&mut self, scene: &Scene, reply: &Reply) {
+    fn note_heartbeat(&mut self, context: &Context, reply: &Reply) {
         let call = &reply.call;
-        let counts = reply.confirms_leader() && call.term() >= scene.node.leader.possible_term();
-        let applied = scene.node.before.as_ref().and_then(|before| before.raft.applied);
+        let counts = reply.confirms_leader() && call.term() >= context.node.leader.possible_term();
+        let applied = context.node.before.as_ref().and_then(|before| before.raft.applied);
         if counts
             && let Some(index) = current_commit(call)
             && index >= self.highest_index
-            && scene.node.led_term == 0
+            && context.node.led_term == 0
             && applied.is_some_and(|applied| applied.index() >= index)
         {
-            self.note_possible_stall(scene);
+            self.note_possible_stall(context);
             self.earliest_ms = self.earliest_ms.max(call.received_ms.get().copied());
         }
     }
@@ -253,19 +254,19 @@ impl Freshness {
         });
     }
 
-    fn note_possible_stall(&mut self, scene: &Scene) {
-        let staleness_ms = self.earliest_ms.map_or(u64::MAX, |ms| staleness_ms_max(scene, ms));
-        if staleness_ms >= scene.timeouts(4.0) {
-            self.possible_stall_ms = scene.now_ms();
+    fn note_possible_stall(&mut self, context: &Context) {
+        let staleness_ms = self.earliest_ms.map_or(u64::MAX, |ms| staleness_ms_max(context, ms));
+        if staleness_ms >= context.timeouts(4.0) {
+            self.possible_stall_ms = context.now_ms();
         }
     }
 
     /// Returns a time after which the server has certainly not been up to date.
-    fn latest_ms(&mut self, scene: &Scene, state: &InnerState) -> Option<u64> {
+    fn latest_ms(&mut self, context: &Context, state: &InnerState) -> Option<u64> {
         self.note_applied(state);
         // A leader's commit index is as old as the last response of a majority.
-        if scene.node.led_term > 0 {
-            let heard_ms = scene.quorum_value(state, scene.now_ms(), |it| it.possible_ms);
+        if context.node.led_term > 0 {
+            let heard_ms = context.quorum_value(state, context.now_ms(), |it| it.possible_ms);
             self.latest_ms = self.latest_ms.max(Some(heard_ms));
         }
         self.latest_ms
@@ -274,8 +275,8 @@ impl Freshness {
 
 /// Returns the staleness that a server may report if it was up to date at this time. It keeps only
 /// some of the commit indexes between two examinations.
-fn staleness_ms_max(scene: &Scene, fresh_ms: u64) -> u64 {
-    at_most(scene.age(fresh_ms) + scene.timeouts(0.5))
+fn staleness_ms_max(context: &Context, fresh_ms: u64) -> u64 {
+    at_most(context.age(fresh_ms) + context.timeouts(0.5))
 }
 
 /// Returns the commit index in a request, if its leader has committed an entry of its own term.
@@ -291,8 +292,8 @@ fn needs_round(results: &ForwardResults) -> bool {
 }
 
 /// Returns whether a quorum may have confirmed requests that this server sent after a moment.
-fn has_held_round(scene: &Scene, after: Moment) -> bool {
-    let Some(state) = &scene.node.state else { return true };
-    scene.node.members_changed_ms >= after.ms
-        || scene.quorum_value(state, true, |follower| follower.confirmed > after)
+fn has_held_round(context: &Context, after: EventTime) -> bool {
+    let Some(state) = &context.node.state else { return true };
+    context.node.members_changed_ms >= after.ms
+        || context.quorum_value(state, true, |follower| follower.confirmed > after)
 }

@@ -7,22 +7,22 @@ use openraft::EntryPayload;
 use quorate_server::internals::net::Purpose;
 use quorate_server::internals::raft::RaftNode;
 
+use super::context::{Context, HANG_MS, at_most};
 use super::incarnation::InnerState;
-use super::scene::{HANG_MS, Scene, at_most};
 
 /// The time for which a server, its disk and its links must have worked.
 const REST_MS: u64 = 10_000;
 /// The memory that a cached entry is charged in addition to its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-pub fn check(scene: &Scene) -> Result<()> {
-    let Some(state) = &scene.node.state else { return Ok(()) };
-    let node = scene.world.servers[&scene.node.server].node();
+pub fn check(context: &Context) -> Result<()> {
+    let Some(state) = &context.node.state else { return Ok(()) };
+    let node = context.world.servers[&context.node.server].node();
     let checked = node.and_then(|node| {
         node.inspect_raft(|raft| {
             check_counts(raft)?;
-            check_connections(scene, state)?;
-            check_resources(scene, state, raft)
+            check_connections(context, state)?;
+            check_resources(context, state, raft)
         })
     });
     checked.unwrap_or(Ok(()))
@@ -56,12 +56,12 @@ fn check_counts(raft: &RaftNode) -> Result<()> {
 
 /// Checks that no connection is spare or stuck. [`connections`](super::connections) checks all the
 /// time that none is missing.
-fn check_connections(scene: &Scene, state: &InnerState) -> Result<()> {
+fn check_connections(context: &Context, state: &InnerState) -> Result<()> {
     let mut seen = BTreeSet::new();
-    for open in scene.node.links.values() {
+    for open in context.node.links.values() {
         let member = open.link.hello.to;
         let purpose = open.link.hello.purpose;
-        if purpose == Purpose::Probe || !scene.is_linked_for(open.link.listener, REST_MS) {
+        if purpose == Purpose::Probe || !context.is_linked_for(open.link.listener, REST_MS) {
             continue;
         }
 
@@ -71,17 +71,17 @@ fn check_connections(scene: &Scene, state: &InnerState) -> Result<()> {
             || (purpose == Purpose::Replication && state.raft.leads.is_some());
         // The simulated network has no TCP keep-alives, which would close a forgotten connection.
         let is_needed =
-            is_member || scene.facts.nodes[&open.link.listener].started_ms > open.opened_ms;
+            is_member || context.facts.nodes[&open.link.listener].started_ms > open.opened_ms;
         ensure!(
             is_only && is_needed,
             "keeps a spare connection for {purpose:?} to member {member} (protocol C19)"
         );
         let is_sound =
-            scene.of(&scene.facts.nodes[&open.link.listener]).has_sound_disk_for(REST_MS);
+            context.of(&context.facts.nodes[&open.link.listener]).has_sound_disk_for(REST_MS);
         // The response to an abandoned request stays unread until the connection is used again.
         let is_awaited = |term| purpose != Purpose::Election && Some(term) == state.raft.leads;
         let awaited = open.in_flight.iter().find(|call| is_awaited(call.term()));
-        let waited_ms = awaited.map_or(0, |call| scene.age(call.sent.ms));
+        let waited_ms = awaited.map_or(0, |call| context.age(call.sent.ms));
         ensure!(
             waited_ms <= at_most(HANG_MS) || !is_sound,
             "has been waiting for {waited_ms} ms for a response of member {member} (protocol C20)"
@@ -90,18 +90,18 @@ fn check_connections(scene: &Scene, state: &InnerState) -> Result<()> {
     Ok(())
 }
 
-fn check_resources(scene: &Scene, state: &InnerState, raft: &RaftNode) -> Result<()> {
+fn check_resources(context: &Context, state: &InnerState, raft: &RaftNode) -> Result<()> {
     // Entries stay in the backlog while a quorum is missing, and expiries may be in progress.
-    let is_idle = scene.node.pending.iter().all(|entry| !entry.is_from_clients());
+    let is_idle = context.node.pending.iter().all(|entry| !entry.is_from_clients());
     // A snapshot is offered again and again to a member that cannot take it.
     let are_all_sound = state.raft.last_membership.nodes().all(|(member, _)| {
-        scene.settled_server(*member, REST_MS).is_some_and(|server| {
-            scene.is_linked_for(server, REST_MS)
-                && scene.of(&scene.facts.nodes[&server]).has_sound_disk_for(REST_MS)
+        context.settled_server(*member, REST_MS).is_some_and(|server| {
+            context.is_linked_for(server, REST_MS)
+                && context.of(&context.facts.nodes[&server]).has_sound_disk_for(REST_MS)
         })
     });
     // Expiries can make a snapshot due at any time.
-    let has_quiet_disk = scene.age(scene.node.storage.process.snapshot_written_ms) > HANG_MS;
+    let has_quiet_disk = context.age(context.node.storage.process.snapshot_written_ms) > HANG_MS;
 
     for (name, value) in raft.resources_in_use() {
         let is_at_rest =

@@ -27,7 +27,7 @@ const DIAL_ENDS_WITHIN_MS: u64 = 1_000;
 
 /// A point in time. `order` also distinguishes the events of one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment {
+pub struct EventTime {
     order: u64,
     pub ms: u64,
 }
@@ -37,7 +37,7 @@ pub struct Call {
     pub link: Arc<PeerLink>,
     pub request: RaftRequest,
     pub len: usize,
-    pub sent: Moment,
+    pub sent: EventTime,
     /// False if the request may have waited for a dial.
     pub is_prompt: bool,
     pub received_ms: OnceLock<u64>,
@@ -54,8 +54,8 @@ pub struct Forward {
     pub link: Arc<PeerLink>,
     pub timeout_ms: u64,
     pub requests: Vec<ForwardRequest>,
-    pub sent: Moment,
-    pub received: OnceLock<Moment>,
+    pub sent: EventTime,
+    pub received: OnceLock<EventTime>,
 }
 
 pub struct ForwardResults {
@@ -86,7 +86,7 @@ pub enum Message {
     ProbeEchoed(Arc<PeerLink>),
     HttpReceived(Arc<Request>),
     /// A response to a client, and the arrival of its request.
-    HttpResponded(Arc<Response>, Moment),
+    HttpResponded(Arc<Response>, EventTime),
     StreamEventSent(Arc<StreamEvent>),
 }
 
@@ -165,16 +165,16 @@ impl Reply {
 
 #[derive(Default)]
 pub struct Transcript {
-    now: Moment,
+    now: EventTime,
     links: BTreeMap<usize, Conversation>,
     /// The arrivals of the clients' requests that have no response yet.
-    arrivals: BTreeMap<(usize, usize), Moment>,
+    arrivals: BTreeMap<(usize, usize), EventTime>,
 }
 
 /// The messages of one connection.
 #[derive(Default)]
 struct Conversation {
-    opened: Moment,
+    opened: EventTime,
     /// For each frame on its way to the dialler and to the listener, the message that it will be.
     unread: [VecDeque<Option<Message>>; 2],
     /// The calls and the forwarded requests without a response.
@@ -186,7 +186,7 @@ struct Conversation {
 impl Transcript {
     /// Returns the messages that an event amounts to, each with the server at which it happens.
     pub fn follow(&mut self, event: &Event, now_ms: u64) -> Vec<(NodeId, Message)> {
-        let now = Moment { order: self.now.order + 1, ms: now_ms };
+        let now = EventTime { order: self.now.order + 1, ms: now_ms };
         self.now = now;
 
         let message = match event {
@@ -245,7 +245,7 @@ impl Transcript {
 }
 
 impl Conversation {
-    fn send(&mut self, frame: &Frame, now: Moment) -> Vec<(NodeId, Message)> {
+    fn send(&mut self, frame: &Frame, now: EventTime) -> Vec<(NodeId, Message)> {
         let (sent, received) = match (frame.link.hello.purpose, frame.is_from_dialler) {
             (Purpose::Probe, _) => Self::probe(frame),
             (Purpose::Forward, true) => self.forward(frame, now).unzip(),
@@ -266,7 +266,7 @@ impl Conversation {
         messages
     }
 
-    fn receive(&mut self, frame: &Frame, now: Moment) -> Option<Message> {
+    fn receive(&mut self, frame: &Frame, now: EventTime) -> Option<Message> {
         let message = self.unread[usize::from(frame.is_from_dialler)].pop_front()??;
         match &message {
             Message::RequestBegun(call) => {
@@ -281,7 +281,7 @@ impl Conversation {
         Some(message)
     }
 
-    fn request(&mut self, frame: &Frame, now: Moment) -> Option<(Message, Message)> {
+    fn request(&mut self, frame: &Frame, now: EventTime) -> Option<(Message, Message)> {
         let request = decode_request(frame.payload.clone()).expect("a server sends a request");
         if matches!(request, RaftRequest::Piece(_)) {
             return None;
@@ -310,7 +310,7 @@ impl Conversation {
         Some((Message::ResponseSent(reply.clone()), Message::ResponseReceived(reply)))
     }
 
-    fn forward(&mut self, frame: &Frame, sent: Moment) -> Option<(Message, Message)> {
+    fn forward(&mut self, frame: &Frame, sent: EventTime) -> Option<(Message, Message)> {
         let (id, bytes) = frame.payload.split_first_chunk()?;
         let (timeout_ms, requests) = decode_requests(bytes)?;
         let link = frame.link.clone();

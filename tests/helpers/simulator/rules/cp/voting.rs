@@ -6,7 +6,7 @@ use anyhow::{Result, bail, ensure};
 use quorate_server::internals::raft::{LogId, RaftRequest, RaftResponse, SmallRequest, Vote};
 
 use super::Check;
-use super::scene::{HANG_MS, Scene, at_least, at_most, doubled};
+use super::context::{Context, HANG_MS, at_least, at_most, doubled};
 use super::transcript::{Call, Message, Reply, candidate_of, term_of};
 
 #[derive(Default)]
@@ -26,13 +26,13 @@ struct Arrival {
 }
 
 impl Check for Voting {
-    fn on_message(&mut self, scene: &Scene, message: &Message) -> Result<()> {
+    fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         match message {
-            Message::RequestBegun(call) => self.note_request(scene, call),
+            Message::RequestBegun(call) => self.note_request(context, call),
             Message::ResponseReceived(reply) if !reply.confirms_leader() => {
-                self.disturbed_ms = scene.now_ms();
+                self.disturbed_ms = context.now_ms();
             }
-            Message::ResponseSent(reply) => return self.check_response(scene, reply),
+            Message::ResponseSent(reply) => return self.check_response(context, reply),
             _ => {}
         }
         Ok(())
@@ -40,32 +40,33 @@ impl Check for Voting {
 }
 
 impl Voting {
-    fn note_request(&mut self, scene: &Scene, call: &Call) {
+    fn note_request(&mut self, context: &Context, call: &Call) {
         match &call.request {
             RaftRequest::Other(SmallRequest::Vote(_)) => {
-                let arrival = Arrival { live_leader: self.live_leader(scene), last: last(scene) };
+                let arrival =
+                    Arrival { live_leader: self.live_leader(context), last: last(context) };
                 self.arrivals.insert(call.link.id, arrival);
             }
             RaftRequest::Other(SmallRequest::Transfer(transfer)) => {
                 if *transfer.to_node_id() == call.link.hello.to {
-                    self.succession = Some((call.term(), scene.now_ms()));
+                    self.succession = Some((call.term(), context.now_ms()));
                 }
             }
             RaftRequest::Other(SmallRequest::Snapshot { .. }) => {}
             _ => return,
         }
-        self.disturbed_ms = scene.now_ms();
+        self.disturbed_ms = context.now_ms();
     }
 
-    fn check_response(&mut self, scene: &Scene, reply: &Reply) -> Result<()> {
+    fn check_response(&mut self, context: &Context, reply: &Reply) -> Result<()> {
         let RaftResponse::Vote(response) = &reply.response else { return Ok(()) };
         match &reply.call.request {
             RaftRequest::Other(SmallRequest::PreVote(it)) if response.vote_granted => {
-                self.check_granted_pre_vote(scene, it.vote, it.last_log_id)
+                self.check_granted_pre_vote(context, it.vote, it.last_log_id)
             }
             RaftRequest::Other(SmallRequest::PreVote(it)) => {
                 ensure!(
-                    self.may_deny(scene, it.vote, it.last_log_id),
+                    self.may_deny(context, it.vote, it.last_log_id),
                     "denies the pre-vote {} without a reason (protocol C13)",
                     it.vote
                 );
@@ -79,29 +80,35 @@ impl Voting {
                 if let (Some(reason), false) = (arrival.live_leader, it.is_transfer) {
                     bail!("grants the vote {}, although {reason} (protocol C13)", it.vote);
                 }
-                check_log(it.vote, it.last_log_id, arrival.last.min(last(scene)))
+                check_log(it.vote, it.last_log_id, arrival.last.min(last(context)))
             }
             _ => Ok(()),
         }
     }
 
-    fn check_granted_pre_vote(&self, scene: &Scene, vote: Vote, log: Option<LogId>) -> Result<()> {
-        check_log(vote, log, last(scene))?;
-        if let Some(reason) = self.live_leader(scene).or_else(|| self.awaited_result(scene)) {
+    fn check_granted_pre_vote(
+        &self,
+        context: &Context,
+        vote: Vote,
+        log: Option<LogId>,
+    ) -> Result<()> {
+        check_log(vote, log, last(context))?;
+        if let Some(reason) = self.live_leader(context).or_else(|| self.awaited_result(context)) {
             bail!("grants a pre-vote although {reason} (protocol C13)");
         }
 
         // Only a failed probe of the leader ends a succession early.
         if let Some((term, since_ms)) = self.succession
-            && let Some(leader) = scene.followed_leader()
-            && self.disturbed_ms < scene.now_ms()
+            && let Some(leader) = context.followed_leader()
+            && self.disturbed_ms < context.now_ms()
             && leader.term == term
-            && scene.age(since_ms) < at_least(HANG_MS)
+            && context.age(since_ms) < at_least(HANG_MS)
         {
-            let is_reachable = scene.is_linked_for(leader.server, scene.age(leader.ms) + HANG_MS)
-                && scene.dial_ms(leader.server) < scene.timeouts(1.0);
+            let is_reachable = context
+                .is_linked_for(leader.server, context.age(leader.ms) + HANG_MS)
+                && context.dial_ms(leader.server) < context.timeouts(1.0);
             ensure!(
-                scene.may_think_dead(leader) || !is_reachable,
+                context.may_think_dead(leader) || !is_reachable,
                 "is the successor of a live leader, but grants the pre-vote {vote} (protocol C18)"
             );
         }
@@ -109,30 +116,30 @@ impl Voting {
     }
 
     /// Returns why this server certainly has a live leader, if it does.
-    fn live_leader(&self, scene: &Scene) -> Option<String> {
-        let before = scene.node.before.as_ref()?;
-        if self.disturbed_ms == scene.now_ms() {
+    fn live_leader(&self, context: &Context) -> Option<String> {
+        let before = context.node.before.as_ref()?;
+        if self.disturbed_ms == context.now_ms() {
             return None;
         }
-        let sticks_ms = at_least(scene.timeouts(2.0));
+        let sticks_ms = at_least(context.timeouts(2.0));
 
         if let Some(term) = before.raft.leads {
-            let silence = scene.quorum_silence(before, |follower| follower.certain_ms);
-            let leads = before.term() == term && scene.node.leader.possible_term() < term;
+            let silence = context.quorum_silence(before, |follower| follower.certain_ms);
+            let leads = before.term() == term && context.node.leader.possible_term() < term;
             let has_majority =
-                silence < sticks_ms && scene.node.members_changed_ms < scene.now_ms();
+                silence < sticks_ms && context.node.members_changed_ms < context.now_ms();
             return (leads && has_majority).then(|| "it leads a majority".to_owned());
         }
 
-        let leader = scene.followed_leader()?;
-        let silence = scene.age(leader.ms);
-        let is_live = silence < sticks_ms && !scene.may_think_dead(leader);
+        let leader = context.followed_leader()?;
+        let silence = context.age(leader.ms);
+        let is_live = silence < sticks_ms && !context.may_think_dead(leader);
         is_live.then(|| format!("it heard its leader {silence} ms ago"))
     }
 
     /// Returns why this server certainly has to wait for the result of an election, if it does.
-    fn awaited_result(&self, scene: &Scene) -> Option<String> {
-        let node = scene.node;
+    fn awaited_result(&self, context: &Context) -> Option<String> {
+        let node = context.node;
         if let Some(vote) = node.storage.process.unsynced_vote {
             let is_new = term_of(vote) > node.storage.durable_term;
             let is_open = term_of(vote) > node.leader.possible_term() && node.state.is_some();
@@ -141,41 +148,41 @@ impl Voting {
             return (is_new && is_open && !leads).then(|| format!("it is saving its vote {vote}"));
         }
 
-        let election = scene.open_election()?;
+        let election = context.open_election()?;
         let waits = !election.is_candidate && election.elapsed_ms < at_least(election.timeout_ms);
         waits.then(|| format!("it voted {} only {} ms ago", election.vote, election.elapsed_ms))
     }
 
     /// Returns whether this server possibly has a reason to deny a pre-vote.
-    fn may_deny(&self, scene: &Scene, vote: Vote, log: Option<LogId>) -> bool {
-        let node = scene.node;
+    fn may_deny(&self, context: &Context, vote: Vote, log: Option<LogId>) -> bool {
+        let node = context.node;
         let (Some(before), Some(state)) = (&node.before, &node.state) else { return true };
-        let sticks_ms = at_most(scene.timeouts(2.0));
+        let sticks_ms = at_most(context.timeouts(2.0));
 
         let cannot_win =
             log < state.raft.last.max(before.raft.last) || term_of(vote) <= state.term();
         let is_saving =
-            state.term() > node.storage.durable_term || node.vote_changed_ms == scene.now_ms();
-        let follows = node.leader.possible.is_some_and(|heard| scene.age(heard.ms) < sticks_ms);
+            state.term() > node.storage.durable_term || node.vote_changed_ms == context.now_ms();
+        let follows = node.leader.possible.is_some_and(|heard| context.age(heard.ms) < sticks_ms);
         let leads = before.raft.leads.or(state.raft.leads).is_some()
-            && (scene.quorum_silence(state, |follower| follower.possible_ms) < sticks_ms
-                || node.members_changed_ms == scene.now_ms());
-        let succeeds = self.succession.is_some_and(|(_, ms)| scene.age(ms) < at_most(HANG_MS));
+            && (context.quorum_silence(state, |follower| follower.possible_ms) < sticks_ms
+                || node.members_changed_ms == context.now_ms());
+        let succeeds = self.succession.is_some_and(|(_, ms)| context.age(ms) < at_most(HANG_MS));
 
         let heard_term = node.leader.certain.map_or(0, |heard| heard.term);
         let awaits_result = node.storage.process.saved_vote.is_some_and(|(own, saved_ms)| {
             let Some(failures) = term_of(own).checked_sub(heard_term + 1) else { return false };
-            let elapsed_ms = scene.age(saved_ms.max(node.vote_changed_ms));
+            let elapsed_ms = context.age(saved_ms.max(node.vote_changed_ms));
             candidate_of(own) != state.member
-                && elapsed_ms < at_most(doubled(scene.timeouts(2.0), failures))
+                && elapsed_ms < at_most(doubled(context.timeouts(2.0), failures))
         });
         cannot_win || is_saving || follows || leads || succeeds || awaits_result
     }
 }
 
 /// Returns an entry that this server's log has had throughout the present step.
-fn last(scene: &Scene) -> Option<LogId> {
-    scene.node.before.as_ref()?.raft.last.min(scene.node.state.as_ref()?.raft.last)
+fn last(context: &Context) -> Option<LogId> {
+    context.node.before.as_ref()?.raft.last.min(context.node.state.as_ref()?.raft.last)
 }
 
 fn check_log(vote: Vote, candidates: Option<LogId>, own: Option<LogId>) -> Result<()> {

@@ -172,7 +172,7 @@ impl Writes {
     ) -> anyhow::Result<()> {
         let end = self.logged.partition_point(|logged| logged.revision <= revision);
         let since_arrival = self.logged.get(arrival.committed_commands..end).unwrap_or_default();
-        // A repeated revocation waits until the entries are gone, and has the revision of that time.
+        // A repeated revocation has the revision at which it found the entries gone.
         let may_be_earlier = matches!(write.actions[..], [Action::RevokeLease { .. }]);
         let is_own = |row: &&[LoggedCommand]| {
             (row[row.len() - 1].revision == revision || may_be_earlier)

@@ -31,7 +31,7 @@ pub fn at_most(ms: u64) -> u64 {
 }
 
 /// One process, and its surroundings.
-pub struct Scene<'a> {
+pub struct Context<'a> {
     pub world: &'a World,
     pub facts: &'a Facts,
     pub node: &'a Incarnation,
@@ -48,7 +48,7 @@ pub struct OpenElection {
 }
 
 /// Time and disks.
-impl Scene<'_> {
+impl Context<'_> {
     pub fn now_ms(&self) -> u64 {
         self.world.now_ms
     }
@@ -92,7 +92,7 @@ impl Scene<'_> {
 }
 
 /// Peers.
-impl Scene<'_> {
+impl Context<'_> {
     /// Returns the last process on the server of a member.
     pub fn process_of(&self, member: NodeId) -> Option<&Incarnation> {
         if self.node.state.as_ref().is_some_and(|state| state.member == member) {
@@ -109,8 +109,8 @@ impl Scene<'_> {
         (is_member && self.of(node).is_settled_for(ms)).then_some(node.server)
     }
 
-    pub fn of<'a>(&'a self, node: &'a Incarnation) -> Scene<'a> {
-        Scene { world: self.world, facts: self.facts, node }
+    pub fn of<'a>(&'a self, node: &'a Incarnation) -> Context<'a> {
+        Context { world: self.world, facts: self.facts, node }
     }
 
     pub fn round_trip_ms(&self, peer: NodeId) -> u64 {
@@ -155,7 +155,7 @@ impl Scene<'_> {
 }
 
 /// Quorums.
-impl Scene<'_> {
+impl Context<'_> {
     /// Returns the greatest value that a quorum of the voters has. `own` is this server's value.
     pub fn quorum_value<T: Ord + Copy + Default>(
         &self,
@@ -195,7 +195,7 @@ impl Scene<'_> {
 }
 
 /// Elections.
-impl Scene<'_> {
+impl Context<'_> {
     /// Returns the last message of the leader that this server certainly followed before this step.
     pub fn followed_leader(&self) -> Option<Heard> {
         let heard = self.node.leader.certain?;
