@@ -227,13 +227,16 @@ impl ServerClients {
         }
 
         let requests = self.shares(|it| it.request.is_some());
-        let lacks_request = 2 * requests.of(tenant) + requests.total() >= config.max_in_flight / 2;
+        let is_crowded = 2 * requests.of(tenant) + requests.total() >= config.max_in_flight / 2;
+        // Only credentials have shares of the requests in progress. Addresses share one limit.
+        let has_share = config.security.fixed_credentials.is_some() && requests.is_small(tenant);
+        let lacks_request = is_crowded && !has_share;
         let lacks_stream = request.route() == ["watch"]
             && self.stream_shares().is_squeezed(tenant, config.max_streams.unwrap_or(0));
         let lacks_connection =
             self.shares(|_| true).is_squeezed(tenant, config.security.max_connections.unwrap_or(0));
         ensure!(
-            lacks_stream || lacks_connection || (lacks_request && !requests.is_small(tenant)),
+            lacks_stream || lacks_connection || lacks_request,
             "a tenant is rejected although it is within its share (protocol M5): {response}"
         );
         Ok(())

@@ -55,6 +55,10 @@ impl Check for Flow {
         match observation {
             Observation::Created(operation) => _ = self.created.get_or_insert(operation.id()),
             Observation::Ticking => self.has_ticked = true,
+            // The rest of the step can make a peer reachable, but too late for this tick.
+            Observation::Ticked { .. } if at.node.reachable().next().is_none() => {
+                self.compared_ms = at.node.now_ms;
+            }
             Observation::Dialled(node, DialProgress::Connected) => {
                 self.peer(*node).was_interrupted = true;
             }
@@ -117,9 +121,10 @@ impl Flow {
         let has_ticked = std::mem::take(&mut self.has_ticked);
         // After a pause, one step sends the messages of a tick and then handles a response.
         let was_paused = std::mem::take(&mut self.has_received) && has_ticked;
-        if has_ticked {
-            self.check_anti_entropy(at)?;
-        }
+        ensure!(
+            !has_ticked || at.node.now_ms < self.compared_ms + COMPARE_PERIOD_MS,
+            "has not compared its vector for a second (protocol \"Replication\")"
+        );
 
         // An operation that the log has already dropped reaches the peers in a state transfer.
         if let Some(created) = self.created.take().filter(|id| at.table.is_in_log(*id)) {
@@ -142,17 +147,6 @@ impl Flow {
                 peer.check_window(at, *node, was_paused)?;
             }
         }
-        Ok(())
-    }
-
-    fn check_anti_entropy(&mut self, at: &Context) -> Result<()> {
-        if at.node.reachable().next().is_none() {
-            self.compared_ms = at.node.now_ms;
-        }
-        ensure!(
-            at.node.now_ms < self.compared_ms + COMPARE_PERIOD_MS,
-            "has not compared its vector for a second (protocol \"Replication\")"
-        );
         Ok(())
     }
 }

@@ -41,6 +41,8 @@ impl Check for Liveness {
                 }
             }
             Observation::Stepped(_) if std::mem::take(&mut self.has_ticked) => {
+                // A node that replays its log may lose a member for a while, and does not ping it.
+                self.pinged_ms.retain(|node, _| at.node.members().any(|peer| peer.node == *node));
                 for PeerInsight { node, .. } in at.node.members() {
                     let pinged_ms = *self.pinged_ms.entry(*node).or_insert(now_ms);
                     ensure!(

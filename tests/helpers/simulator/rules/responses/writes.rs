@@ -134,6 +134,15 @@ impl Writes {
     ) -> anyhow::Result<()> {
         arrival.check_fresh(revision)?;
         let outcomes = claimed_outcomes(write, response)?;
+        if let [Action::CreateLease { lease: Some(lease), .. }] = &write.actions[..]
+            && let [Outcome::Rejected(Rejection::LeaseExpired)] = &outcomes[..]
+        {
+            // The creation of an existing lease is a keep-alive, which can be too late.
+            let found = model.lease(lease, arrival.lease_scope(), revision);
+            ensure!(found.is_err(), "the lease is live (protocol C6)");
+            return Ok(());
+        }
+
         match (&outcomes[..], write.ttl_ms) {
             // These two responses come from a read and from a keep-alive.
             ([Outcome::Rejected(rejection)], Some(_)) => {
