@@ -36,7 +36,8 @@ impl Check for Heartbeats {
                 let voted_term = context.node.memory.vote.map_or(0, term_of);
                 self.begun.insert(call.link.id, (context.now_ms(), voted_term));
             }
-            Message::RequestBegun(call) => {
+            // A snapshot first waits for the disk to report its room.
+            Message::RequestBegun(call) if !is_snapshot(call) => {
                 // A request that has waited may have been merged with its predecessor.
                 let has_waited = call.received_ms.get() != Some(&context.now_ms());
                 if !has_waited && context.stall_ms_min() > at_most(HANG_MS) {
@@ -131,10 +132,9 @@ impl Heartbeats {
         );
 
         // Entries can also be rejected for a lack of room, but only after they have waited.
-        let is_snapshot =
-            matches!(reply.call.request, RaftRequest::Other(SmallRequest::Snapshot { .. }));
         let is_immediate = reply.call.received_ms.get() == Some(&context.now_ms());
-        if is_rejected && is_immediate && !is_snapshot && context.node.state.is_some() {
+        if is_rejected && is_immediate && !is_snapshot(&reply.call) && context.node.state.is_some()
+        {
             ensure!(
                 context.stall_ms_max() >= HANG_MS,
                 "rejects a request although its disk has not hung for 5 s (protocol C14)"
@@ -214,4 +214,8 @@ impl Heartbeats {
         }
         Ok(())
     }
+}
+
+fn is_snapshot(call: &Call) -> bool {
+    matches!(call.request, RaftRequest::Other(SmallRequest::Snapshot { .. }))
 }
