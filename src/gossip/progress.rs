@@ -88,4 +88,20 @@ mod tests {
         }
         assert!(!progress.is_steady(0, Now { ms: STALLED_AFTER_MS, ..now }));
     }
+
+    #[test]
+    fn m7_a_peer_has_to_catch_up_after_a_silence_of_a_round_trip_plus_600_ms() {
+        let at = |ms| Now { ms, wall_ms: 0 };
+        for (silence_ms, counts_again) in [(739, true), (740, false)] {
+            let mut progress = PushProgress::default();
+            progress.on_pushed(at(0));
+            // Further pushes are no sign of the peer's progress.
+            progress.on_pushed(at(400));
+            progress.update(0..100, true, 140, at(silence_ms));
+
+            progress.on_advanced(at(silence_ms));
+            progress.update(10..100, true, 140, at(silence_ms));
+            assert_eq!(progress.is_steady(140, at(silence_ms)), counts_again, "{silence_ms} ms");
+        }
+    }
 }

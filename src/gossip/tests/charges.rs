@@ -1,9 +1,12 @@
 //! The charges of protocol M2, compared with the memory that a node really holds.
 
-use quorate_api::{Action, CredentialName, ID_LEN_MAX, LeaseId, Meta, NodeId, Outcome};
+use quorate_api::memory::SizedTable;
+use quorate_api::{Action, CredentialName, Holder, ID_LEN_MAX, LeaseId, Meta, NodeId, Outcome};
 use test_kit::allocations::freed_by_dropping;
+use test_kit::text;
 
 use super::cluster::{SimConfig, TestCluster};
+use crate::crdt::map::ReplicatedMap;
 
 /// The contents of a registry.
 #[derive(Clone, Copy, Debug)]
@@ -103,4 +106,21 @@ fn keep_alives_at_other_nodes_do_not_add_to_the_account_of_a_credential() {
     let after = cluster.nodes[&1].map().usage();
     assert!(after.bytes > before.bytes);
     assert_eq!(after.leases, before.leases);
+}
+
+#[test]
+fn m2_a_join_adds_what_admission_has_estimated_and_only_the_first_pays_for_the_group() {
+    let mut cluster = TestCluster::new(1, 1, SimConfig::default());
+    for (member, group_bytes) in [("first", 1_024), ("second", 0)] {
+        let holder = Holder::Member(text("room"), text(member));
+        let map = cluster.nodes[&1].map();
+        assert_eq!(map.new_group_bytes(&holder), group_bytes);
+        let entry_bytes = ReplicatedMap::entry_bytes(&holder, &Meta::empty(), None);
+        let expected = map.bytes() + entry_bytes + group_bytes;
+
+        let meta = Meta::empty();
+        let join = Action::Join { group: text("room"), member: text(member), meta, lease: None };
+        cluster.execute(1, join);
+        assert_eq!(cluster.nodes[&1].map().bytes(), expected);
+    }
 }

@@ -14,6 +14,7 @@ mod laws;
 mod lease_scenarios;
 mod lease_storms;
 mod leases;
+mod lists;
 mod liveness;
 mod losers;
 mod members;

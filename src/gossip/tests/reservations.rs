@@ -312,6 +312,19 @@ fn a16_a_node_waits_for_a_grant_that_the_arbiter_has_already_removed() {
 }
 
 #[test]
+fn a16_a_node_that_has_to_wait_pulls_the_grant_from_the_arbiter() {
+    let (mut cluster, names) = with_names_of_node_2();
+    cluster.block_one_way(3, 1);
+    cluster.register(3, &names[0], "earlier");
+    cluster.run(5);
+    assert_eq!(cluster.owner(1, &names[0]), None);
+
+    // Without the pull, the request would reach its deadline and grant the name again.
+    let response = Clients::default().register(&mut cluster, &names[0], TIMEOUT_MS);
+    assert!(response.granted.is_none() && response.took_ms < 10, "{response:?}");
+}
+
+#[test]
 fn a16_a_reservation_outlasts_a_grant_that_arrives_before_its_lease() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();

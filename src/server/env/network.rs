@@ -230,3 +230,23 @@ impl StreamListener for SystemListener {
         Ok(IncomingStream { reader, writer, from })
     }
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn c19_the_kernel_gives_up_an_idle_connection_to_a_silent_peer_within_7_s() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let socket = SockRef::from(&stream).try_clone().unwrap();
+        let _halves = split(stream).unwrap();
+        assert!(socket.keepalive().unwrap());
+
+        // When the second probe is due, Linux closes the connection if the user timeout has passed.
+        let second_probe =
+            socket.tcp_keepalive_time().unwrap() + socket.tcp_keepalive_interval().unwrap();
+        assert!(second_probe <= Duration::from_secs(7), "{second_probe:?}");
+        assert!(socket.tcp_user_timeout().unwrap().is_some_and(|timeout| timeout <= second_probe));
+    }
+}

@@ -44,3 +44,41 @@ pub(super) fn with_heartbeats(
         Poll::Ready(Some(bytes.into()))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn m4_the_end_of_a_reported_backlog_is_reported_immediately_and_once() {
+        let lag_ms = Arc::new(AtomicU64::new(0));
+        let measured = lag_ms.clone();
+        let lag = Box::new(move || Duration::from_millis(measured.load(Ordering::Relaxed)));
+        let mut stream = pin!(with_heartbeats(stream::pending(), lag));
+
+        // The test never yields, so the periodic heartbeat cannot fire.
+        for (now_ms, is_reported) in [(3_000, true), (10, false), (0, true), (0, false)] {
+            lag_ms.store(now_ms, Ordering::Relaxed);
+            let sent = stream.next().now_or_never().flatten().unwrap_or_default();
+            let expected = format!(r#""lag_ms":{now_ms}}}"#);
+            assert_eq!(String::from_utf8_lossy(&sent).contains(&expected), is_reported, "{sent:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn m4_an_event_that_is_ready_together_with_a_heartbeat_is_not_lost() {
+        let events = stream::iter([Bytes::from_static(b"the event")]);
+        let chunks = with_heartbeats(events, Box::new(|| Duration::ZERO)).collect::<Vec<_>>().await;
+        let sent = chunks.concat();
+        assert!(
+            sent.starts_with(b"event: heartbeat") && sent.ends_with(b"the event"),
+            "{chunks:?}"
+        );
+    }
+}

@@ -188,4 +188,21 @@ mod tests {
         }
         assert_eq!(budget.needed_instead_of(BUDGET_MIN, 6 * MIB), None);
     }
+
+    #[test]
+    fn m1_all_shares_together_fit_into_the_budget() {
+        // Of the 144 MiB that do not grow with the data, 24 MiB are for connections.
+        const PROGRAM_BYTES: usize = 120 * MIB;
+        for budget in [192, 256, 1_024, 16_384].map(|size| Budget::new(size * MIB)) {
+            // Each of the two tables can exist twice.
+            let tables = 4 * budget.table();
+            let histories = 3 * budget.history() + budget.log_cache();
+            let clients = budget.bodies() + budget.connections().bytes;
+            let total = PROGRAM_BYTES + tables + histories + clients;
+            assert_eq!(total.div_ceil(MIB), budget.bytes() / MIB, "{budget:?}");
+        }
+
+        let default = Budget::default();
+        assert_eq!([default.table() / MIB, default.history() / MIB], [146, 36]);
+    }
 }

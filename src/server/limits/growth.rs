@@ -96,3 +96,94 @@ fn entry_growth<T: SizedTable>(
     };
     (account, growth)
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{Entry, Revision, Token, UnixMillis};
+    use test_kit::text;
+
+    use super::*;
+
+    /// A table with the group `old`, and the name `held` under the lease `live` of the credential
+    /// `team`. An entry takes 100 bytes plus its metadata, a lease 30, and a group 1,000.
+    struct FixedTable;
+
+    impl SizedTable for FixedTable {
+        fn entry_bytes(_: &Holder, meta: &Meta, _: Option<&LeaseId>) -> usize {
+            100 + meta.as_str().len()
+        }
+
+        fn lease_bytes(_: Option<&LeaseId>, _: Option<&CredentialName>) -> usize {
+            30
+        }
+
+        fn new_group_bytes(&self, holder: &Holder) -> usize {
+            if matches!(holder, Holder::Member(group, _) if group.as_str() != "old") {
+                1_000
+            } else {
+                0
+            }
+        }
+
+        fn replaced_entry(&self, holder: &Holder) -> Option<Entry> {
+            matches!(holder, Holder::Owner(name, _) if name.as_str() == "held").then(|| Entry {
+                holder: holder.clone(),
+                meta: meta_of_len(20),
+                lease: Some(text("live")),
+                token: Token::Cp(1),
+                revision: Revision::Cp(1),
+                node: 1,
+                since: UnixMillis(0),
+                hidden: false,
+            })
+        }
+
+        fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>> {
+            (lease.as_str() == "live").then(|| Some(text("team")))
+        }
+    }
+
+    fn meta_of_len(len: usize) -> Meta {
+        format!(r#"{{"x":"{}"}}"#, "x".repeat(len - 8)).parse().unwrap()
+    }
+
+    fn register(name: &str, meta_len: usize, lease: Option<&str>) -> Action {
+        Action::register(text(name), text("o"), meta_of_len(meta_len), lease.map(text))
+    }
+
+    fn join(group: &str) -> Action {
+        Action::Join { group: text(group), member: text("m"), meta: meta_of_len(10), lease: None }
+    }
+
+    fn create(lease: &str) -> Action {
+        let credential = Some(text("team"));
+        Action::CreateLease { lease: Some(text(lease)), ttl_ms: 1_000, credential }
+    }
+
+    #[test]
+    fn m2_a_command_is_charged_what_it_adds_to_the_account_of_its_lease() {
+        let team: CredentialName = text("team");
+        let delete = Action::Unregister { name: text("held"), token: None };
+        // Each row has commands, the client's credential, and the growth of two accounts: that of
+        // the entries without a lease, and that of the team.
+        for (actions, by, expected) in [
+            (vec![register("new", 10, None)], Some(&team), [110, 0]),
+            (vec![register("new", 10, Some("live"))], None, [0, 110]),
+            (vec![register("new", 10, Some("on-its-way"))], Some(&team), [0, 110]),
+            (vec![register("held", 25, Some("live"))], Some(&team), [0, 5]),
+            (vec![register("held", 10, Some("live"))], Some(&team), [0, 0]),
+            // An entry that moves to another account is new there.
+            (vec![register("held", 20, None)], Some(&team), [120, 0]),
+            (vec![join("old")], None, [110, 0]),
+            (vec![join("new")], None, [1_110, 0]),
+            (vec![create("new")], None, [0, 30]),
+            (vec![create("live")], None, [0, 0]),
+            (vec![delete, register("a", 10, None), register("b", 10, None)], None, [220, 0]),
+        ] {
+            let accounts = [TableAccount::Unleased, TableAccount::Leases(Some(team.clone()))];
+            let growing = accounts.into_iter().zip(expected).filter(|(_, bytes)| *bytes > 0);
+            let growth = Growth::of(&actions, by, &FixedTable);
+            assert_eq!(growth.0, BTreeMap::from_iter(growing), "{actions:?}");
+        }
+    }
+}

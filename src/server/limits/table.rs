@@ -344,4 +344,38 @@ mod tests {
             assert_eq!(table.leak("a", 1), left);
         }
     }
+
+    #[test]
+    fn m2_the_ceiling_is_twice_the_limit_and_the_guarantee_a_hundredth_unless_a_disk_is_smaller() {
+        let sizes = |limits: TableLimits| [limits.shared, limits.ceiling, limits.guaranteed];
+        let memory = TableLimits::of_memory(100_000_000);
+        assert_eq!(sizes(memory), [100_000_000, 200_000_000, 1_000_000]);
+        assert_eq!(sizes(memory.lowered_to(usize::MAX, usize::MAX)), sizes(memory));
+        let on_disk = memory.lowered_to(20_000_000, 30_000_000);
+        assert_eq!(sizes(on_disk), [20_000_000, 30_000_000, 200_000]);
+        assert_eq!(sizes(memory.lowered_to(0, 0)), [0, 0, 64 * 1024]);
+    }
+
+    #[test]
+    fn m2_only_20_credentials_grow_above_a_ceiling_that_has_fallen_below_the_data() {
+        let mut table = Sizes::default();
+        table.add(UNLEASED, 5_000);
+        let gains = Vec::from_iter((0..21).map(|at| table.leak(&format!("tenant-{at}"), 21)));
+        assert_eq!(gains, [[10; 20].as_slice(), &[0]].concat());
+    }
+
+    #[test]
+    fn m2_growth_counts_from_the_lowest_usage_since_the_reserve_was_last_free() {
+        for (released, gain) in [(0, 50), (50, 75)] {
+            let mut table = Sizes::default();
+            table.admission.observe(&table.usage, LIMITS, 2);
+            table.add("large", 600);
+            assert_eq!(table.leak("leak", 2), 300);
+
+            let part = LeaseUsage { leases: 0, bytes: released };
+            table.usage.leases.replace(&"large".parse().ok(), part, LeaseUsage::default());
+            table.usage.bytes -= released;
+            assert_eq!(table.leak("large", 2), gain);
+        }
+    }
 }

@@ -113,6 +113,11 @@ impl TenantWindows {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
     use super::WindowKind::{KeepAliveIds, LargeCommandBytes, SmallCommandBytes};
     use super::*;
 
@@ -132,5 +137,30 @@ mod tests {
 
         drop(first);
         assert!(reserve(LargeCommandBytes, "greedy").await.is_some());
+    }
+
+    #[tokio::test]
+    async fn m7_a_request_waits_for_room_for_a_quarter_of_its_timeout() {
+        let windows = TenantWindows::default();
+        let reserve = |timeout_ms| {
+            let deadline = Instant::now() + Duration::from_millis(timeout_ms);
+            windows.reserve(LargeCommandBytes, Tenant::at(None), 1 << 20, deadline)
+        };
+        let held = [reserve(0).await.unwrap(), reserve(0).await.unwrap()];
+
+        let began = Instant::now();
+        let mut rejected = pin!(reserve(400));
+        let early = rejected.as_mut().now_or_never();
+        // The request's own timer is due before this one, however late both fire.
+        let room = match early {
+            Some(room) => room,
+            None => timeout(Duration::from_millis(120), rejected).await.unwrap(),
+        };
+        assert!(room.is_none() && began.elapsed() >= Duration::from_millis(100));
+
+        let mut admitted = pin!(reserve(60_000));
+        assert!(admitted.as_mut().now_or_never().is_none());
+        drop(held);
+        assert!(admitted.await.is_some());
     }
 }

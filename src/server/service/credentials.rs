@@ -302,4 +302,15 @@ mod tests {
             assert!(!error.to_string().contains("secret"));
         }
     }
+
+    #[test]
+    fn m2_a_credential_counts_once_as_a_writer_and_a_reader_not_at_all() {
+        let reader =
+            Rights { read: vec![String::new()], ..Rights::none("reader".parse().unwrap()) };
+        let admin = Rights { admin: true, ..Rights::none("root".parse().unwrap()) };
+        let all = [reader, rights("team", "team/"), rights("team", "team/"), admin];
+        let lines = all.map(|rights| create_credential(&rights).line);
+        let writers = |len: usize| Credentials::parse(&lines[..len].join("\n")).unwrap().writers();
+        assert_eq!([1, 2, 3, 4].map(writers), [0, 1, 1, 2]);
+    }
 }

@@ -30,8 +30,11 @@ async fn m4_many_readers_get_a_single_event_immediately_and_further_events_in_ba
     let feed = Feed::of_events(100, usize::MAX);
     let watch = |name: &str| feed.reader(&Filter { names: vec![text(name)], ..Filter::default() });
     let mut crowd = (0..1_000).map(|_| watch("popular")).collect::<Vec<_>>();
+    let mut hundred = (0..100).map(|_| watch("known")).collect::<Vec<_>>();
     let mut alone = watch("other");
-    for (reader, key, pause_ms) in [(&mut crowd[0], "popular", 50), (&mut alone, "other", 5)] {
+    for (reader, key, pause_ms) in
+        [(&mut crowd[0], "popular", 50), (&mut hundred[0], "known", 15), (&mut alone, "other", 5)]
+    {
         publish(&feed, key);
         assert!(reader.changed().now_or_never().is_some());
         assert_eq!(reader.read(100).unwrap().len(), 1);

@@ -2,11 +2,15 @@
 
 use std::sync::Arc;
 
+use quorate_api::{Action, ApToken, Condition, Mode, Outcome, Token};
+use test_kit::text;
 use test_support::raw;
 use test_support::stream::Stream;
 
+use super::subjects::{Direct, Subject, TestCluster};
 use super::support::{Server, reference, reference_backends, state_of};
 use crate::http::HttpState;
+use crate::tests::clusters::register;
 
 async fn send(server: &Server, path: &str, body: &str) -> raw::HttpResponse {
     raw::send(server.addr, "POST", path, &[], body.as_bytes()).await
@@ -140,5 +144,40 @@ async fn metadata_and_messages_that_would_break_a_reader_are_rejected() {
             .await;
             assert_eq!(response.status, status, "{key} {value}: {}", response.body);
         }
+    }
+}
+
+/// A node drops a message exactly if its registry says that the grant has ended.
+#[tokio::test]
+async fn a12_a_grant_has_ended_once_it_is_replaced_or_deleted_but_not_while_it_is_on_its_way() {
+    let cluster = TestCluster::start().await;
+    for mode in Mode::ALL {
+        let registry = cluster.registry(mode);
+        let subject = Direct(registry.clone());
+        let take_over = async |owner: &str| {
+            let action = register("n", owner).with_condition(Condition::Takeover);
+            let Outcome::Granted { entry, .. } = subject.execute(action).await else {
+                panic!("{mode} has not granted the name");
+            };
+            entry
+        };
+
+        // The same owner gets the name again, so only the fencing token tells the grants apart.
+        let first = take_over("a").await;
+        assert!(!registry.has_ended(&first.holder, first.token), "{mode}");
+        take_over("b").await;
+        let last = take_over("a").await;
+        assert!(registry.has_ended(&first.holder, first.token), "{mode}");
+        assert!(!registry.has_ended(&last.holder, last.token), "{mode}");
+
+        subject.execute(Action::Unregister { name: text("n"), token: None }).await;
+        assert!(registry.has_ended(&last.holder, last.token), "{mode}");
+
+        // The sender's node can be ahead of the recipient's.
+        let future = match last.token {
+            Token::Cp(revision) => Token::Cp(revision + 2),
+            Token::Ap(token) => Token::Ap(ApToken { number: token.number + 100, ..token }),
+        };
+        assert!(!registry.has_ended(&last.holder, future), "{mode}");
     }
 }

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::body::Body;
+use axum::extract::Request;
+use http_body_util::BodyExt;
 use quorate_api::event::read_message;
 use quorate_api::{
     Change, ChangeSet, EndReason, Entry, FailureReason, Filter, Holder, Meta, Mode, Revision,
@@ -119,6 +122,21 @@ async fn m4_a_stream_begins_with_a_heartbeat_on_request() {
     let first = stream.next().await.unwrap();
     assert_eq!((first.event.as_str(), first.has_id), ("heartbeat", false));
     assert!(first.data.ends_with(r#","lag_ms":0}"#), "{}", first.data);
+}
+
+#[tokio::test]
+async fn m4_events_that_have_accumulated_are_sent_in_one_write() {
+    let cp = Scripted::new(Mode::Cp);
+    let (sender, messages) = mpsc::channel(3);
+    (1..=3).for_each(|revision| sender.try_send(registered("a", revision)).unwrap());
+    cp.watches.lock().unwrap().push_back(Ok(messages));
+    let api = router(state(cp, Scripted::new(Mode::Ap)));
+
+    let request = Request::get("/v1/cp/watch").body(Body::empty()).unwrap();
+    let mut body = api.respond(request).await.into_body();
+    let _preamble = body.frame().await;
+    let chunk = body.frame().await.unwrap().unwrap().into_data().unwrap();
+    assert_eq!(String::from_utf8_lossy(&chunk).matches("event: change").count(), 3);
 }
 
 #[tokio::test]

@@ -93,6 +93,15 @@ impl CpuScheduler {
         }
     }
 
+    /// Grants the next turns, and leaves no time for a connection without one. A test calls this
+    /// instead of [`Self::run_rounds`], so that it sees each turn that a request waits for.
+    #[cfg(test)]
+    pub fn run_busy_round(&self) {
+        self.spent_ns.store(0, Relaxed);
+        self.grant_turns(&mut self.state());
+        self.spend(Duration::from_secs(1));
+    }
+
     /// Returns whether a connection has to queue for its turn.
     pub(super) fn is_busy(&self) -> bool {
         self.has_waiters.load(Relaxed)

@@ -194,6 +194,7 @@ mod tests {
     use std::future::pending;
     use std::pin::pin;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::thread;
 
     use futures_util::FutureExt;
     use tokio::task::{JoinSet, yield_now};
@@ -260,5 +261,88 @@ mod tests {
             yield_now().await;
         }
         assert!(!scheduler.is_busy());
+    }
+
+    fn queued_job(scheduler: &Arc<CpuScheduler>, name: &str) -> CpuJob {
+        let mut job = connection(scheduler, name).job(WorkClass::State);
+        assert_eq!(job.turn().now_or_never(), None);
+        job
+    }
+
+    fn has_turn(job: &CpuJob) -> bool {
+        job.turns.state().job_ticket.as_ref().is_some_and(TurnTicket::is_granted)
+    }
+
+    /// Lets a job's connection use its turn for a millisecond.
+    fn use_turn(job: &CpuJob) {
+        let work = async { thread::sleep(Duration::from_millis(1)) };
+        assert_eq!(job.turns.run(pin!(work)).now_or_never(), Some(()));
+    }
+
+    #[tokio::test]
+    async fn m6_connections_queue_after_20_ms_and_then_pause_after_every_4_ms() {
+        let ms = Duration::from_millis;
+        let scheduler = CpuScheduler::new(Arc::default());
+        tokio::spawn(scheduler.clone().run_rounds());
+        scheduler.spend(ms(19));
+        assert!(!scheduler.is_busy());
+        let work = async { thread::sleep(ms(1)) };
+        connection(&scheduler, "a").run(pin!(work)).await;
+        assert!(scheduler.is_busy(), "the time of a poll counts");
+
+        let mut jobs = Vec::from_iter((0..4).map(|_| queued_job(&scheduler, "a")));
+        let turns = |jobs: &[CpuJob]| Vec::from_iter(jobs.iter().map(has_turn));
+        assert_eq!(turns(&jobs), [false; 4]);
+        for _ in 0..10 {
+            yield_now().await;
+        }
+        assert_eq!(turns(&jobs), [true, true, false, false]);
+        assert!(scheduler.is_busy(), "a newcomer must not pass the queue");
+
+        // A turn that ends is passed on only while the round has time left.
+        scheduler.spend(ms(3));
+        jobs.remove(0);
+        assert_eq!(turns(&jobs), [true, true, false]);
+        scheduler.spend(ms(1));
+        jobs.remove(0);
+        assert_eq!(turns(&jobs), [true, false]);
+    }
+
+    #[tokio::test]
+    async fn m6_the_time_of_a_turn_is_charged_to_its_tenant() {
+        let scheduler = CpuScheduler::new(Arc::default());
+        scheduler.run_busy_round();
+        let jobs = ["a", "a", "a", "b", "b"].map(|name| queued_job(&scheduler, name));
+        scheduler.run_busy_round();
+        assert_eq!(jobs.each_ref().map(has_turn), [true, true, false, false, false]);
+
+        jobs[..2].iter().for_each(use_turn);
+        scheduler.run_busy_round();
+        assert_eq!(jobs.each_ref().map(has_turn), [false, false, false, true, true]);
+    }
+
+    #[tokio::test]
+    async fn m6_the_oldest_job_gets_its_next_turn_before_younger_ones() {
+        let scheduler = CpuScheduler::new(Arc::default());
+        scheduler.run_busy_round();
+        let mut oldest = queued_job(&scheduler, "a");
+        scheduler.run_busy_round();
+        use_turn(&oldest);
+        assert_eq!(oldest.turn().now_or_never(), Some(()));
+
+        let younger = [(); 2].map(|()| queued_job(&scheduler, "a"));
+        assert_eq!(oldest.turn().now_or_never(), None);
+        scheduler.run_busy_round();
+        assert_eq!([&oldest, &younger[0], &younger[1]].map(has_turn), [true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn m6_a_job_cannot_continue_in_a_poll_that_has_lasted_for_4_ms() {
+        let turns = connection(&CpuScheduler::new(Arc::default()), "a");
+        let work = async {
+            thread::sleep(Duration::from_millis(4));
+            assert_eq!(turns.job(WorkClass::State).turn().now_or_never(), None);
+        };
+        turns.run(pin!(work)).await;
     }
 }

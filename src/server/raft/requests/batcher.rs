@@ -211,4 +211,29 @@ mod tests {
             responses = others => assert_eq!(responses, (Ok(2), Ok(4), Ok(6))),
         }
     }
+
+    #[tokio::test]
+    async fn c9_requests_wait_20_ms_for_the_batch_before_them() {
+        let (began, mut beginnings) = mpsc::unbounded_channel();
+        let batcher = Batcher::new(BatchLimits::none(), move |_: Vec<()>| {
+            began.send(Instant::now()).unwrap();
+            pending::<Vec<()>>()
+        });
+        let call = || {
+            let (response, responded) = oneshot::channel();
+            batcher.queue.try_send(((), response)).unwrap();
+            responded
+        };
+        let _first = call();
+        let first_began = beginnings.recv().await.unwrap();
+        let _second = call();
+
+        // The batcher's own timer is due before this one, however late both fire.
+        tokio::time::sleep(Duration::from_millis(25)).await;
+        for _ in 0..10 {
+            yield_now().await;
+        }
+        let waited = beginnings.try_recv().expect("the second batch has begun") - first_began;
+        assert!(waited >= Duration::from_millis(20), "{waited:?}");
+    }
 }

@@ -208,3 +208,11 @@ async fn a_stalled_node_says_so_and_a_stopped_one_ends_the_watch() {
     assert!(matches!(watch.next().await.unwrap().event, WatchEvent::Change(_)));
     assert_eq!(watch.next().await, None);
 }
+
+#[tokio::test]
+async fn m4_a_watcher_gets_no_more_of_a_state_whose_changes_were_dropped() {
+    let (watches, _leader_status) = node(0, 50);
+    let mut watch = watches.after_state(Table::default(), Filter::default(), true);
+    publish(&watches, 1..=100);
+    assert_eq!(watch.next().await.unwrap().event, WatchEvent::Overflow);
+}

@@ -170,3 +170,94 @@ fn c8_a_follower_that_hears_the_leader_and_applies_nothing_does_not_call_its_sta
         write(&nodes, ill, "z").await;
     });
 }
+
+#[test]
+fn c8_the_state_of_a_healthy_server_is_at_most_two_heartbeats_old() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        write(&nodes, 1, "x").await;
+        for id in (1..=3).cycle().take(30) {
+            sleep(Duration::from_millis(70)).await;
+            let age = staleness(&nodes, id).await.unwrap();
+            assert!(age <= Duration::from_millis(200), "server {id}: {age:?}");
+        }
+    });
+}
+
+#[test]
+fn c3_a_command_waits_for_a_new_leader_for_half_of_its_timeout() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let old = nodes.leader_known_to(1).await;
+        write(&nodes, old, "before").await;
+        // The votes take longer than the shorter of the two commands waits.
+        (1..=3).for_each(|id| nodes.machine(id).change_disk(|disk| disk.sync_delay_ms = 400));
+        nodes.machine(old).kill();
+        sleep(Duration::from_millis(20)).await;
+
+        let began = Instant::now();
+        let send = async |timeout_ms: u64| {
+            let path = format!("/v1/cp/names/{timeout_ms}?timeout_ms={timeout_ms}");
+            let response = nodes.call(old % 3 + 1, "PUT", &path, r#"{"owner":"a"}"#).await;
+            (response, began.elapsed().as_millis())
+        };
+        let read = nodes.call(old % 3 + 1, "GET", "/v1/cp/names/before?timeout_ms=6000", "");
+        let ((short, waited_ms), (long, _), read) = tokio::join!(send(600), send(6_000), read);
+        assert_eq!(short.json()["outcome"], "not_applied", "{short:?}");
+        assert!((300..350).contains(&waited_ms), "{waited_ms} ms");
+        assert_eq!((long.status, read.status), (201, 200), "{long:?} {read:?}");
+    });
+}
+
+#[test]
+fn c4_a_keep_alive_sees_a_revocation_that_is_committed_but_not_yet_applied_at_the_leader() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        create_lease(&nodes).await;
+        let leader = nodes.leader_known_to(1).await;
+
+        // The followers commit the revocation, but the leader applies only what is on its own disk.
+        nodes.machine(leader).change_disk(|disk| disk.sync_delay_ms = 500);
+        let (revoked, kept) =
+            tokio::join!(nodes.call(leader, "DELETE", "/v1/cp/leases/l", ""), async {
+                sleep(Duration::from_millis(200)).await;
+                nodes.call(leader, "POST", KEEP_ALIVE, "").await
+            });
+        assert_eq!((revoked.status, kept.status), (200, 410), "{kept:?}");
+    });
+}
+
+#[test]
+fn c14_a_read_waits_for_a_hanging_disk_for_5_s_and_then_fails_immediately() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let well = nodes.leader_known_to(1).await;
+        let ill = well % 3 + 1;
+        nodes.machine(ill).change_disk(|disk| disk.hangs = true);
+        write(&nodes, well, "x").await;
+
+        for expected_ms in [4_500..5_200, 0..50] {
+            let began = Instant::now();
+            let read = nodes.call(ill, "GET", "/v1/cp/names/x?timeout_ms=9000", "").await;
+            assert!(read.body.contains("disk hangs"), "{read:?}");
+            assert!(expected_ms.contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        }
+    });
+}
+
+#[test]
+fn c15_a_leader_gives_its_disk_a_grace_period_of_two_election_timeouts() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let leader = nodes.leader_known_to(1).await;
+        sleep(Duration::from_secs(3)).await;
+
+        // The leader looks at the disks ten times a second, which blurs the limit of 800 ms.
+        for (delay_ms, stays) in [(750, true), (1_150, false)] {
+            nodes.machine(leader).change_disk(|disk| disk.sync_delay_ms = delay_ms);
+            register(&nodes, leader, &format!("n{delay_ms}")).await;
+            sleep(Duration::from_secs(3)).await;
+            assert_eq!(nodes.leader() == Some(leader), stays, "{delay_ms} ms");
+        }
+    });
+}

@@ -120,6 +120,11 @@ fn m2_a_full_table_rejects_only_growth_and_the_smallest_member_sets_the_limit() 
             }
             assert_eq!(register(&nodes, 1, mode, "again", 10).await.status, 201);
         }
+
+        // A voter that is down has to hold all data when it returns.
+        nodes.kill(3);
+        sleep(Duration::from_secs(4)).await;
+        assert_eq!(nodes.status(1).await["memory"]["ap_table"]["limit_bytes"], 8 << 20);
     });
 }
 
@@ -223,6 +228,26 @@ fn m1_conflict_records_keep_to_their_own_share() {
         }
         let oldest = async |id| nodes.call(id, "GET", "/v1/ap/conflicts?limit=1", "").await.body;
         assert_eq!(oldest(1).await, oldest(2).await);
+    });
+}
+
+#[test]
+fn m1_each_history_keeps_to_its_share() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 1, |config| config.memory = 192 << 20);
+        nodes.start_and_wait().await;
+        // `ap` records events only after the first watch.
+        drop(nodes.open(1, "/v1/ap/watch", &[]).await);
+        for mode in ["cp", "ap"] {
+            for at in 0..150 {
+                assert_eq!(register(&nodes, 1, mode, &format!("n{at}"), 16_000).await.status, 201);
+            }
+        }
+
+        for history in ["cp_events", "ap_events", "ap_log"] {
+            assert!((2_000_000..=2 << 20).contains(&used(&nodes, 1, history).await), "{history}");
+        }
+        assert!(used(&nodes, 1, "cp_log").await <= 2 << 20);
     });
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::{Mode, NodeId, Revision};
 use quorate_client::{Filter, WatchUpdate};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::nodes::{EventStream, Nodes};
 use super::simulated;
@@ -210,6 +210,26 @@ fn a_client_that_watches_from_a_list_notices_a_recreated_cluster() {
                 WatchUpdate::Resync => break,
                 update => assert!(!matches!(update, WatchUpdate::Change(_)), "{update:?}"),
             }
+        }
+    });
+}
+
+#[test]
+fn m4_a_stream_has_a_heartbeat_with_the_servers_clock_every_2_s() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let mut stream = open(&nodes, 1, "/v1/cp/watch", &[("Quorate-Heartbeats", "true")]).await;
+        let began = Instant::now();
+        for expected_ms in [0, 2_000, 4_000] {
+            let heartbeat = loop {
+                let event = stream.next().await.unwrap();
+                assert!(began.elapsed().as_millis() < u128::from(expected_ms + 20), "{event:?}");
+                if event.event == "heartbeat" {
+                    break serde_json::from_str::<serde_json::Value>(&event.data).unwrap();
+                }
+            };
+            let elapsed_ms = heartbeat["elapsed_ms"].as_u64().unwrap();
+            assert!(elapsed_ms.abs_diff(expected_ms) < 20, "{heartbeat}");
         }
     });
 }

@@ -149,6 +149,36 @@ async fn distant_cluster(env: Env) -> Cluster {
 }
 
 #[test]
+fn a8_each_kind_of_delete_waits_until_the_requested_nodes_have_it() {
+    simulated(async |_, test| {
+        let cluster = distant_cluster(env_of(&test)).await;
+        let assert_deleted_everywhere = async |delete: Action| {
+            let reply = cluster.execute(1, delete.clone(), 3).await;
+            assert_eq!(reply.provenance.acks, Some((3, 3)), "{delete:?}");
+            for node in cluster.nodes.values() {
+                let status = node.gossip.status();
+                assert_eq!((status.names, status.members), (0, 0), "{delete:?}");
+            }
+        };
+
+        let lease: LeaseId = text("session");
+        cluster.execute(2, create_lease(&lease, 60_000), 3).await;
+        for (create, delete) in [
+            (register("x", "o"), unregister("x", None)),
+            (join("m", None), Action::Leave { group: text("g"), member: text("m"), token: None }),
+            (join("m", Some(&lease)), Action::RevokeLease { lease: lease.clone(), by: None }),
+        ] {
+            cluster.execute(2, create, 3).await;
+            assert_deleted_everywhere(delete).await;
+        }
+
+        // This grant has not reached node 1 yet.
+        let token = granted(cluster.register(2, "y", "o").await).token;
+        assert_deleted_everywhere(unregister("y", Some(token))).await;
+    });
+}
+
+#[test]
 fn a16_a_contested_name_is_granted_once_and_other_grants_admit_that_nobody_was_asked() {
     simulated(async |_, test| {
         let cluster = distant_cluster(env_of(&test)).await;
