@@ -206,8 +206,10 @@ fn a_lock_says_once_that_it_reaches_no_server_and_then_who_has_the_name() {
 #[test]
 fn a_command_does_not_outlive_the_program_that_holds_its_name() {
     let nodes = Nodes::start(1, &[]);
+    // The TTL is so long that the deadline cannot be what stops the command.
+    let args = ["x", "--ttl", "5m"];
     let mut holder =
-        lock(&[nodes.http_port(0)], &["x"], "echo $$; exec sleep 1000").spawn().unwrap();
+        lock(&[nodes.http_port(0)], &args, "echo $$; exec sleep 1000").spawn().unwrap();
     let mut line = String::new();
     BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let command = Pid::from_raw(line.trim().parse().unwrap()).unwrap();

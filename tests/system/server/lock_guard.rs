@@ -152,6 +152,23 @@ fn killing_the_guard_kills_the_command_but_not_processes_started_before_lock() {
 }
 
 #[test]
+fn without_a_terminal_the_guard_leads_its_own_process_group_and_session() {
+    let nodes = Nodes::start(1, &[]);
+    let print_ids = "cut -d ' ' -f 1,5,6 /proc/$PPID/stat";
+    let mut command = Command::new("setsid");
+    command.args(["--wait", quorate_path(), "lock", "job", "--", "sh", "-c", print_ids]);
+    command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));
+
+    let output = command.output().unwrap();
+    let ids = String::from_utf8_lossy(&output.stdout);
+    let ids = Vec::from_iter(ids.split_whitespace());
+    assert!(
+        matches!(ids[..], [own, group, session] if own == group && own == session),
+        "{output:?}"
+    );
+}
+
+#[test]
 fn leftover_processes_are_stopped_before_the_name_is_released() {
     let nodes = Nodes::start(1, &[]);
     let rest = "until [ -e done ]; do sleep 0.05; done; exit 7";

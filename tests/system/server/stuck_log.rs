@@ -1,7 +1,9 @@
-//! A node keeps working, and can exit, even if its output is not being read.
+//! A node or `quorate run` keeps working, and can exit, even if its output is not being read.
+
+use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
-use test_support::nodes::{Nodes, free_port, http};
+use test_support::nodes::{Nodes, free_port, http, quorate_path};
 use test_support::until;
 
 use super::bad_day::{Job, LogPipe};
@@ -31,6 +33,25 @@ fn nodes_with_blocked_output_start_elect_a_leader_and_exit() {
     let mut second = Job::start(nodes.command(follower).stderr(full.stdio()));
     assert_eq!(second.ended().code(), Some(3));
     assert_eq!(nodes.end(follower).code(), Some(0));
+}
+
+#[test]
+fn run_with_blocked_output_joins_leaves_and_exits() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let is_member =
+        || http(port, "GET", "/v1/cp/groups/web/members/a:1", "").unwrap().status == 200;
+    let full = LogPipe::stuck();
+    let mut command = Command::new(quorate_path());
+    command.args(["run", "--group", "web", "--member", "a:1", "--mode", "cp", "--ttl", "5m"]);
+    command.args(["--drain", "0s", "--", "sleep", "1000"]);
+    command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{port}"));
+    let mut run = Job::start(command.stdout(full.stdio()).stderr(full.stdio()));
+    until("it has joined", is_member);
+
+    run.signal(Signal::TERM);
+    run.ended();
+    until("it has left", || !is_member());
 }
 
 #[test]

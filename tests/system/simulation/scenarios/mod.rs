@@ -19,6 +19,7 @@
 //! - [`memory`]: full tables, and watch histories that are trimmed by age
 //! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
 //! - [`requests`], [`elections`], [`recovery`], [`recipes`]: the real client
+//! - [`holders`]: each decision of that client, with faults of single requests
 
 mod bootstrap;
 mod busy_ap;
@@ -31,6 +32,7 @@ mod gossip;
 mod gray_failures;
 mod handovers;
 mod hidden_entries;
+mod holders;
 mod lease_nodes;
 mod lease_outages;
 mod membership;
