@@ -258,3 +258,35 @@ impl Drop for BlockingSlot<'_> {
         self.admission.begin(self.admission.activity());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::select_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn g5_a_new_connection_evicts_the_oldest_of_the_largest_group() {
+        // The first connection is the oldest, but is alone with its address or its activity.
+        for first in [(1, Activity::Idle), (2, Activity::Public)] {
+            let connections = Arc::new(Connections {
+                tables: Mutex::default(),
+                permits: Arc::new(Semaphore::new(3)),
+                limit: 3,
+                began: Instant::now(),
+            });
+            let mut open = Vec::new();
+            for (host, activity) in [first, (2, Activity::Idle), (2, Activity::Idle)] {
+                let admission = connections.admit([10, 0, 0, host].into()).await;
+                admission.begin(activity);
+                open.push(admission);
+            }
+
+            let closed = select_all(open.iter().map(|it| Box::pin(it.closing.notified())));
+            tokio::select! {
+                _ = connections.admit([10, 0, 0, 3].into()) => panic!("the limit is exceeded"),
+                ((), evicted, _) = closed => assert_eq!(evicted, 1, "{first:?}"),
+            }
+        }
+    }
+}

@@ -171,3 +171,39 @@ pub(crate) async fn report_name_conflicts(
         reported = others;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn g6_only_a_detected_address_that_the_machine_has_lost_is_detected_again() {
+        // No machine has these addresses, which are reserved for documentation.
+        let [lost, lost_v6] = ["203.0.113.77", "2001:db8::77"].map(|ip| ip.parse().unwrap());
+        for (ip, is_configured, asks) in [
+            (lost, false, true),
+            (lost_v6, false, true),
+            (lost, true, false),
+            (Ipv4Addr::LOCALHOST.into(), false, false),
+        ] {
+            let mut config = Config::default();
+            if is_configured {
+                config.advertise = Host::Ip(ip).into();
+            } else {
+                config.advertise.replace_detected(ip);
+            }
+            let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}", server.local_addr().unwrap());
+            let client = Client::builder().endpoints([url]).build().unwrap();
+
+            // A detection begins with a request that proves the route to the servers.
+            let wait = Duration::from_millis(if asks { 10_000 } else { 100 });
+            tokio::select! {
+                () = follow_address(client, config, || {}) => unreachable!("it never returns"),
+                asked = timeout(wait, server.accept()) => assert_eq!(asked.is_ok(), asks, "{ip}"),
+            }
+        }
+    }
+}

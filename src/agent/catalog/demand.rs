@@ -247,4 +247,29 @@ mod tests {
         }
         assert!(demand.awaits_lookup("new", began + LOOKUP_PERIOD));
     }
+
+    #[test]
+    fn g8_sixteen_names_are_looked_up_in_5_seconds_and_256_wait_for_their_turns() {
+        let mut demand = Demand::default();
+        let began = Instant::now();
+        let mut ask = |seconds, names| {
+            let now = began + Duration::from_secs(seconds);
+            for number in 0..names {
+                demand.begin_lookup(&format!("s{number}"), now);
+            }
+            let pending = std::iter::from_fn(|| {
+                let group = demand.next_lookup()?;
+                demand.end_lookup(&group, false);
+                Some(group)
+            });
+            (pending.count(), demand.waiting.len())
+        };
+
+        assert_eq!(ask(0, 300), (16, 256));
+        assert_eq!(ask(4, 300), (0, 256));
+        assert_eq!(ask(5, 1), (16, 240));
+
+        // Names that are not queried again lose their turns.
+        assert_eq!(ask(10, 1), (1, 0));
+    }
 }

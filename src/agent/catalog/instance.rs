@@ -174,4 +174,29 @@ mod tests {
             assert_eq!(Vec::from_iter(found.iter().map(Instance::id)), expected, "{member}");
         }
     }
+
+    #[test]
+    fn g6_a_node_that_is_too_long_for_dns_or_not_the_newest_ones_is_ignored() {
+        let registered = |id: &str, node: &str, address: &str| {
+            json!({ InstanceDetails::KEY: {
+                "id": id, "node": node, "node_address": address, "has_address": true,
+                "checks": [], "weights": Weights::default(),
+            }})
+        };
+        let mut shared = registered("a", "n", "10.0.0.1");
+        let others = [registered("b", "n", "10.0.0.2")];
+        shared[SharedMember::KEY] = json!({ "own_tags": [], "others": others });
+
+        for (meta, expected) in [
+            (registered("a", &"n".repeat(255), "host"), "a"),
+            (registered("a", &"n".repeat(256), "host"), "host:80"),
+            (registered("a", "n", &["host"; 60].join(".")), "host:80"),
+            (shared, "a"),
+        ] {
+            let meta = meta.to_string().parse().unwrap();
+            let member = "host:80".parse().unwrap();
+            let found = Instance::expand(&"web".parse().unwrap(), &member, &meta);
+            assert_eq!(Vec::from_iter(found.iter().map(Instance::id)), [expected], "{meta:?}");
+        }
+    }
 }

@@ -474,3 +474,71 @@ fn machine_keys(member: &CatalogMember) -> [String; 3] {
     [member.host.to_string(), member.node_name().into_owned(), member.node_address().to_string()]
         .map(|key| key.to_ascii_lowercase())
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{Revision, UnixMillis};
+
+    use super::*;
+
+    fn member_of(group: &str) -> Entry {
+        Entry {
+            holder: Holder::Member(group.parse().unwrap(), "10.0.0.1:80".parse().unwrap()),
+            meta: r#"{"tags":["blue"]}"#.parse().unwrap(),
+            lease: None,
+            token: Token::Cp(1),
+            revision: Revision::Cp(1),
+            node: 1,
+            since: UnixMillis(0),
+            hidden: false,
+        }
+    }
+
+    /// Returns a current copy of this part, whose credential may read all groups but no name.
+    fn current(part: Subscription) -> CatalogState {
+        let mut state = CatalogState::new(part);
+        let all = vec![String::new()];
+        state.confirm(&Scope { watched: all.clone(), readable_groups: all, ..Scope::default() });
+        state.set_stale_reason(None);
+        state
+    }
+
+    fn everything() -> Subscription {
+        Subscription { has_all_groups: true, has_names: true, ..Subscription::default() }
+    }
+
+    #[test]
+    fn g1_the_permission_to_read_groups_does_not_prove_that_a_name_is_absent() {
+        let state = current(everything());
+        assert!(state.members("web", &[]).unwrap().is_empty());
+        assert_eq!(state.owner("web"), Err(Uncertain::NotReadable("web".to_owned())));
+    }
+
+    #[test]
+    fn g5_the_copy_shares_its_metadata_with_the_watch_even_after_a_reload() {
+        let address = |state: &CatalogState| state.all_members().unwrap()[0].meta.as_str().as_ptr();
+        let mut state = current(everything());
+        let [first, reloaded] = ["web"; 2].map(member_of);
+
+        state.insert(&first);
+        assert_eq!(address(&state), first.meta.as_str().as_ptr());
+        state.retain([&reloaded].into_iter());
+        assert_eq!(address(&state), reloaded.meta.as_str().as_ptr());
+    }
+
+    #[test]
+    fn g8_a_group_is_not_served_before_it_is_loaded() {
+        let mut state = current(Subscription::default());
+        state.demand.set_list(vec!["Web".parse().unwrap()]);
+        state.demand.want(Need::Service("web"));
+
+        // An unsure server may have sent only a part of the group.
+        state.insert(&member_of("Web"));
+        for name in ["Web", "web"] {
+            assert!(matches!(state.members(name, &[]), Err(Uncertain::NotLoaded(_))), "{name}");
+        }
+
+        state.demand.loaded = state.demand.wanted.clone();
+        assert_eq!(state.members("web", &[]).unwrap().len(), 1);
+    }
+}

@@ -95,4 +95,18 @@ mod tests {
         }
         assert_eq!(SessionId::parse("1"), None);
     }
+
+    #[test]
+    fn g4_the_limit_of_a_day_shortens_the_lock_delay_and_not_the_session() {
+        const DAY: u64 = 86_400;
+        for (ttl, lease_ttl, lock_delay) in [(10, 80, 60), (DAY - 20, DAY, 20), (DAY, DAY, 0)] {
+            let settings = SessionSettings {
+                ttl: Duration::from_secs(ttl),
+                lock_delay: Duration::from_secs(60),
+                deletes: false,
+            };
+            assert_eq!(settings.lease_ttl().as_secs(), lease_ttl);
+            assert_eq!(settings.effective_lock_delay().as_secs(), lock_delay);
+        }
+    }
 }

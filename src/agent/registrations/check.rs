@@ -211,3 +211,45 @@ impl LocalCheck {
         has_changed
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn g6_a_saved_status_is_trusted_for_the_ttl_or_the_interval_plus_15_seconds() {
+        let minute = Duration::from_secs(60);
+        let probe = CheckKind::Probe {
+            probe: HealthProbe::Tcp("localhost:80".to_owned()),
+            interval: minute,
+            timeout: minute * 10,
+            thresholds: Thresholds { successes: 1, failures_before_warning: 1, failures: 1 },
+        };
+        let resumed = |kind: &CheckKind, age_seconds| {
+            let definition = CheckDefinition {
+                id: "a".to_owned(),
+                name: String::new(),
+                notes: String::new(),
+                kind: kind.clone(),
+                output_len_max: 0,
+                deregister_after: None,
+                source: DefinitionSource::Request,
+            };
+            let mut check = LocalCheck::new(definition, HealthStatus::Passing);
+            check.reported_at -= Duration::from_secs(age_seconds);
+            let saved = serde_json::to_string(&check).unwrap();
+            let mut check = serde_json::from_str::<LocalCheck>(&saved).unwrap();
+            check.resume();
+            check
+        };
+
+        for kind in [CheckKind::Ttl(minute), probe] {
+            assert_eq!(resumed(&kind, 65).status, HealthStatus::Passing, "{kind:?}");
+            assert_eq!(resumed(&kind, 76).status, HealthStatus::Critical, "{kind:?}");
+        }
+
+        // Without a heartbeat, the status lasts only for the rest of that time.
+        let mut check = resumed(&CheckKind::Ttl(minute), 65);
+        assert!(check.expire(Instant::now() + Duration::from_secs(11)));
+    }
+}

@@ -16,6 +16,8 @@ mod registrar;
 mod registration;
 mod room;
 mod table;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use self::check::{
     CheckDefinition, CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX,

@@ -57,7 +57,7 @@ pub(crate) struct LocalRights {
 }
 
 impl LocalRights {
-    fn new(credential: CredentialBody, config: &Config) -> Self {
+    pub(super) fn new(credential: CredentialBody, config: &Config) -> Self {
         Self { credential, machine_key: format!("_node/{}", config.node_name) }
     }
 

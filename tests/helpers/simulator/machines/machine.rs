@@ -47,6 +47,7 @@ pub(super) struct Hardware {
     pub status: Mutex<Status>,
     pub random: Mutex<Random>,
     pub trace: Trace,
+    pub has_real_sockets: AtomicBool,
 }
 
 #[derive(Default)]
@@ -138,6 +139,11 @@ impl Machine {
     /// Returns whether a line of the trace about this machine has this text.
     pub fn has_logged(&self, text: &str) -> bool {
         self.0.trace.contains(&self.0.name, text)
+    }
+
+    /// Lets future processes use real sockets too, for a program whose ports cannot be simulated.
+    pub fn allow_real_sockets(&self) {
+        self.0.has_real_sockets.store(true, Ordering::Relaxed);
     }
 
     /// Starts a process. The string that `program` returns becomes its exit message.

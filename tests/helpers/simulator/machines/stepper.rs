@@ -76,6 +76,7 @@ impl Simulation {
             status: Mutex::default(),
             random: self.fork().into(),
             trace: trace.clone(),
+            has_real_sockets: false.into(),
         }));
         // Treat a machine that is added later as if it had booted at the start of the run.
         let now_ms = machines.first().map_or(0, |first| lock(&first.0.clock).true_ms);
@@ -268,7 +269,11 @@ impl RunningProcess {
         let seed = lock(&machine.0.random).random::<u64>();
         let counted = polls.clone();
         let name = machine.0.name.clone();
-        let runtime = Builder::new_current_thread()
+        let mut builder = Builder::new_current_thread();
+        if machine.0.has_real_sockets.load(Ordering::Relaxed) {
+            builder.enable_io();
+        }
+        let runtime = builder
             .enable_time()
             .start_paused(true)
             .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))

@@ -20,7 +20,10 @@
 //! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
 //! - [`requests`], [`elections`], [`recovery`], [`recipes`]: the real client
 //! - [`holders`]: each decision of that client, with faults of single requests
+//! - [`agent`]: the real agent
 
+#[cfg(target_os = "linux")]
+mod agent;
 mod bootstrap;
 mod busy_ap;
 mod contests;
