@@ -101,6 +101,7 @@ pub mod internals {
         pub use crate::net::link::{Link, encode_frame, to_payload};
         pub use crate::net::link_table::{LinkReport, Measurement};
         pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
+        pub use crate::node::identity::{BootstrapProposal, ClusterRecord};
         pub use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse, ask};
     }
 
@@ -138,8 +139,8 @@ pub mod internals {
         pub use crate::raft::storage::snapshot_format::SNAPSHOT_VERSION;
         pub use crate::raft::table::Table;
         pub use crate::raft::types::{
-            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, StoredMembership, TypeConfig,
-            Vote,
+            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,
+            StoredMembership, TypeConfig, Vote,
         };
         pub use crate::raft::{RaftConfig, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 

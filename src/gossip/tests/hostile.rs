@@ -20,6 +20,7 @@ use crate::effects::Effect;
 use crate::message::{
     Claim, Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
 };
+use crate::validate::is_possible;
 
 const LIAR: NodeId = 3;
 
@@ -405,4 +406,61 @@ fn a8_a_process_that_is_still_starting_ignores_quorum_reads() {
 fn t2_no_frame_nests() {
     let frame = [1, 3, 1].repeat(100_000);
     assert_eq!(Envelope::decode(&frame), None);
+}
+
+#[test]
+fn t2_a_peer_cannot_know_of_an_operation_that_this_incarnation_has_not_created() {
+    let me = Incarnation { node: 1, bits: 1 };
+    let other = Incarnation { node: 2, bits: 1 };
+    for (incarnation, number, expected) in
+        [(me, 5, true), (me, 6, false), (other, 6, true), (other, u64::MAX, false)]
+    {
+        let id = OpId { incarnation, number };
+        let version = || VersionVector::from_iter([(incarnation, number)]);
+        let none = VersionVector::default;
+        let stamp = Stamp { hlc: 1, id };
+        let operations =
+            || vec![Operation::Remove { stamp, grants: Vec::new(), reason: RemoveReason::Given }];
+        let page = |version, operations| {
+            let page =
+                OperationsPage { id: 1, version, operations, more: false, is_sure: true, hlc: 1 };
+            Message::Operations(page)
+        };
+        let delta = Box::new(MapDelta { version: version(), ..MapDelta::default() });
+        for message in [
+            Message::Push { operations: operations() },
+            Message::Confirmed { last: id },
+            Message::Applied {
+                read: None,
+                version: version(),
+                side: SideId { nodes: 1, epoch: 1 },
+            },
+            Message::Vector { version: version(), wants_reply: false },
+            Message::Pull { id: 1, version: version(), part: PullPart::Beginning },
+            Message::Pull { id: 1, version: version(), part: PullPart::Since(none()) },
+            Message::Pull { id: 1, version: none(), part: PullPart::Since(version()) },
+            page(version(), Vec::new()),
+            page(none(), operations()),
+            Message::State(StatePage { id: 1, delta, hlc: 1 }),
+            Message::Reserved { granted: Vec::new(), deferred: Vec::new(), removed: version() },
+        ] {
+            assert_eq!(is_possible(&message, me, 5), expected, "{message:?}");
+        }
+    }
+}
+
+#[test]
+fn t2_a_node_relays_only_a_peers_own_messages_and_only_to_a_member() {
+    let mut cluster = TestCluster::new(1, 3, SimConfig::default());
+    for (from, to, is_relayed) in [(LIAR, 2, true), (2, LIAR, false), (LIAR, 9, false)] {
+        let relay = Some(Relay { from, to });
+        let envelope = Envelope { relay, message: Message::Compare { hash: 7 } };
+        let has_sent = cluster.with(1, |core, now, effects| {
+            core.receive(LIAR, envelope, now, effects);
+            effects.iter().any(|effect| {
+                matches!(effect, Effect::Send { message: Message::Compare { hash: 7 }, .. })
+            })
+        });
+        assert_eq!(has_sent, is_relayed, "from {from} to {to}");
+    }
 }

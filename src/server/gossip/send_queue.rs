@@ -52,3 +52,28 @@ fn encode(envelope: &Envelope) -> Option<(Bytes, u32)> {
     (bytes.len() <= FRAME_LEN_MAX)
         .then(|| (bytes.clone(), bytes.len().div_ceil(PERMIT_BYTES) as u32))
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_gossip::{Message, Ping};
+
+    use super::*;
+
+    #[test]
+    fn t7_a_frame_counts_until_it_has_been_sent() {
+        let (sender, mut queue) = send_queue();
+        let ping = Message::Ping(Ping { incarnation: 1, sent_ms: 0 }).straight();
+        let large_frames = (BYTES_MAX / PERMIT_BYTES - 1) as u32;
+        let _queued_earlier = sender.room.try_acquire_many(large_frames).unwrap();
+
+        // The connection has taken the first frame, but is still writing it.
+        sender.send(&ping);
+        let in_progress = queue.try_recv().unwrap();
+        sender.send(&ping);
+        assert!(queue.is_empty());
+
+        drop(in_progress);
+        sender.send(&ping);
+        assert_eq!(queue.len(), 1);
+    }
+}

@@ -99,3 +99,49 @@ impl DirectoryWatch {
         None
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    /// Returns whether a node stops after a change to one of its files.
+    async fn stops_after(name: &str, change: fn(&Path)) -> bool {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, "data").unwrap();
+        let has_stopped = Arc::new(AtomicBool::new(false));
+        let stop = has_stopped.clone();
+        let env = Env::system().on_fatal(move |_| stop.store(true, Ordering::Relaxed));
+        let watch = DirectoryWatch::new(&env, dir.path());
+        watch.check().await;
+
+        // The old file stays, so that its inode is not reused.
+        fs::rename(&path, dir.path().join("old")).unwrap();
+        change(&path);
+        watch.check().await;
+        has_stopped.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test]
+    async fn s6_each_lost_file_stops_the_node_but_a_file_that_cannot_be_checked_does_not() {
+        for (name, is_kept_open) in [
+            ("starts", true),
+            ("raft/journal", true),
+            ("raft/log-end", true),
+            ("snap/db", true),
+            ("identity.json", false),
+            ("cp.owner", false),
+            ("raft/db", false),
+        ] {
+            assert!(stops_after(name, |_| {}).await, "{name} is deleted");
+            let replace = |path: &Path| fs::write(path, "data").unwrap();
+            assert_eq!(stops_after(name, replace).await, is_kept_open, "{name} is replaced");
+            let link_to_itself = |path: &Path| std::os::unix::fs::symlink(path, path).unwrap();
+            assert!(!stops_after(name, link_to_itself).await, "{name} cannot be checked");
+        }
+    }
+}

@@ -443,6 +443,13 @@ mod tests {
         }
         let longer = [lease(1).bytes(), &b"x"[..]].concat();
         assert!(Proposal::from_bytes(longer.into()).check_forwarded().is_err());
+
+        let action = Action::Unregister { name: "a".parse().unwrap(), token: None };
+        let command = Command { action, node: 1, at: UnixMillis(0) };
+        for (len, is_valid) in [(BATCH_LEN_MAX, true), (BATCH_LEN_MAX + 1, false)] {
+            let batch = Proposal::encode(&LogCommand::Batch(vec![command.clone(); len])).unwrap();
+            assert_eq!(batch.check_forwarded().is_ok(), is_valid, "{len} commands");
+        }
     }
 
     fn stored(at: u64, voters: &[&[NodeId]], nodes: &[NodeId]) -> StoredMembership {

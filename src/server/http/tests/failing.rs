@@ -12,10 +12,13 @@ use quorate_api::{
     Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, QueryResult, Recipient, RecordId,
     RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Token, WatchRequest,
 };
+use test_support::own_process::in_own_process;
 use test_support::raw;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::support::{Server, backends, reference, state_of, valid_body};
+use super::support::{Scripted, Server, backends, reference, state, state_of, valid_body};
 use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::http::HttpState;
 use crate::messages::{InboxReader, Messaging};
@@ -321,4 +324,23 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
         }
     };
     join_all(routes.iter().map(ask)).await;
+}
+
+/// A client retries at the next server, so one bad request would otherwise stop them all.
+#[tokio::test]
+async fn t6_a_panic_in_a_request_does_not_end_the_process() {
+    if !in_own_process("http::tests::failing::t6_a_panic_in_a_request_does_not_end_the_process") {
+        return;
+    }
+    // This registry panics at every query, because its lock is poisoned.
+    let buggy = Scripted::new(Mode::Cp);
+    let poison = || buggy.asked.lock().map(|_held| panic!("a bug")).is_ok();
+    assert!(crate::panics::catch(poison).is_err());
+    crate::end_process_on_panic();
+    let server = Server::start(state(buggy, Scripted::new(Mode::Ap))).await;
+
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    stream.write_all(b"GET /v1/cp/names/a HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0, "the request has a response");
+    assert_eq!(raw::send(server.addr, "GET", "/v1/ap/names/a", &[], b"").await.status, 503);
 }

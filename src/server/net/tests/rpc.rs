@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use test_support::own_process::in_own_process;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
@@ -244,4 +245,39 @@ async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
     }
     // TCP alone would close the connection two seconds later.
     assert!(made.load(Ordering::Relaxed) < 40, "{made:?}");
+}
+
+#[tokio::test]
+async fn t6_a_panic_while_a_peers_request_is_read_or_handled_does_not_end_the_process() {
+    if !in_own_process(
+        "net::tests::rpc::\
+        t6_a_panic_while_a_peers_request_is_read_or_handled_does_not_end_the_process",
+    ) {
+        return;
+    }
+    crate::end_process_on_panic();
+    let one = links(1).await;
+    let two = links(2).await;
+    let respond = |_: u64, bytes: &[u8]| {
+        assert_ne!(bytes, b"bug in the decoder");
+        let text = Bytes::copy_from_slice(bytes);
+        Some(async move {
+            assert_ne!(text, "bug in the handler");
+            text
+        })
+    };
+    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), respond));
+    let connect = async || {
+        let link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+        connected(link, LateResponse::ClosesSilentConnection)
+    };
+
+    assert!(ask(&connect().await, "bug in the decoder", SOON).await.is_err());
+    let client = connect().await;
+    let responded = tokio::select! {
+        biased;
+        response = ask(&client, "bug in the handler", SOON) => response,
+        response = ask(&client, "next", SOON) => response,
+    };
+    assert_eq!(responded.unwrap(), "next");
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use test_support::certificates::Authority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -10,6 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::cluster_key::ClusterKeys;
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
+use crate::net::handshake::{Hello, HelloReply};
+use crate::net::link::{encode_frame, from_payload, read_frame, to_payload};
 use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
 use crate::net::security::PeerSecurity;
 use crate::net::tls::{PeerTls, certificate_name};
@@ -245,4 +248,99 @@ async fn the_cluster_key_is_changed_while_nodes_run() {
     }
     set_keys(0, &old);
     assert!(rejection(&one, &two).await.contains("--cluster-key-file"));
+}
+
+/// An attacker chooses what it trusts, so each side has to do its own check.
+#[tokio::test]
+async fn t1_a_certificate_of_another_ca_is_rejected_although_its_owner_trusts_the_cluster() {
+    let cluster = Cluster::new();
+    let dir = cluster.dir.path();
+    let files = Authority::new().issue(dir, "foreign", &certificate_name("node-2"));
+    let ca = cluster.authority.file(dir, "ca");
+    let tls = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, "node-2").unwrap();
+    let attacker = bind(identity(2, 200), Some(security(tls, &key(1)))).await;
+    let one = cluster.node(1, 100).await;
+
+    for (from, to) in [(&one, &attacker), (&attacker, &one)] {
+        let _accepted = to.accept(Purpose::Forward);
+        let address = to.local_addr().to_string();
+        let dial = from.dial(to.identity().node, &address, Purpose::Forward);
+        assert!(timeout(SOON, dial).await.unwrap().is_err());
+    }
+}
+
+/// Any holder of a certificate sees the proof of a member that dials it.
+#[tokio::test]
+async fn t1_a_proof_of_the_key_is_required_and_works_only_for_the_name_of_its_author() {
+    let cluster = Cluster::new();
+    let network = test_env().network;
+    let port = network.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let one = cluster.node(1, 100).await;
+    let thief = port.at.to_string();
+    tokio::spawn(async move { one.dial(2, &thief, Purpose::Probe).await.is_ok() });
+    let stream = port.streams.lock().await.accept().await.unwrap();
+    let (_, mut reader, _writer) =
+        cluster.tls(9).accept((stream.reader, stream.writer)).await.unwrap();
+    let frame = read_frame(&mut reader, &mut BytesMut::new(), 1_024).await.unwrap();
+    let seen: Hello = from_payload(&frame).unwrap();
+
+    let two = cluster.node(2, 200).await;
+    for (named, proof, is_accepted) in
+        [(9, seen.proof, false), (9, None, false), (1, seen.proof, true)]
+    {
+        let mut hello = seen.clone();
+        hello.info.name = format!("node-{named}");
+        hello.proof = proof;
+        let mut frame = BytesMut::new();
+        encode_frame(&to_payload(&hello), &mut frame).unwrap();
+
+        let (_, stream) = network.connect(&[two.local_addr()]).await.unwrap();
+        let (_, mut reader, mut writer) = cluster.tls(named).dial(stream).await.unwrap();
+        writer.write_all(&frame).await.unwrap();
+        writer.flush().await.unwrap();
+        let reply = read_frame(&mut reader, &mut BytesMut::new(), 1_024).await.unwrap();
+        let reply: HelloReply = from_payload(&reply).unwrap();
+        assert_eq!(matches!(reply, HelloReply::Accepted { .. }), is_accepted, "{reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn t1_either_end_closes_an_idle_link_when_its_key_or_ca_is_withdrawn() {
+    for (end, is_key) in [(0, true), (1, true), (0, false), (1, false)] {
+        let cluster = Cluster::new();
+        let secured = [1, 2].map(|node| security(cluster.tls(node), &key(1)));
+        let one = bind(identity(1, 100), Some(secured[0].clone())).await;
+        let two = bind(identity(2, 200), Some(secured[1].clone())).await;
+        let mut accepted = two.accept(Purpose::Forward);
+        let dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+        let mut ends = [dialled, accepted.recv().await.unwrap()];
+        let PeerSecurity { tls, keys } = &secured[end];
+        let node = end as u64 + 1;
+
+        // Files that change but still pass close nothing.
+        keys.replace(ClusterKeys::parse(&format!("{}\n{}", key(2), key(1))).unwrap());
+        tls.replace(cluster.tls(node));
+        sleep(Duration::from_millis(10)).await;
+        ends[end].writer.send(b"kept").await.unwrap();
+
+        match is_key {
+            true => keys.replace(ClusterKeys::parse(&key(2)).unwrap()),
+            false => tls.replace(Cluster::new().tls(node)),
+        }
+        assert!(timeout(SOON, ends[end].reader.recv()).await.unwrap().is_err());
+        assert!(ends[end].writer.send(b"lost").await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn t1_a_report_of_removal_counts_only_with_the_certificate_of_the_dialled_member() {
+    let cluster = Cluster::new();
+    let one = cluster.node(1, 100).await;
+    one.set_admission_rule(super::incarnations::rule(1, &[100]));
+    for (named, counts) in [(9, false), (2, true)] {
+        let two = bind(identity(2, 200), Some(security(cluster.tls(named), &key(1)))).await;
+        two.reject_removed([1]);
+        assert!(rejection(&one, &two).await.contains("was removed"));
+        assert_eq!(one.rejections().borrow().by_peers[&2].as_removed, counts);
+    }
 }

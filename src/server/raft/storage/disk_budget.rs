@@ -253,6 +253,42 @@ mod tests {
     }
 
     #[test]
+    fn s4_the_log_gets_a_third_of_the_free_space_and_the_files_and_two_snapshots_get_the_rest() {
+        let data = DataSizes::default();
+        for (log_file, snapshot_file) in [(0, 0), (900 * MIB, 1_500 * MIB)] {
+            let usage = usage(3_000 * MIB, log_file, snapshot_file);
+            let for_log = LOG_FACTOR * usage.log_limit(data);
+            let for_snapshots = 2 * SNAPSHOT_FACTOR * usage.capacity(data).table_limit();
+            assert!((950..1_000).contains(&(for_log / MIB)), "{for_log}");
+            assert!((1_950..2_000).contains(&(for_snapshots / MIB)), "{for_snapshots}");
+        }
+    }
+
+    #[test]
+    fn s4_each_kind_of_room_ends_at_its_amount_of_free_space() {
+        use DiskCapacity::{Deletes, Full, Table};
+
+        // A snapshot fits only if a large snapshot file has unused space.
+        for (log_file, snapshot_file, has_long_log, threshold, below) in [
+            (0, 200, true, 8, Table(0)),
+            (0, 200, true, 1, Full),
+            (4, 0, false, 1, Full),
+            (4, 0, true, 8, Full),
+            (100, 0, true, 24, Full),
+        ] {
+            let capacity = |free| {
+                let total = free + (log_file + snapshot_file) * MIB;
+                let data = DataSizes { table: 10 * MIB, snapshot: 0, has_long_log };
+                usage(total, log_file * MIB, snapshot_file * MIB).capacity(data)
+            };
+            let above = capacity(threshold * MIB);
+            assert_eq!(capacity(threshold * MIB - 1), below, "below {threshold} MiB");
+            assert!(above > below, "at {threshold} MiB");
+            assert_eq!(above == Deletes, snapshot_file == 0, "at {threshold} MiB");
+        }
+    }
+
+    #[test]
     fn a_table_and_a_log_at_their_limits_leave_room_for_a_snapshot() {
         for total in [64 * MIB, 100 * MIB, 300 * MIB, 1 << 30, 1 << 40] {
             let empty = usage(total, 0, 0);

@@ -263,3 +263,15 @@ async fn a_follower_merges_queued_requests_until_one_does_not_continue_them() {
     assert_eq!((merged.entries.len(), merged.leader_commit.unwrap().index()), (3, 1));
     assert_eq!(inbox.recv().await.unwrap(), frames[3]);
 }
+
+#[tokio::test]
+async fn t2_a_response_is_validated_before_openraft_sees_it() {
+    let two = links(2).await;
+    let mut accepted = two.accept(Purpose::Election);
+    let (mut client, _factory) = client(links(1).await, &two, Purpose::Election).await;
+    let lie = RaftResponse::Vote(VoteResponse::new(Vote::new(9, 1), None, false));
+    tokio::spawn(async move { respond(&mut accepted, 1, lie).await });
+
+    let response = client.vote(VoteRequest::new(Vote::new(1, 1), None), RPCOption::new(SOON)).await;
+    assert_eq!(response.unwrap().vote, Vote::new(9, 2));
+}

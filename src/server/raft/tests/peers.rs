@@ -5,27 +5,31 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
-use quorate_api::{Consistency, LeaseId, NodeId};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
+use quorate_api::{Command, Consistency, LeaseId, NodeId, UnixMillis};
 
+use crate::net::identity::NextVersion;
 use crate::net::link::FRAME_LEN_MAX;
 use crate::net::links::{Links, Purpose};
 use crate::net::tests::rpc::links;
 use crate::raft::election::leadership::Contacts;
+use crate::raft::log_command::LogCommand;
 use crate::raft::replication::message::{
-    self, AppendResponse, RaftRequest, RaftResponse, SmallRequest,
+    self, AppendResponse, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
 use crate::raft::replication::validate::{
     LogProgress, check_append, check_request, check_response,
 };
 use crate::raft::requests::forward::{self, ForwardReply, ForwardRequest, Forwarder};
+use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{
-    ClusterMember, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,
-    StoredMembership, TypeConfig, Vote,
+    ClusterMember, LOG_COMMAND_LEN_MAX, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal,
+    RaftMembership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
 use crate::registry::{CommandFailure, KeepAlive};
 use crate::tests::clusters::raft::Cluster;
+use crate::tests::clusters::register;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -110,6 +114,38 @@ fn impossible_messages_are_rejected_and_valid_ones_are_accepted() {
 }
 
 #[test]
+fn t2_every_kind_of_request_needs_the_senders_own_vote_in_a_plausible_term() {
+    let own = LogProgress { term: 7, committed: None };
+    for (term, voted_for, is_valid) in
+        [(7 + (1 << 40), 2, true), (8 + (1 << 40), 2, false), (8, 3, false)]
+    {
+        let vote = Vote::new_committed(term, voted_for);
+        let election = || VoteRequest::new(Vote::new(term, voted_for), None).into();
+        let meta = SnapshotMeta { last_log_id: Some(id(7, 30)), last_membership: members(&[1, 2]) };
+        let requests = [
+            RaftRequest::Append(append(vote, None, Vec::new())),
+            RaftRequest::Heartbeat(append(vote, None, Vec::new()), LeaderReport::default()),
+            RaftRequest::Other(SmallRequest::Vote(election())),
+            RaftRequest::Other(SmallRequest::PreVote(election())),
+            RaftRequest::Other(SmallRequest::Transfer(TransferLeaderRequest::new(vote, 1, None))),
+            RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces: 1 }),
+        ];
+        let accepted = requests.map(|request| check_request(&request, 2, own).is_ok());
+        assert_eq!(accepted, [is_valid; 6], "{vote}");
+    }
+}
+
+#[test]
+fn t2_an_entry_that_is_too_long_or_has_no_voters_is_rejected() {
+    let too_long = Proposal::from_bytes(vec![0; LOG_COMMAND_LEN_MAX + 1].into());
+    let no_voters = RaftMembership::default();
+    for payload in [EntryPayload::Normal(too_long), EntryPayload::Membership(no_voters)] {
+        let entries = vec![LogEntry::new(id(7, 0), payload)];
+        assert!(check_append(&append(Vote::new_committed(7, 2), None, entries)).is_err());
+    }
+}
+
+#[test]
 fn a_membership_with_an_empty_set_of_voters_or_a_voter_without_an_address_is_not_decoded() {
     let decode = |voters: &[&[NodeId]]| {
         let members = [(1_u64, ClusterMember::new("h:1"))];
@@ -127,6 +163,10 @@ fn a_response_with_an_absurd_term_is_rejected() {
     for (vote, fits) in [(later, true), (absurd, false)] {
         let mut responses = [
             RaftResponse::Append(AppendResponse::HigherVote(vote)),
+            RaftResponse::WithCapacity(
+                DiskCapacity::UNLIMITED,
+                Box::new(RaftResponse::Append(AppendResponse::HigherVote(vote))),
+            ),
             RaftResponse::Vote(VoteResponse::new(vote, None, false)),
             RaftResponse::Snapshot(openraft::raft::SnapshotResponse::new(vote)),
         ];
@@ -217,12 +257,15 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let address = cluster.address(leader);
     let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
-    let proposal = Proposal::from_bytes(vec![LOG_COMMAND_VERSION, 0, 9, 9].into());
-    let reply = forwarder
-        .ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON)
-        .await;
-    assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");
-
+    let malformed = Proposal::from_bytes(vec![LOG_COMMAND_VERSION, 0, 9, 9].into());
+    // Before an upgrade, some member may be unable to apply this one (protocol V2).
+    let command = Command { action: register("next", "a"), node: hostile, at: UnixMillis(0) };
+    let too_new = Proposal::encode(&LogCommand::CommandOfNextVersion(NextVersion, command));
+    for proposal in [malformed, too_new.unwrap()] {
+        let request = ForwardRequest::Command { proposal };
+        let reply = forwarder.ask(leader, &request, tokio::time::Instant::now() + SOON).await;
+        assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");
+    }
     links.close();
     drop((links, forwarder));
     cluster.register(victim, "after", "a").await.unwrap();

@@ -14,7 +14,7 @@ use crate::raft::storage::log::durable::Fdatasync;
 use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::table::{Events, Table};
 use crate::tests::clusters::test_env;
-use crate::{Source, restore};
+use crate::{RESTORED_REVISION_MAX, Source, restore};
 
 /// The time to live of each lease, in the order of their creation.
 fn ttls(table: &Table) -> Vec<u64> {
@@ -109,4 +109,21 @@ fn an_inconsistent_backup_is_rejected() {
         let rejected = read(serde_json::from_value(table).unwrap());
         assert!(matches!(rejected, Err(BackupError::Damaged { .. })), "{at} = {wrong}");
     }
+}
+
+/// The revisions of the old cluster's earlier restores may be ahead of this machine's clock.
+#[tokio::test]
+async fn c11_a_backup_from_the_future_is_restored_only_with_a_given_revision() {
+    let dir = temporary();
+    let file = dir.path().join("backup");
+    let in_the_year_2200 = UnixMillis(7_260_000_000_000);
+    let draft = BackupDraft::new("0.1.0", "old", Table::default(), 3, in_the_year_2200).unwrap();
+    let mut written = File::create(&file).unwrap();
+    draft.write(&mut |piece| written.write_all(&piece)).unwrap();
+
+    let data = dir.path().join("data");
+    let attempt = |above| restore(Source::Backup(&file), &data, None, "127.0.0.1:1", above);
+    assert!(attempt(None).await.unwrap_err().to_string().contains("clock is behind"));
+    let highest = attempt(Some(RESTORED_REVISION_MAX)).await.unwrap().revision;
+    assert!((RESTORED_REVISION_MAX..1 << 53).contains(&highest));
 }

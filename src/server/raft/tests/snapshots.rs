@@ -1,6 +1,7 @@
 //! Snapshots arrive in pieces, and take effect only when complete, regardless of where a transfer
 //! is interrupted.
 
+use std::io;
 use std::path::Path;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
@@ -88,7 +89,7 @@ fn receive(
     store: &Arc<SnapshotStore>,
     index: u64,
     pieces: &[Vec<u8>],
-) -> std::io::Result<SnapshotContent> {
+) -> io::Result<SnapshotContent> {
     let mut draft = store.draft()?;
     pieces.iter().try_for_each(|piece| draft.push(piece))?;
     store.install(&meta(index), &draft.finish()?)
@@ -425,4 +426,59 @@ async fn a_node_without_the_entries_between_its_snapshot_and_its_log_does_not_st
     for rejected in [unread, unstarted].map(|e| e.to_string()) {
         assert!(rejected.contains("the snapshot ends before entry 5"), "{rejected}");
     }
+}
+
+#[tokio::test]
+async fn s6_an_error_of_its_own_disk_stops_a_node_that_sends_or_receives_a_snapshot() {
+    let data = directory();
+    let (stop, stops) = channel();
+    let env = test_env().on_fatal(move |line| stop.send(line.to_owned()).unwrap());
+    let store = SnapshotStore::open(&env, data.path(), false, Box::new(Fdatasync)).unwrap();
+
+    // Invalid content is the sender's problem, and a full disk may get room again.
+    for (error, is_fatal) in [
+        (io::Error::other("the checksum does not match"), false),
+        (io::Error::from_raw_os_error(libc::ENOSPC), false),
+        (io::Error::from_raw_os_error(libc::EIO), true),
+    ] {
+        let error = store.receive(|_| Err::<(), _>(error)).await.unwrap_err();
+        assert_eq!(stops.try_recv().is_ok(), is_fatal, "{error}");
+    }
+
+    // A piece beyond the end stands for one that the disk has lost.
+    let sent = store.build(&meta(5), &content(10)).unwrap().snapshot;
+    assert!(sent.piece(sent.pieces()).is_err());
+    assert!(stops.try_recv().unwrap().contains("cannot read its snapshot"));
+}
+
+/// The checksum shows only that the pieces were stored as they arrived.
+#[test]
+fn t2_a_snapshot_with_an_inconsistent_table_is_rejected() {
+    let data = directory();
+    let mut table = serde_json::to_value(content(3).table).unwrap();
+    // The next fencing token would be one that an entry already has.
+    table["revision"] = 1.into();
+    let table = serde_json::from_value(table).unwrap();
+    let inconsistent = pieces(&SnapshotContent { table, ..SnapshotContent::default() });
+    assert!(receive(&open(data.path()), 9, &inconsistent).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c11_a_survivor_has_the_entries_that_it_does_not_know_to_be_committed() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.register(1, "committed", "a").await.unwrap();
+    let last = cluster.nodes[&1].insight().last.unwrap();
+    cluster.stop(1).await;
+    let data = cluster.data_dir(1);
+
+    // The leader may have acknowledged this entry just before it was lost.
+    let mut log = storage::open(&data.join("raft")).unwrap();
+    let next = LogId::new_term_index(last.committed_leader_id().term, last.index() + 1);
+    let entry = LogEntry::new(next, EntryPayload::Normal(registration("last")));
+    log.0.blocking_append([entry]).await.unwrap();
+    storage::close(log);
+
+    let (_guard, copy) = as_killed(&data);
+    let survivor = read_survivor(&copy, &DataOwner { cluster: "test".into(), node: 1 }).await;
+    assert_eq!(survivor.unwrap().table.names_len(), 2);
 }

@@ -348,3 +348,45 @@ fn a_follower_that_loses_power_while_it_appends_entries_catches_up_immediately()
         assert!(began.elapsed() < Duration::from_secs(2), "it took {:?}", began.elapsed());
     });
 }
+
+#[test]
+fn s5_a_snapshot_waits_if_the_disk_fills_up_after_it_has_begun() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let snapshot = async || nodes.call(1, "POST", "/v1/cluster/snapshot", "").await.status;
+        assert_eq!(write_batch(&nodes, 1, 0, 'a').await.status, 200);
+
+        // The hanging disk holds the snapshot between its check for room and its first write.
+        nodes.machine(1).change_disk(|disk| disk.hangs = true);
+        assert_eq!(snapshot().await, 504);
+        nodes.machine(1).fill_disk(0);
+        nodes.machine(1).change_disk(|disk| disk.hangs = false);
+        sleep(NOTICED_AFTER).await;
+        assert!(nodes.machine(1).is_alive(), "{}", nodes.machine(1).exit_message());
+        assert!(nodes.status(1).await["cp"]["snapshot"].is_null());
+
+        make_room(&nodes, 1);
+        sleep(NOTICED_AFTER).await;
+        assert_eq!(snapshot().await, 200);
+    });
+}
+
+#[test]
+fn s4_a_table_stops_growing_while_its_disk_still_has_room_for_two_snapshots() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 1, |_| {});
+        nodes.machine(1).change_disk(|disk| disk.size = Some(100 * MIB));
+        nodes.start_and_wait().await;
+        sleep(NOTICED_AFTER).await;
+        let limit = nodes.status(1).await["disk"]["table_limit_bytes"].as_u64().unwrap();
+        let batches_max = (limit / (MIB / 2)) as usize + 1;
+        for batch in 0..batches_max {
+            let status = write_batch(&nodes, 1, batch, 'a').await.status;
+            assert!(status == 200 || batch > batches_max / 2, "batch {batch}: {status}");
+        }
+        assert_not_applied(&write_batch(&nodes, 1, batches_max, 'a').await, 507);
+
+        assert_eq!(nodes.call(1, "POST", "/v1/cluster/snapshot", "").await.status, 200);
+        assert_eq!(delete_batch(&nodes, 1, 0).await.status, 200);
+    });
+}

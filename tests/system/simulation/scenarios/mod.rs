@@ -16,6 +16,7 @@
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
 //! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
+//! - [`scripted_seeds`]: one node among seeds whose responses the test dictates
 //! - [`memory`]: full tables, and watch histories that are trimmed by age
 //! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
 //! - [`requests`], [`elections`], [`recovery`], [`recipes`]: the real client
@@ -49,6 +50,7 @@ mod recovery;
 mod regions;
 mod replacing;
 mod requests;
+mod scripted_seeds;
 mod starts;
 mod thin_links;
 mod upgrades;

@@ -1,9 +1,14 @@
 //! Upgrades from the current protocol version to the next, which exists only in test builds.
 //! `tests/acceptance/release/` tests the same with a release binary.
 
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use quorate_api::NodeId;
 use quorate_server::Versions;
+use quorate_server::internals::net::{FaultTable, Links, NodeIdentity, Purpose};
 use quorate_server::internals::raft::PROTOCOL_VERSION;
+use tokio::time::sleep;
 
 use super::nodes::{HttpResponse, Nodes, until};
 use super::simulated;
@@ -115,5 +120,36 @@ fn v2_a_server_that_joins_a_cluster_below_its_versions_exits_with_advice_that_wo
         nodes.nodes[&newcomer].terminate().await;
         nodes.start_with(newcomer, |config| config.versions = only_next);
         nodes.wait_ready(newcomer).await;
+    });
+}
+
+#[test]
+fn v2_an_upgrade_waits_for_a_learner_and_then_running_nodes_reject_the_old_version() {
+    let [old, new] = [PROTOCOL_VERSION, PROTOCOL_VERSION + 1];
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::unstarted(&simulation, &test, 1, |config| config.is_learner = true);
+        nodes.start_with(1, |config| config.is_learner = false);
+        nodes.wait_ready(1).await;
+        let learner = nodes.join();
+        nodes.wait_ready(learner).await;
+        restart(&nodes, 1, new).await;
+        nodes.wait_ready(1).await;
+        assert!(upgrade(&nodes).await.body.contains(&format!("supports no version above {old}")));
+
+        let cluster = nodes.status(1).await["cluster"].as_str().unwrap().to_owned();
+        let me = NodeIdentity { cluster, node: 9, incarnation: 1, policy: "oldest".into() };
+        let at = SocketAddr::new(test.machine().ip(), 7501);
+        let old_peer = Links::bind(test.env().network, me, at, FaultTable::new(1)).await.unwrap();
+        let accepts_old_peer = async |id: NodeId| {
+            let address = nodes.nodes[&id].peer_address().to_string();
+            old_peer.dial(id, &address, Purpose::Election).await.is_ok()
+        };
+        restart(&nodes, learner, new).await;
+        nodes.wait_ready(learner).await;
+        assert!(accepts_old_peer(1).await && accepts_old_peer(learner).await);
+
+        assert_eq!(upgrade(&nodes).await.json()["cluster_version"], new);
+        sleep(Duration::from_secs(1)).await;
+        assert!(!accepts_old_peer(1).await && !accepts_old_peer(learner).await);
     });
 }

@@ -121,6 +121,21 @@ fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
 }
 
 #[test]
+fn s6_an_identity_is_not_created_because_it_is_unreadable_or_was_deleted_under_a_running_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = bootstrapped(dir.path());
+    let path = dir.path().join(FILE);
+
+    // With an identity, the emptied directory would start as a voter that has forgotten its votes.
+    fs::remove_file(&path).unwrap();
+    store.update(with(&store, 3, member("c", 88)), &BTreeSet::new());
+    assert!(!path.exists());
+
+    std::os::unix::fs::symlink(&path, &path).unwrap();
+    assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Unusable { .. })));
+}
+
+#[test]
 fn a_node_in_no_cluster_keeps_its_disk_unless_it_changes_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let [first, again, renamed] =

@@ -3,7 +3,9 @@
 mod batch;
 mod cluster;
 mod failover;
+mod histories;
 mod leases;
+mod log_limit;
 mod members;
 mod outcomes;
 mod slow_followers;

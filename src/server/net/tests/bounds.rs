@@ -1,0 +1,44 @@
+//! What a peer, or anybody who reaches the peer port, can make a node keep (protocol T7).
+
+use futures_util::FutureExt;
+
+use super::rpc::links;
+use crate::net::links::{IncomingLinks, NodeInfo, Purpose};
+use crate::net::peers::RejectionLog;
+
+/// The handshake of an abandoned connection may finish after that of a newer one.
+#[test]
+fn t7_only_the_connections_that_arrived_last_are_read() {
+    for (member, purpose, read_max) in [
+        (Some(2), Purpose::Replication, 1),
+        (None, Purpose::Replication, 4),
+        (Some(2), Purpose::Election, 64),
+        (None, Purpose::Election, 64),
+    ] {
+        let incoming = IncomingLinks::default();
+        let places = Vec::from_iter((0..100).map(|_| incoming.arrive()));
+        let signals = places.into_iter().rev().map(|place| incoming.add(place, member, purpose));
+        let newest_first = Vec::from_iter(signals);
+
+        let is_read = newest_first.iter().map(|closed| closed.notified().now_or_never().is_none());
+        assert!(is_read.eq((0..100).map(|at| at < read_max)), "{member:?} for {purpose:?}");
+    }
+}
+
+#[tokio::test]
+async fn t7_a_long_first_frame_is_not_read() {
+    let one = links(1).await;
+    let two = links(2).await;
+    for (len, is_accepted) in [(200, true), (2_000, false)] {
+        one.set_own_info(NodeInfo { release: "x".repeat(len), ..NodeInfo::default() });
+        let dial = one.dial(2, &two.local_addr().to_string(), Purpose::Probe).await;
+        assert_eq!(dial.is_ok(), is_accepted, "{len} bytes");
+    }
+}
+
+#[test]
+fn t7_rejections_of_invented_ids_do_not_pile_up() {
+    let log = RejectionLog::default();
+    (0..3_000).for_each(|id| log.add_by_me(id, "it is of another cluster"));
+    assert!(log.subscribe().borrow().by_me.len() < 2_000);
+}
