@@ -12,6 +12,7 @@ use super::incarnation::InnerState;
 
 /// The time for which a server, its disk and its links must have worked.
 const REST_MS: u64 = 10_000;
+const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 /// The memory that a cached entry is charged in addition to its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
@@ -82,8 +83,11 @@ fn check_connections(context: &Context, state: &InnerState) -> Result<()> {
         let is_awaited = |term| purpose != Purpose::Election && Some(term) == state.raft.leads;
         let awaited = open.in_flight.iter().find(|call| is_awaited(call.term()));
         let waited_ms = awaited.map_or(0, |call| context.age(call.sent.ms));
+        // Without TCP keep-alives, only its own timeout ends the wait for a snapshot whose response
+        // was lost in a partition.
+        let limit_ms = if purpose == Purpose::Snapshot { SNAPSHOT_TIMEOUT_MS } else { HANG_MS };
         ensure!(
-            waited_ms <= at_most(HANG_MS) || !is_sound,
+            waited_ms <= at_most(limit_ms) || !is_sound,
             "has been waiting for {waited_ms} ms for a response of member {member} (protocol C20)"
         );
     }
@@ -102,10 +106,15 @@ fn check_resources(context: &Context, state: &InnerState, raft: &RaftNode) -> Re
     });
     // Expiries can make a snapshot due at any time.
     let has_quiet_disk = context.age(context.node.storage.process.snapshot_written_ms) > HANG_MS;
+    // `check_connections` limits this wait.
+    let mut links = context.node.links.values();
+    let awaits_snapshot_response = links
+        .any(|open| open.link.hello.purpose == Purpose::Snapshot && !open.in_flight.is_empty());
+    let are_snapshots_at_rest = are_all_sound && has_quiet_disk && !awaits_snapshot_response;
 
     for (name, value) in raft.resources_in_use() {
         let is_at_rest =
-            if name.starts_with("snapshots") { are_all_sound && has_quiet_disk } else { is_idle };
+            if name.starts_with("snapshots") { are_snapshots_at_rest } else { is_idle };
         ensure!(value == 0 || !is_at_rest, "still has {value} {name} (protocol C17)");
     }
     if are_all_sound {
