@@ -52,7 +52,9 @@ struct Watch {
 impl Check for Reads {
     fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         match message {
-            Message::RequestBegun(call) => self.freshness.note_commit(context, call),
+            Message::RequestBegun(call) | Message::RequestQueued(call) => {
+                self.freshness.note_commit(context, call);
+            }
             Message::ResponseSent(reply) => self.freshness.note_heartbeat(context, reply),
             Message::ForwardReceived(forward) => {
                 self.committed_at_arrival.insert(forward.sent, context.facts.committed);

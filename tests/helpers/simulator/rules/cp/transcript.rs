@@ -75,6 +75,8 @@ pub enum Message {
     RequestSent(Arc<Call>),
     /// The server has read a request, and has responded to all earlier ones on that connection.
     RequestBegun(Arc<Call>),
+    /// A request waits behind others on its connection, with which the server may merge it.
+    RequestQueued(Arc<Call>),
     ResponseSent(Arc<Reply>),
     ResponseReceived(Arc<Reply>),
     ForwardSent(Arc<Forward>),
@@ -272,7 +274,7 @@ impl Conversation {
             Message::RequestBegun(call) => {
                 call.received_ms.get_or_init(|| now.ms);
                 if !Arc::ptr_eq(self.calls.front()?, call) {
-                    return None;
+                    return Some(Message::RequestQueued(call.clone()));
                 }
             }
             Message::ForwardReceived(forward) => _ = forward.received.get_or_init(|| now),
