@@ -365,6 +365,8 @@ impl Drop for StreamTicket {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[tokio::test]
@@ -405,5 +407,78 @@ mod tests {
             assert!(all.open_stream(&fleet, address(1), 9).is_none());
             assert_eq!(all.open_stream(&fleet, address(5), 9).is_some(), is_admitted);
         }
+    }
+
+    /// Returns an empty table whose authenticated connections may use 4 MiB.
+    fn four_mib() -> Arc<OpenConnections> {
+        let all = OpenConnections::new(Meter::default());
+        all.set_limits(ConnectionLimits { bytes: 4 << 20, ..ConnectionLimits::default() });
+        all
+    }
+
+    /// Opens a connection of a tenant that is charged this much.
+    async fn open(all: &Arc<OpenConnections>, tenant: &Tenant, kib: usize) -> ConnectionTicket {
+        let ticket = all.accept(None).await;
+        assert!(ticket.admit(tenant));
+        ticket.set_buffered((kib << 10) - CONNECTION_BYTES, false);
+        ticket
+    }
+
+    fn is_evicted(ticket: &ConnectionTicket) -> bool {
+        ticket.evicted().now_or_never().is_some()
+    }
+
+    #[tokio::test]
+    async fn the_largest_tenant_gets_no_stream_above_7_8_and_no_long_request_above_15_16() {
+        let [greedy, other] = [1, 2].map(|host| Tenant::at(Some([10, 0, 0, host].into())));
+        for (used_kib, gets_stream, may_grow) in
+            [(3_584, true, true), (3_586, false, true), (3_840, false, true), (3_842, false, false)]
+        {
+            let all = four_mib();
+            let _first = open(&all, &greedy, used_kib / 2).await;
+            let _second = open(&all, &greedy, used_kib / 2).await;
+            assert_eq!(all.open_stream(&greedy, None, 9).is_some(), gets_stream, "{used_kib}");
+            assert_eq!(all.has_room_to_grow(&greedy), may_grow, "{used_kib}");
+            assert!(all.open_stream(&other, None, 9).is_some());
+        }
+    }
+
+    #[tokio::test]
+    async fn when_the_memory_is_full_the_largest_tenant_loses_its_stalled_stream_first() {
+        let [greedy, other] = [1, 2].map(|host| Tenant::at(Some([10, 0, 0, host].into())));
+        let all = four_mib();
+        let cheap = open(&all, &greedy, 1_000).await;
+        let expensive = open(&all, &greedy, 1_500).await;
+        let stalled = open(&all, &greedy, 100).await;
+        stalled.set_buffered(0, true);
+
+        // The most expensive connection of all belongs to the smaller tenant.
+        let large = open(&all, &other, 1_900).await;
+        let evicted = [&cheap, &expensive, &stalled, &large].map(is_evicted);
+        assert_eq!(evicted, [false, true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn one_event_that_exceeds_the_memory_does_not_evict_its_own_connection() {
+        let ticket = open(&four_mib(), &Tenant::at(None), 8_000).await;
+        assert!(!is_evicted(&ticket));
+    }
+
+    #[tokio::test]
+    async fn unauthenticated_connections_that_grow_evict_only_each_other() {
+        let all = four_mib();
+        let admitted = open(&all, &Tenant::at(None), 2_000).await;
+        let mut flood = Vec::new();
+        for _ in 0..(UNAUTHENTICATED_BYTES >> 20) + 4 {
+            let ticket = all.accept(None).await;
+            ticket.set_buffered(1 << 20, false);
+            flood.push(ticket);
+            flood.retain(|ticket| !is_evicted(ticket));
+        }
+        assert!(!is_evicted(&admitted));
+
+        // They have their reserve, and the 2 MiB that the other connection leaves free.
+        let free_mib = (UNAUTHENTICATED_BYTES >> 20) + 2;
+        assert!((free_mib - 1..=free_mib).contains(&flood.len()), "{}", flood.len());
     }
 }

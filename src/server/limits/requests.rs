@@ -116,3 +116,31 @@ impl AsRef<[u8]> for PermittedBytes {
         &self.bytes
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes one unit after another until one is rejected, and returns the permits.
+    fn exhaust(
+        limits: &Arc<RequestLimits>,
+        tenant: Option<&Arc<Usage>>,
+        resource: Resource,
+    ) -> Vec<Permit> {
+        let permits = (0..100).map(|_| Permit::new(limits, tenant.cloned()));
+        permits.take_while(|permit| permit.take(resource, 1)).collect()
+    }
+
+    #[test]
+    fn a_tenant_gets_half_of_what_the_others_leave_free_until_they_release_it() {
+        for resource in [Resource::Requests, Resource::BodyBytes, Resource::ResponseBytes] {
+            let limits = RequestLimits::new(64, 64);
+            let [first, second] = [(); 2].map(|()| Arc::<Usage>::default());
+            let held = [Some(&first), Some(&second), None].map(|it| exhaust(&limits, it, resource));
+            assert_eq!(held.each_ref().map(Vec::len), [32, 16, 16], "{resource:?}");
+
+            drop(held);
+            assert_eq!(exhaust(&limits, Some(&second), resource).len(), 32, "{resource:?}");
+        }
+    }
+}

@@ -342,4 +342,77 @@ mod tests {
         });
         assert_eq!(are_broken, [false, true]);
     }
+
+    #[test]
+    fn real_traffic_is_evidence_only_for_its_own_direction() {
+        for (reached, passed, is_broken) in [
+            (Measurement::MessageLost, Direction::Outgoing, false),
+            (Measurement::MessageLost, Direction::Incoming, true),
+            (Measurement::EchoLost, Direction::Outgoing, true),
+            (Measurement::EchoLost, Direction::Incoming, false),
+        ] {
+            let mut table = probing();
+            let control = table.peers.get_mut(&2).unwrap().probe.as_mut().unwrap();
+            control.large_messages[passed as usize] = true;
+            table.end_probe(2, 0, reached);
+            assert_eq!(table.is_broken(1, 2), is_broken, "{reached:?} after {passed:?}");
+        }
+    }
+
+    /// Returns the table of node 1, to which node 2 has reported its links to and from node 3.
+    fn with_report_about_third(links: [Measurement; 2]) -> LinkTable {
+        let mut table = LinkTable::new(1);
+        table.set_peers(&[(2, String::new()), (3, String::new())].into());
+        table.receive(
+            2,
+            LinkReport { links: [(3, links)].into(), ..report(0) },
+            Direction::Incoming,
+        );
+        table
+    }
+
+    #[test]
+    fn a_failure_of_either_direction_breaks_a_link_and_a_proof_needs_both() {
+        use Measurement::{MessageLost, NoConnection, Unknown, Works};
+        for (links, is_proven, is_broken) in [
+            ([Works, Works], true, false),
+            ([Works, Unknown], false, false),
+            ([Unknown, Works], false, false),
+            ([Works, NoConnection], false, true),
+            ([MessageLost, Works], false, true),
+        ] {
+            let table = with_report_about_third(links);
+            let found = (table.is_proven(2, 3), table.is_broken(2, 3));
+            assert_eq!(found, (is_proven, is_broken), "{links:?}");
+        }
+    }
+
+    #[test]
+    fn a_silent_peer_and_the_round_of_a_report_end_all_proofs_but_no_failure() {
+        let causes: [fn(&mut LinkTable); 2] = [
+            |table| table.note_silence(3),
+            |table| _ = table.receive(3, LinkReport { from: 3, ..report(1) }, Direction::Incoming),
+        ];
+        for begin_round in causes {
+            let mut proven = with_report_about_third([Measurement::Works; 2]);
+            proven.peers.get_mut(&2).unwrap().measured = Measurement::Works;
+            begin_round(&mut proven);
+            assert!(!proven.is_proven(2, 3));
+            assert_eq!(proven.link(1, 2), Measurement::Unknown);
+
+            let mut broken = with_report_about_third([Measurement::NoConnection; 2]);
+            begin_round(&mut broken);
+            assert!(broken.is_broken(2, 3));
+        }
+    }
+
+    #[test]
+    fn a_report_counts_only_while_its_sender_is_heard() {
+        let mut table = with_report_about_third([Measurement::NoConnection; 2]);
+        assert!(!table.has_hidden_member());
+        table.note_silence(3);
+        assert!(table.is_broken(2, 3) && table.has_hidden_member());
+        table.note_silence(2);
+        assert!(!table.is_broken(2, 3) && !table.has_hidden_member());
+    }
 }

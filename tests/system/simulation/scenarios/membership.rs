@@ -188,3 +188,27 @@ fn t3_a_newcomer_that_is_removed_before_it_has_any_log_entry_exits() {
         assert!(nodes.machine(four).exit_message().contains("was removed from"));
     });
 }
+
+#[test]
+fn t10_a_node_whose_budget_cannot_hold_the_data_of_either_mode_is_not_added() {
+    for mode in ["cp", "ap"] {
+        simulated(async |simulation, test| {
+            // The smallest budget allows 8 MiB for a table, of which a fifth is the reserve.
+            let mut nodes = Nodes::unstarted(&simulation, &test, 1, |config| {
+                if config.name.as_deref() == Some("node-2") {
+                    config.memory = 192 << 20;
+                }
+            });
+            nodes.start_and_wait().await;
+            let body = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "x".repeat(16_000));
+            for at in 0..430 {
+                let path = format!("/v1/{mode}/names/{at}");
+                assert_eq!(nodes.call(1, "PUT", &path, &body).await.status, 201);
+            }
+
+            let small = nodes.join();
+            nodes.wait_unready(small, "cannot hold the cluster's data").await;
+            assert_eq!(nodes.status(1).await["nodes"].as_array().unwrap().len(), 1);
+        });
+    }
+}

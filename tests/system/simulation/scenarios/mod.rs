@@ -14,6 +14,7 @@
 //! - [`busy_ap`]: contested names and leases of `ap` under each kind of fault
 //! - [`thin_links`]: small requests beside another tenant's flood of large ones
 //! - [`membership`]: a cluster that grows and shrinks under load
+//! - [`autopilot`], [`can_stop`]: each condition of a promotion, a removal and a safe stop
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
 //! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
 //! - [`scripted_seeds`]: one node among seeds whose responses the test dictates
@@ -25,8 +26,10 @@
 
 #[cfg(target_os = "linux")]
 mod agent;
+mod autopilot;
 mod bootstrap;
 mod busy_ap;
+mod can_stop;
 mod contests;
 mod cp_decisions;
 mod degraded_nodes;

@@ -3,9 +3,11 @@
 //!
 //! - [`bootstrap`]: the node has an empty disk (protocol T4)
 //! - [`members`]: the node is in a cluster (protocol T8, T9 and T11)
+//! - [`newcomers`]: the node leads, and is asked to add another (protocol T10)
 
 mod bootstrap;
 mod members;
+mod newcomers;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

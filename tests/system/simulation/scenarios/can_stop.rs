@@ -1,0 +1,96 @@
+//! Faults that must turn a yes of `can-stop` into a no, even before the cluster has noticed them
+//! (protocol T14).
+
+use quorate_api::{Mode, NodeId};
+use quorate_client::StopVerdict;
+
+use super::nodes::{Nodes, until};
+use super::simulated;
+use crate::link_fault::{FaultyRoutes, Lost};
+
+/// Asks through one endpoint whether a server may stop, or any one voter for `None`.
+async fn ask(nodes: &Nodes, through: NodeId, server: Option<NodeId>) -> StopVerdict {
+    let client = nodes.client_of(&[nodes.url(through)], Mode::Cp);
+    client.can_stop(server.map(|id| id.to_string()).as_deref()).await.unwrap()
+}
+
+/// Returns the leader of three voters, and its two followers.
+fn roles(nodes: &Nodes) -> [NodeId; 3] {
+    let leader = nodes.leader().unwrap();
+    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
+}
+
+#[test]
+fn t14_a_voter_whose_idle_disk_has_begun_to_hang_does_not_count() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let [leader, hanging, other] = roles(&nodes);
+        assert!(ask(&nodes, leader, Some(other)).await.can_stop);
+
+        nodes.machine(hanging).change_disk(|disk| disk.hangs = true);
+        // The voter's own check must fail, whatever the checks of the others write meanwhile.
+        let check = nodes.call(hanging, "GET", "/v1/cluster/self-check?timeout_ms=6000", "").await;
+        assert!(check.status >= 500, "{check:?}");
+        let verdict = ask(&nodes, leader, Some(other)).await;
+        assert_eq!((verdict.can_stop, verdict.remaining), (false, 1), "{verdict:?}");
+    });
+}
+
+#[test]
+fn t14_two_voters_do_not_both_count_if_either_cannot_dial_the_other() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let [leader, one, other] = roles(&nodes);
+        for route in [(one, other), (other, one)] {
+            until("the leader may stop", async || ask(&nodes, leader, Some(leader)).await.can_stop)
+                .await;
+
+            let fault = FaultyRoutes { lost: Lost::NewConnections, routes: [route].into() };
+            fault.set(&nodes, true);
+            let verdict = ask(&nodes, leader, Some(leader)).await;
+            assert!(!verdict.can_stop, "{verdict:?}");
+            assert!(verdict.problems[0].contains("a new connection"), "{verdict:?}");
+            fault.set(&nodes, false);
+        }
+    });
+}
+
+#[test]
+fn t14_a_learner_does_not_make_up_for_a_dead_voter() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.is_learner = config.name.as_deref() == Some("node-4");
+        });
+        nodes.start_all().await.unwrap();
+        let learner = nodes.join();
+        nodes.wait_ready(learner).await;
+        let [leader, dead, other] = roles(&nodes);
+        until("any voter may stop", async || ask(&nodes, leader, None).await.can_stop).await;
+
+        nodes.kill(dead);
+        until("the dead voter may stop", async || ask(&nodes, leader, Some(dead)).await.can_stop)
+            .await;
+        for (server, can_stop) in [(Some(other), false), (None, false), (Some(learner), true)] {
+            let verdict = ask(&nodes, leader, server).await;
+            assert_eq!(verdict.can_stop, can_stop, "{verdict:?}");
+        }
+    });
+}
+
+#[test]
+fn t14_a_server_that_its_peers_hear_may_not_stop_if_it_cannot_be_asked() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let [leader, endpoint, target] = roles(&nodes);
+        // Neither the relay nor the advertised URL leads to the server.
+        let routes = [(endpoint, target)].into();
+        FaultyRoutes { lost: Lost::NewConnections, routes }.set(&nodes, true);
+        let machine = nodes.machine(target);
+        simulation.change_route(test.machine(), machine, |route| route.drops_everything = true);
+
+        let verdict = ask(&nodes, endpoint, Some(target)).await;
+        assert_eq!((verdict.can_stop, verdict.remaining), (false, 2), "{verdict:?}");
+        assert!(verdict.problems[0].contains("may be running"), "{verdict:?}");
+        assert!(ask(&nodes, leader, Some(target)).await.can_stop);
+    });
+}
