@@ -97,9 +97,6 @@ fn t12_a_learner_does_not_raise_the_quorum_while_a_voter_is_dead() {
 #[test]
 fn t12_a_learner_does_not_raise_the_quorum_while_the_disk_of_a_voter_hangs() {
     check_promotion_waits(|nodes, [_, unfit, ..], is_active| {
-        // This voter cannot learn of the new member, and so accepts none of its connections. The
-        // check of protocol C19 does not allow for that.
-        nodes.disable_rules();
         nodes.machine(unfit).change_disk(|disk| disk.hangs = is_active);
     });
 }

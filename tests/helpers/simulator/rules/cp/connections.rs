@@ -43,7 +43,10 @@ impl Check for Connections {
             let Some(peer) = context.settled_server(member, HEARD_WITHIN_MS) else { continue };
             let limit_ms = at_most(REDIALLED_WITHIN_MS) + context.dial_ms(peer);
             let closed_ms = self.closed_ms.get(&(member, purpose)).copied().unwrap_or(0);
+            // A peer whose disk hangs cannot learn of a new member, and so does not admit it.
+            let peer_context = context.of(&context.facts.nodes[&peer]);
             let is_overdue = context.age(closed_ms.max(context.node.vote_changed_ms)) > limit_ms
+                && peer_context.has_sound_disk_for(HEARD_WITHIN_MS + limit_ms)
                 && context.is_settled_for(HEARD_WITHIN_MS + limit_ms)
                 && context.is_linked_for(peer, HEARD_WITHIN_MS + limit_ms)
                 && context.age(context.facts.rejected_ms) > HEARD_WITHIN_MS + limit_ms;
