@@ -78,3 +78,45 @@ impl Backlog {
 async fn acquire(part: &Arc<Semaphore>, bytes: usize) -> OwnedSemaphorePermit {
     part.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    const KIB: usize = 1024;
+
+    #[test]
+    fn c17_large_commands_fill_three_quarters_of_the_backlog_and_small_ones_the_rest() {
+        for may_wait in [false, true] {
+            let backlog = Backlog::default();
+            let reserve = |bytes, is_large| match may_wait {
+                true => backlog.reserve(bytes, is_large).now_or_never(),
+                false => backlog.try_reserve(bytes, is_large),
+            };
+            let large = [1_024, 512].map(|kib| reserve(kib * KIB, true).unwrap());
+            assert!(reserve(3 * KIB, true).is_none());
+
+            let small = Vec::from_iter((0..512).map(|_| reserve(KIB, false).unwrap()));
+            assert!(reserve(1, false).is_none());
+
+            drop((large, small));
+            assert_eq!(backlog.reserved(), (0, 0));
+        }
+    }
+
+    #[test]
+    fn c17_a_small_command_passes_the_large_ones_that_wait() {
+        let backlog = Backlog::default();
+        let in_flight = backlog.try_reserve(1_200 * KIB, true).unwrap();
+        let mut waiting = pin!(backlog.reserve(1_200 * KIB, true));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(backlog.try_reserve(KIB, false).is_some());
+
+        drop(in_flight);
+        assert!(waiting.now_or_never().is_some());
+    }
+}

@@ -23,3 +23,19 @@ impl ReplicationProgress {
         self.0.get(&node).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c18_a_stall_lasts_only_while_entries_are_pending_and_the_index_stays() {
+        let minute = Duration::from_secs(60);
+        for (last, index, is_stalled) in [(7, 5, true), (7, 6, false), (5, 5, false)] {
+            let mut progress =
+                ReplicationProgress([(1, (Some(5), Instant::now() - minute))].into());
+            progress.observe(Some(last), [(1, Some(index))].into());
+            assert_eq!(progress.stall(1) >= minute, is_stalled, "{index} of {last}");
+        }
+    }
+}

@@ -115,6 +115,17 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
+    fn entries(bytes: usize, sent_at: Instant) -> SentAppend {
+        SentAppend {
+            vote: Vote::new_committed(1, 1),
+            previous: None,
+            last: Some(LogId::new_term_index(1, 0)),
+            is_previous_acknowledged: true,
+            bytes,
+            sent_at,
+        }
+    }
+
     /// Sends whenever the window allows it, to a follower that syncs once for each request.
     /// Returns the longest pause and the longest latency after a warm-up, in ms.
     fn run(round_trip_ms: u32, sync_ms: u32) -> (u128, u128) {
@@ -132,14 +143,7 @@ mod tests {
                 continue;
             }
 
-            window.push(SentAppend {
-                vote: Vote::new_committed(1, 1),
-                previous: None,
-                last: Some(LogId::new_term_index(1, 0)),
-                is_previous_acknowledged: true,
-                bytes: 100,
-                sent_at: now,
-            });
+            window.push(entries(100, now));
             let disk_is_free = responses.back().copied().unwrap_or(now);
             let response = disk_is_free.max(now + round_trip_ms * MS) + sync_ms * MS;
             responses.push_back(response);
@@ -150,6 +154,52 @@ mod tests {
             last_sent = now;
         }
         (pause.as_millis(), latency.as_millis())
+    }
+
+    #[test]
+    fn c20_a_response_is_needed_after_64_requests_or_2_mib_or_one_round_trip() {
+        for (bytes, pause_ms, expected) in [(100, 0, 64), (512 * 1024, 0, 4), (100, 20, 11)] {
+            let began = Instant::now();
+            let mut window = SendWindow::new(200 * MS);
+            let sent = (0..1_000).take_while(|number| {
+                let now = began + number * pause_ms * MS;
+                let may_send = window.delay(now).is_some();
+                window.push(entries(bytes, now));
+                may_send
+            });
+            assert_eq!(sent.count(), expected, "{bytes} bytes every {pause_ms} ms");
+        }
+    }
+
+    #[test]
+    fn c20_only_requests_with_entries_set_the_spacing_and_are_spaced() {
+        let began = Instant::now();
+        let at = |ms: u32| began + ms * MS;
+        let commit_index = |ms| SentAppend { last: None, ..entries(100, at(ms)) };
+        let mut window = SendWindow::new(200 * MS);
+        window.push(entries(100, at(0)));
+        window.complete(200 * MS, at(250));
+
+        window.push(commit_index(250));
+        assert_eq!(window.delay(at(250)), Some(Duration::ZERO));
+        window.complete(200 * MS, at(450));
+
+        window.push(entries(100, at(450)));
+        assert_eq!(window.delay(at(450)), Some(50 * MS));
+    }
+
+    #[test]
+    fn c20_the_round_trip_is_that_of_the_fastest_recent_heartbeat() {
+        let mut round_trip = RoundTrip::default();
+        for ms in [30, 10, 20] {
+            round_trip.record(ms * MS);
+        }
+        assert_eq!(round_trip.estimate(), 10 * MS);
+
+        for _ in 0..8 {
+            round_trip.record(200 * MS);
+        }
+        assert_eq!(round_trip.estimate(), 200 * MS);
     }
 
     #[test]

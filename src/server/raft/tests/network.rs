@@ -74,9 +74,13 @@ async fn c19_a_vote_request_replaces_the_idle_connections_that_a_firewall_has_fo
     let two = links(2).await;
     let mut elections = two.accept(Purpose::Election);
     let mut heartbeats = two.accept(Purpose::Heartbeat);
+    let mut replications = two.accept(Purpose::Replication);
     let (mut client, factory) = client(links(1).await, &two, Purpose::Election).await;
-    factory.pool().shared(2, &two.local_addr().to_string()).open_for_votes_and_heartbeats();
+    let shared = factory.pool().shared(2, &two.local_addr().to_string());
+    shared.open_for_votes_and_heartbeats();
+    shared.open_for_replication();
     let _forgotten = [elections.recv().await, heartbeats.recv().await];
+    let mut for_entries = replications.recv().await.unwrap();
 
     let vote = Vote::new(1, 1);
     let granted = RaftResponse::Vote(VoteResponse::new(vote, None, true));
@@ -84,6 +88,31 @@ async fn c19_a_vote_request_replaces_the_idle_connections_that_a_firewall_has_fo
     let response = client.vote(VoteRequest::new(vote, None), RPCOption::new(SOON)).await;
     assert!(response.unwrap().vote_granted);
     assert!(tokio::time::timeout(SOON, heartbeats.recv()).await.is_ok());
+    let closed = tokio::time::timeout(SOON, for_entries.reader.recv()).await;
+    assert!(closed.expect("the connection for entries is closed").is_err());
+}
+
+#[tokio::test]
+async fn c13_a_candidate_that_has_yielded_discards_its_pending_pre_vote_but_not_the_next() {
+    let two = links(2).await;
+    let mut accepted = two.accept(Purpose::Election);
+    let contacts = Arc::new(Contacts::default());
+    let mut factory = NetworkFactory::new(links(1).await, contacts.clone(), SOON);
+    let mut client = factory.new_client(2, &ClusterMember::new(two.local_addr().to_string())).await;
+
+    let vote = Vote::new(1, 1);
+    tokio::spawn(async move {
+        let granted = RaftResponse::Vote(VoteResponse::new(vote, None, true));
+        let mut link = accepted.recv().await.unwrap();
+        contacts.yield_to_candidate();
+        while link.reader.recv().await.is_ok() {
+            link.writer.send(&message::encode_response(&granted)).await.unwrap();
+        }
+    });
+    for counts in [false, true] {
+        let response = client.pre_vote(VoteRequest::new(vote, None), RPCOption::new(SOON)).await;
+        assert_eq!(response.is_ok(), counts, "{response:?}");
+    }
 }
 
 /// A dial takes several round trips. It was once cancelled and restarted with each heartbeat, and
@@ -262,6 +291,23 @@ async fn a_follower_merges_queued_requests_until_one_does_not_continue_them() {
     assert_eq!(inbox.merge_into(&mut merged), 2);
     assert_eq!((merged.entries.len(), merged.leader_commit.unwrap().index()), (3, 1));
     assert_eq!(inbox.recv().await.unwrap(), frames[3]);
+}
+
+/// The merged request has only one vote, so entries of a later term would pass under an older one.
+#[tokio::test]
+async fn c20_a_follower_does_not_merge_the_requests_of_different_terms() {
+    let two = links(2).await;
+    let mut accepted = two.accept(Purpose::Replication);
+    let address = two.local_addr().to_string();
+    let mut link = links(1).await.dial(2, &address, Purpose::Replication).await.unwrap();
+    let later = AppendEntriesRequest { vote: Vote::new_committed(2, 1), ..append_after(1, 1) };
+    let frames = [append_after(0, 1), later].map(|append| message::encode_append(&append).into());
+    link.writer.send_all(&frames).await.unwrap();
+
+    let mut inbox = RequestInbox::new(accepted.recv().await.unwrap().reader);
+    assert_eq!(inbox.recv().await.unwrap(), frames[0]);
+    assert_eq!(inbox.merge_into(&mut append_after(0, 1)), 0);
+    assert_eq!(inbox.recv().await.unwrap(), frames[1]);
 }
 
 #[tokio::test]

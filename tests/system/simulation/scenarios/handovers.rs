@@ -66,6 +66,27 @@ fn c19_connections_are_open_again_after_power_failures_and_earlier_handovers() {
     });
 }
 
+#[test]
+fn c19_a_learner_forwards_to_the_next_leader_without_a_new_connection() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.is_learner = config.name.as_deref() == Some("node-4");
+        });
+        nodes.start_and_wait().await;
+        let learner = nodes.join();
+        nodes.wait_ready(learner).await;
+        sleep(Duration::from_secs(2)).await;
+
+        // The next leader still has to dial the learner, so the firewall works in one direction.
+        let routes = (1..=3).map(|voter| (learner, voter)).collect();
+        FaultyRoutes { lost: Lost::NewConnections, routes }.set(&nodes, true);
+        let leader = nodes.leader().unwrap();
+        let response = nodes.call(leader, "POST", "/v1/cluster/transfer-leader", "{}").await;
+        assert_ne!(nodes.leader(), Some(leader), "{response:?}");
+        require_writes(&nodes).await;
+    });
+}
+
 /// Makes the leader hand over, and checks that a quorum resumes and that a lock survives. The
 /// function `interfere` gets the leader's id when the handover begins.
 async fn check_handover(

@@ -88,6 +88,53 @@ fn c16_a_pause_of_the_only_node_expires_no_lease() {
 }
 
 #[test]
+fn c16_a_short_silence_postpones_an_expiry_and_only_two_election_timeouts_restart_the_ttl() {
+    for (silence_ms, is_renewed, survives) in
+        [(550, true, true), (550, false, false), (1_100, false, true)]
+    {
+        simulated(async |simulation, test| {
+            let wait = |ms| sleep(Duration::from_millis(ms));
+            let nodes = Nodes::new(&simulation, &test, 3).await;
+            let leader = create_lease(&nodes).await;
+            let followers = [leader % 3 + 1, (leader + 1) % 3 + 1].map(|id| nodes.machine(id));
+
+            // The lease is due after 350 ms of silence, and the keep-alive arrives 150 ms later.
+            wait(4_650).await;
+            followers.iter().for_each(|machine| machine.set_paused(true));
+            let renew = async {
+                if is_renewed {
+                    wait(500).await;
+                    nodes.call(leader, "POST", "/v1/cp/leases/l/keepalive", "").await;
+                }
+            };
+            let resume = async {
+                wait(silence_ms).await;
+                followers.iter().for_each(|machine| machine.set_paused(false));
+            };
+            tokio::join!(renew, resume);
+
+            wait(1_000).await;
+            assert_eq!(lives(&nodes, leader).await, survives, "{silence_ms} ms, {is_renewed}");
+        });
+    }
+}
+
+#[test]
+fn c16_a_hanging_disk_of_the_only_node_expires_no_lease() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        nodes.call(1, "POST", "/v1/cp/leases", r#"{"lease":"l","ttl_ms":7000}"#).await;
+        nodes.machine(1).change_disk(|disk| disk.hangs = true);
+        nodes.call(1, "PUT", "/v1/cp/names/a", r#"{"owner":"o"}"#).await;
+        sleep(Duration::from_secs(10)).await;
+
+        nodes.machine(1).change_disk(|disk| disk.hangs = false);
+        sleep(Duration::from_secs(3)).await;
+        assert!(lives(&nodes, 1).await);
+    });
+}
+
+#[test]
 fn h2_a_member_survives_an_outage_although_there_is_no_room_for_a_new_lease() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;

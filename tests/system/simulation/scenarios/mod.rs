@@ -9,6 +9,7 @@
 //! - [`cp_decisions`]: rare situations in `cp`, which the rules of the protocol judge
 //! - [`gray_failures`]: faults that heartbeats do not notice
 //! - [`handovers`]: faults that begin while a leader hands over
+//! - [`successors`]: the voter that a leader chooses, by its disk and its lag
 //! - [`regions`]: the round trips that requests take between distant servers
 //! - [`contests`]: busy names of `ap`, and contested ones while a server restarts
 //! - [`busy_ap`]: contested names and leases of `ap` under each kind of fault
@@ -55,6 +56,7 @@ mod replacing;
 mod requests;
 mod scripted_seeds;
 mod starts;
+mod successors;
 mod thin_links;
 mod upgrades;
 mod watches;

@@ -155,6 +155,38 @@ fn c20_a_write_takes_one_round_trip_at_the_leader_and_two_at_a_follower() {
 }
 
 #[test]
+fn c20_requests_that_queue_at_a_disk_that_suddenly_slows_down_share_their_syncs() {
+    simulated(async |simulation, test| {
+        let regions = Regions::start(&simulation, &test, 400).await;
+        for id in 1..=3 {
+            regions.nodes.machine(id).change_disk(|disk| disk.sync_delay_ms = 200);
+        }
+
+        // All of these are sent before the first response shows the leader the slow disks.
+        join_all((0..15).map(async |number| {
+            sleep(Duration::from_millis(25 * number)).await;
+            let path = format!("{JOB}-{number}");
+            let round_trips = regions.register(regions.leader, &path, r#"{"owner":"a"}"#).await;
+            assert!(round_trips <= 3.0, "write {number}: {round_trips:.2} round trips");
+        }))
+        .await;
+    });
+}
+
+#[test]
+fn c13_two_candidates_whose_requests_cross_do_not_split_the_vote() {
+    simulated(async |simulation, test| {
+        let Regions { nodes, leader, .. } = Regions::start(&simulation, &test, 200).await;
+        let term = nodes.leading_term().unwrap();
+        nodes.kill(leader);
+
+        sleep(QUIET_TIME).await;
+        let lowest_id = if leader == 1 { 2 } else { 1 };
+        assert_eq!((nodes.leader(), nodes.leading_term()), (Some(lowest_id), Some(term + 1)));
+    });
+}
+
+#[test]
 fn h7_a_distant_follower_grants_a_free_name_in_time_and_writes_nothing_for_a_taken_one() {
     simulated(async |simulation, test| {
         let regions = Regions::start(&simulation, &test, 400).await;

@@ -34,6 +34,92 @@ fn better(node: NodeId, advantage: Advantage) -> Option<BetterLeader> {
     Some(BetterLeader { node, advantage })
 }
 
+/// A voter's disk, whether it has caught up, its reach, and the number of entries that it lacks.
+type Facts = (DiskGrade, bool, NodeId, u64);
+
+/// Returns a ranking of seven voters, with these facts about voters 1 to 3.
+///
+/// Each of the three reaches itself and some of voters 4 to 7, which reach nobody else. Those have
+/// slow disks, so a slow disk is adequate here, and one that is short of space is not.
+fn ranking_of(first: [Facts; 3]) -> Ranking {
+    let facts = first.into_iter().chain([(DiskGrade::Slow, false, 1, 0); 4]);
+    let voters = (1..).zip(facts).map(|(id, (disk, is_caught_up, reach, missing_entries))| {
+        let peers = BTreeSet::from_iter((4..3 + reach).chain([id]));
+        let proven_peers = peers.clone();
+        (id, Voter { disk, proven_peers, possible_peers: peers, is_caught_up, missing_entries })
+    });
+    Ranking { leader: 1, quorum: 4, voters: voters.collect() }
+}
+
+#[test]
+fn c18_each_criterion_of_the_ranking_outweighs_all_later_ones() {
+    use DiskGrade::{Good, ShortOfSpace, Slow};
+    // The loser is better in every later respect that the criterion allows, and has the lower id.
+    let cases = [
+        ("fit", (ShortOfSpace, true, 4, 9), (Good, true, 3, 0)),
+        ("fit, although behind", (ShortOfSpace, false, 4, 9), (Good, true, 3, 0)),
+        ("adequate disk", (Slow, true, 4, 9), (ShortOfSpace, true, 5, 0)),
+        ("adequate disk, although behind", (Slow, false, 4, 9), (ShortOfSpace, true, 5, 0)),
+        ("caught up", (Slow, true, 4, 9), (Good, false, 5, 0)),
+        ("reach", (Slow, true, 5, 9), (Good, true, 4, 0)),
+        ("better disk", (Good, true, 4, 9), (Slow, true, 4, 0)),
+        ("longer log", (Good, true, 4, 0), (Good, true, 4, 9)),
+    ];
+    for (criterion, winner, loser) in cases {
+        let isolated = ranking_of([(Slow, true, 1, 0), loser, winner]);
+        assert_eq!(isolated.better_leader(), better(3, Advantage::Quorum), "{criterion}");
+
+        // A leader that stops chooses only among the voters that have caught up.
+        let stopping = ranking_of([(Slow, true, 5, 0), loser, winner]);
+        let (_, has_winner_caught_up, ..) = winner;
+        let successor = if has_winner_caught_up { 3 } else { 2 };
+        assert_eq!(stopping.successor(), Some(successor), "{criterion}");
+    }
+}
+
+#[test]
+fn c18_a_fit_leader_resigns_to_a_lagging_voter_for_its_disk_but_not_for_reach() {
+    use DiskGrade::{Good, ShortOfSpace};
+    let unfit = (Good, true, 1, 0);
+    let lagging = (Good, false, 5, 0);
+
+    let sound = ranking_of([(Good, true, 4, 0), unfit, lagging]);
+    assert_eq!(sound.better_leader(), None);
+    assert!(!sound.may_have_better_leader());
+
+    let caught_up = ranking_of([(Good, true, 4, 0), unfit, (Good, true, 5, 0)]);
+    assert_eq!(caught_up.better_leader(), better(3, Advantage::Reach));
+
+    let inadequate = ranking_of([(ShortOfSpace, true, 5, 0), unfit, lagging]);
+    assert_eq!(inadequate.better_leader(), better(3, Advantage::Disk));
+}
+
+#[test]
+fn c18_a_voter_with_a_stalled_disk_is_unfit_and_adds_to_no_reach() {
+    use DiskGrade::{Good, Stalled};
+    let isolated = (Good, true, 1, 0);
+    assert_eq!(ranking_of([isolated, isolated, (Stalled, true, 5, 0)]).better_leader(), None);
+
+    assert_eq!(ranking(&[Good, Stalled, Good], &[(1, 2)]).better_leader(), None);
+}
+
+#[test]
+fn c18_a_link_in_doubt_counts_for_the_leader_and_against_the_other_voter() {
+    use DiskGrade::{Good, Slow};
+    let with_doubt = |disks: [DiskGrade; 3], unproven: &[Link]| {
+        let mut doubtful = ranking(&disks, unproven);
+        for voter in doubtful.voters.values_mut() {
+            voter.possible_peers = [1, 2, 3].into();
+        }
+        doubtful
+    };
+    assert_eq!(with_doubt([Good; 3], &[(1, 2), (1, 3)]).better_leader(), None);
+    assert_eq!(with_doubt([Good; 3], &[(1, 2)]).successor(), Some(3));
+
+    // The two good disks are not proven to form a quorum, so the slow one may be needed.
+    assert_eq!(with_doubt([Slow, Good, Good], &[(2, 3)]).better_leader(), None);
+}
+
 #[test]
 fn c15_a_leader_resigns_for_its_disk_only_if_a_quorum_has_better_disks() {
     use DiskGrade::{Good, ShortOfSpace, Slow, Stalled};

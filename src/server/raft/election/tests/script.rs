@@ -82,7 +82,7 @@ enum ScriptCommand {
     Win,
     /// Loses contact with all followers.
     Isolate,
-    /// Sets the state of this node's disk: ok or hanging.
+    /// Sets the state of this node's disk: ok, busy (for two timeouts) or hanging.
     Disk(String),
     /// Gives node 4 an advantage over this leader: quorum, disk, reach, or one that is unproven.
     Outdone(String),
@@ -205,6 +205,7 @@ impl Script {
     fn set_disk(&mut self, state: &str) {
         match state {
             "ok" => self.view.disk_stall = Duration::ZERO,
+            "busy" => self.view.disk_stall = Duration::from_millis(800),
             "hanging" => self.view.disk_stall = Duration::from_secs(5),
             other => panic!("unknown state of a disk: {other}"),
         }
