@@ -20,6 +20,8 @@ const DEFAULT_TIMEOUT_MS: u64 = 2_000;
 const SLACK_MS: u64 = 100;
 /// A longer message may wait for room in a socket.
 const SHORT_LEN: usize = 64 * 1024;
+/// A longer message makes the buffers of its connection grow.
+const BUFFER_LEN: usize = 8 * 1024;
 
 #[derive(Default)]
 pub struct ClientLimits(BTreeMap<NodeId, ServerClients>);
@@ -40,6 +42,8 @@ struct ClientConnection {
     /// The request that has no response yet.
     request: Option<Arc<Request>>,
     has_stream: bool,
+    /// True once the connection has carried a message that may have made its buffers grow.
+    has_grown: bool,
     /// True if the connection ends for a reason of its own, and so need not have been evicted.
     is_ending: bool,
 }
@@ -136,7 +140,10 @@ impl ClientLimits {
         };
 
         let connections = &mut self.of(request.server).connections;
-        let is_admitted = connections.get(&request.id.0).is_some_and(|known| known.is_admitted);
+        let known = connections.get(&request.id.0);
+        let is_admitted = known.is_some_and(|known| known.is_admitted);
+        let has_grown =
+            known.is_some_and(|known| known.has_grown) || request.content.body.len() > BUFFER_LEN;
         let request = request.clone();
         let id = request.id.0;
         let connection = ClientConnection {
@@ -144,6 +151,7 @@ impl ClientLimits {
             is_admitted,
             request: Some(request),
             has_stream: false,
+            has_grown,
             is_ending: false,
         };
         connections.insert(id, connection);
@@ -160,6 +168,7 @@ impl ClientLimits {
 
         let Some(connection) = clients.connections.get_mut(&request.id.0) else { return Ok(()) };
         connection.request = None;
+        connection.has_grown |= response.content.body.len() > BUFFER_LEN;
         connection.is_admitted |= response.status != 429 && response.mode().is_some();
         connection.has_stream =
             response.content.header("content-type") == Some("text/event-stream");
@@ -178,6 +187,12 @@ impl ServerClients {
             *shares.entry(connection.tenant.as_str()).or_default() += 1;
         }
         Shares(shares)
+    }
+
+    /// Returns whether a tenant with few connections may be the largest, because the server weighs
+    /// connections by their memory.
+    fn has_grown_connection(&self, tenant: &str) -> bool {
+        self.shares(|it| it.has_grown).of(tenant) > 0
     }
 
     /// Counts a watch from its request, because the server does so too.
@@ -233,8 +248,10 @@ impl ServerClients {
         let lacks_request = is_crowded && !has_share;
         let lacks_stream = request.route() == ["watch"]
             && self.stream_shares().is_squeezed(tenant, config.max_streams.unwrap_or(0));
-        let lacks_connection =
-            self.shares(|_| true).is_squeezed(tenant, config.security.max_connections.unwrap_or(0));
+        let connections = self.shares(|_| true);
+        let connections_max = config.security.max_connections.unwrap_or(0);
+        let lacks_connection = connections.is_squeezed(tenant, connections_max)
+            || (connections.total() >= connections_max && self.has_grown_connection(tenant));
         ensure!(
             lacks_stream || lacks_connection || lacks_request,
             "a tenant is rejected although it is within its share (protocol M5): {response}"
@@ -262,7 +279,8 @@ impl ServerClients {
             !is_at_limit
                 || is_disturbed
                 || !streams.is_small(tenant)
-                || !connections.is_small(tenant),
+                || !connections.is_small(tenant)
+                || self.has_grown_connection(tenant),
             "server {id} evicts a stream of {tenant}, which is not the largest tenant (protocol M5)"
         );
         Ok(())
