@@ -1,4 +1,4 @@
-//! What a peer, or anybody who reaches the peer port, can make a node keep (protocol T7).
+//! The memory that a peer, or anybody who reaches the peer port, can make a node use (protocol T7).
 
 use futures_util::FutureExt;
 

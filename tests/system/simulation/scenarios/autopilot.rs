@@ -15,12 +15,6 @@ const DEAD_AFTER: Duration = Duration::from_secs(6);
 /// Longer than the members need to notice a silent peer, a broken link or a hanging disk.
 const NOTICED: Duration = Duration::from_secs(7);
 
-/// Returns the leader, and then the other initial nodes.
-fn roles<const N: usize>(nodes: &Nodes) -> [NodeId; N] {
-    let leader = nodes.leader().unwrap();
-    std::array::from_fn(|at| (leader - 1 + at as NodeId) % N as NodeId + 1)
-}
-
 fn is_member(nodes: &Nodes, leader: NodeId, id: NodeId) -> bool {
     nodes.nodes[&leader].insight().unwrap().last_membership.membership().get_node(&id).is_some()
 }
@@ -66,7 +60,7 @@ async fn removing_dead(
 fn check_promotion_waits(set_fault: impl Fn(&Nodes, [NodeId; 5], bool)) {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 5).await;
-        let voters @ [leader, unfit, _, _, _] = roles(&nodes);
+        let voters @ [leader, unfit, _, _, _] = nodes.roles().await;
         sleep(Duration::from_secs(2)).await;
         set_fault(&nodes, voters, true);
         expose_faults(&nodes, &[leader, unfit]).await;
@@ -117,7 +111,7 @@ fn t12_a_learner_does_not_raise_the_quorum_while_a_voter_has_a_broken_link_with_
 fn t12_a_learner_that_does_not_raise_the_quorum_is_promoted_while_a_voter_is_dead() {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 4).await;
-        let [_, dead, _, _] = roles(&nodes);
+        let [_, dead, _, _] = nodes.roles().await;
         nodes.kill(dead);
         let learner = nodes.join();
         nodes.wait_ready(learner).await;
@@ -128,7 +122,7 @@ fn t12_a_learner_that_does_not_raise_the_quorum_is_promoted_while_a_voter_is_dea
 fn t10_a_learner_is_promoted_only_when_it_has_stored_the_entry_that_added_it() {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, _, _] = roles(&nodes);
+        let [leader, _, _] = nodes.roles().await;
         let learner = add_learner(&mut nodes, leader).await;
 
         // The learner needs its disk to start, so the entries are held back until then.
@@ -158,7 +152,7 @@ fn t10_a_learner_is_promoted_only_when_it_has_stored_the_entry_that_added_it() {
 fn t13_a_dead_learner_is_removed_only_if_it_was_waiting_to_become_a_voter() {
     simulated(async |simulation, test| {
         let mut nodes = removing_dead(&simulation, &test, 3, None).await;
-        let [leader, _, _] = roles(&nodes);
+        let [leader, _, _] = nodes.roles().await;
         let permanent = nodes.join();
         nodes.wait_ready(permanent).await;
         nodes.kill(permanent);
@@ -177,7 +171,7 @@ fn t13_a_dead_learner_is_removed_only_if_it_was_waiting_to_become_a_voter() {
 fn t13_a_learner_that_cannot_vote_yet_does_not_replace_a_dead_voter() {
     simulated(async |simulation, test| {
         let mut nodes = removing_dead(&simulation, &test, 5, None).await;
-        let [leader, dead, other, _, _] = roles(&nodes);
+        let [leader, dead, other, _, _] = nodes.roles().await;
         nodes.kill(dead);
         sleep(NOTICED + DEAD_AFTER).await;
 
@@ -197,7 +191,7 @@ fn t13_a_learner_that_cannot_vote_yet_does_not_replace_a_dead_voter() {
 fn t13_a_voter_with_a_hanging_disk_does_not_count_towards_the_minimum_of_voters() {
     simulated(async |simulation, test| {
         let nodes = removing_dead(&simulation, &test, 5, Some(4)).await;
-        let [leader, dead, hanging, _, _] = roles(&nodes);
+        let [leader, dead, hanging, _, _] = nodes.roles().await;
         nodes.machine(hanging).change_disk(|disk| disk.hangs = true);
         expose_faults(&nodes, &[leader]).await;
         nodes.kill(dead);
@@ -213,7 +207,7 @@ fn t13_a_voter_with_a_hanging_disk_does_not_count_towards_the_minimum_of_voters(
 fn t13_nobody_is_dead_while_the_leader_hears_of_a_member_only_through_a_peer() {
     simulated(async |simulation, test| {
         let mut nodes = removing_dead(&simulation, &test, 3, Some(2)).await;
-        let [leader, dead, _] = roles(&nodes);
+        let [leader, dead, _] = nodes.roles().await;
         // The leader would hand over if it were cut off from a voter.
         let hidden = nodes.join();
         nodes.wait_ready(hidden).await;
@@ -232,7 +226,7 @@ fn t13_nobody_is_dead_while_the_leader_hears_of_a_member_only_through_a_peer() {
 fn t13_the_time_of_a_silent_voter_starts_again_when_it_responds_or_the_quorum_is_lost() {
     simulated(async |simulation, test| {
         let nodes = removing_dead(&simulation, &test, 3, Some(2)).await;
-        let [leader, silent, other] = roles(&nodes);
+        let [leader, silent, other] = nodes.roles().await;
         nodes.machine(silent).set_paused(true);
         sleep(NOTICED).await;
         nodes.machine(silent).set_paused(false);

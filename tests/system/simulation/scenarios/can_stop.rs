@@ -4,7 +4,7 @@
 use quorate_api::{Mode, NodeId};
 use quorate_client::StopVerdict;
 
-use super::nodes::{Nodes, until};
+use super::nodes::{Nodes, fourth_is_learner, until};
 use super::simulated;
 use crate::link_fault::{FaultyRoutes, Lost};
 
@@ -14,17 +14,11 @@ async fn ask(nodes: &Nodes, through: NodeId, server: Option<NodeId>) -> StopVerd
     client.can_stop(server.map(|id| id.to_string()).as_deref()).await.unwrap()
 }
 
-/// Returns the leader of three voters, and its two followers.
-fn roles(nodes: &Nodes) -> [NodeId; 3] {
-    let leader = nodes.leader().unwrap();
-    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
-}
-
 #[test]
 fn t14_a_voter_whose_idle_disk_has_begun_to_hang_does_not_count() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let [leader, hanging, other] = roles(&nodes);
+        let [leader, hanging, other] = nodes.roles().await;
         assert!(ask(&nodes, leader, Some(other)).await.can_stop);
 
         nodes.machine(hanging).change_disk(|disk| disk.hangs = true);
@@ -40,7 +34,7 @@ fn t14_a_voter_whose_idle_disk_has_begun_to_hang_does_not_count() {
 fn t14_two_voters_do_not_both_count_if_either_cannot_dial_the_other() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let [leader, one, other] = roles(&nodes);
+        let [leader, one, other] = nodes.roles().await;
         for route in [(one, other), (other, one)] {
             until("the leader may stop", async || ask(&nodes, leader, Some(leader)).await.can_stop)
                 .await;
@@ -58,13 +52,11 @@ fn t14_two_voters_do_not_both_count_if_either_cannot_dial_the_other() {
 #[test]
 fn t14_a_learner_does_not_make_up_for_a_dead_voter() {
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
-            config.is_learner = config.name.as_deref() == Some("node-4");
-        });
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, fourth_is_learner);
         nodes.start_all().await.unwrap();
         let learner = nodes.join();
         nodes.wait_ready(learner).await;
-        let [leader, dead, other] = roles(&nodes);
+        let [leader, dead, other] = nodes.roles().await;
         until("any voter may stop", async || ask(&nodes, leader, None).await.can_stop).await;
 
         nodes.kill(dead);
@@ -81,7 +73,7 @@ fn t14_a_learner_does_not_make_up_for_a_dead_voter() {
 fn t14_a_server_that_its_peers_hear_may_not_stop_if_it_cannot_be_asked() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let [leader, endpoint, target] = roles(&nodes);
+        let [leader, endpoint, target] = nodes.roles().await;
         // Neither the relay nor the advertised URL leads to the server.
         let routes = [(endpoint, target)].into();
         FaultyRoutes { lost: Lost::NewConnections, routes }.set(&nodes, true);

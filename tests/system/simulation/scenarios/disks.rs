@@ -43,12 +43,6 @@ async fn send_batch(nodes: &Nodes, id: NodeId, command: impl Fn(usize) -> String
         .await
 }
 
-/// Returns the leader of three nodes, and its two followers.
-async fn roles(nodes: &Nodes) -> [NodeId; 3] {
-    let leader = nodes.leader_known_to(1).await;
-    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
-}
-
 fn make_room(nodes: &Nodes, id: NodeId) {
     nodes.machine(id).change_disk(|disk| disk.taken = 0);
 }
@@ -66,7 +60,7 @@ fn assert_not_applied(response: &HttpResponse, status: u16) {
 fn s4_the_leader_follows_the_disks_of_the_voters_that_it_needs() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, low, other] = roles(&nodes).await;
+        let [leader, low, other] = nodes.roles().await;
         nodes.machine(low).fill_disk(4 * MIB);
         sleep(NOTICED_AFTER).await;
         assert_eq!(register(&nodes, low, "a").await.status, 201);
@@ -88,7 +82,7 @@ fn s4_the_leader_follows_the_disks_of_the_voters_that_it_needs() {
 fn s4_a_leader_with_a_full_disk_hands_over_and_rejects_nothing() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [full, other, _] = roles(&nodes).await;
+        let [full, other, _] = nodes.roles().await;
         nodes.machine(full).fill_disk(0);
         for at in 0..100 {
             let response = nodes
@@ -111,7 +105,7 @@ fn s4_a_leader_with_a_full_disk_hands_over_and_rejects_nothing() {
 fn s4_a_disk_that_is_too_small_for_the_table_stops_one_node_until_the_table_has_shrunk() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, small, other] = roles(&nodes).await;
+        let [leader, small, other] = nodes.roles().await;
         nodes.machine(small).change_disk(|disk| disk.size = Some(64 * MIB));
         for id in [leader, other] {
             nodes.machine(id).change_disk(|disk| disk.size = Some(280 * MIB));
@@ -161,7 +155,7 @@ fn s5_a_node_starts_ap_on_a_full_disk_and_cp_when_there_is_room() {
 fn s5_a_node_that_is_restarted_on_a_full_disk_does_not_look_healthy() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, full, _] = roles(&nodes).await;
+        let [leader, full, _] = nodes.roles().await;
         let is_stalled = async || {
             nodes.status(leader).await["nodes"][full as usize - 1]["disk_stalled_ms"].is_u64()
         };
@@ -181,7 +175,7 @@ fn s5_a_node_that_is_restarted_on_a_full_disk_does_not_look_healthy() {
 fn c15_a_leader_whose_disk_hangs_resigns_although_a_follower_needs_that_disk() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, lagging, other] = roles(&nodes).await;
+        let [leader, lagging, other] = nodes.roles().await;
         nodes.kill(lagging);
         // Write more than fits in the in-memory log cache.
         for batch in 0..12 {
@@ -210,7 +204,7 @@ fn c15_a_leader_whose_disk_hangs_resigns_although_a_follower_needs_that_disk() {
 fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, followers @ ..] = roles(&nodes).await;
+        let [leader, followers @ ..] = nodes.roles::<3>().await;
         let set_hanging =
             |hangs| followers.map(|id| nodes.machine(id).change_disk(|disk| disk.hangs = hangs));
         set_hanging(true);
@@ -233,7 +227,7 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
 fn a_leader_stops_cleanly_while_its_writes_wait_for_hanging_disks() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, ..] = roles(&nodes).await;
+        let [leader, ..] = nodes.roles::<3>().await;
         (1..=3).for_each(|id| nodes.machine(id).change_disk(|disk| disk.hangs = true));
         let pending = join_all(["a", "b"].map(|name| register(&nodes, leader, name))).await;
         assert!(pending.iter().all(|response| response.status == 504), "{pending:?}");
@@ -264,7 +258,7 @@ fn s4_the_copy_of_the_log_does_not_return_after_a_power_failure() {
 fn a_follower_that_a_new_leader_needs_catches_up_with_bounded_memory() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, lagging, other] = roles(&nodes).await;
+        let [leader, lagging, other] = nodes.roles().await;
         nodes.kill(lagging);
         for fill in 'a'..='t' {
             assert_eq!(write_batch(&nodes, leader, 0, fill).await.status, 200);
@@ -303,7 +297,7 @@ fn a_follower_that_loses_power_while_it_installs_a_snapshot_soon_gets_another() 
             });
         });
         nodes.start_and_wait().await;
-        let [leader, follower, _] = roles(&nodes).await;
+        let [leader, follower, _] = nodes.roles().await;
         for syncs in 0..25 {
             nodes.kill(follower);
             for name in 0..30 {

@@ -7,7 +7,7 @@ use quorate_api::{Meta, Mode, NodeId};
 use quorate_client::Election;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::nodes::{Nodes, until};
+use super::nodes::{Nodes, fourth_is_learner, until};
 use super::simulated;
 use crate::link_fault::{FaultyRoutes, Lost};
 use crate::machines::Route;
@@ -23,12 +23,6 @@ fn drop_large_packets(nodes: &Nodes, from: NodeId, to: impl IntoIterator<Item = 
 async fn register(nodes: &Nodes, id: NodeId, path: &str, meta_len: usize) -> u16 {
     let body = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "x".repeat(meta_len));
     nodes.call(id, "PUT", path, &body).await.status
-}
-
-/// Returns the leader of three nodes, and its two followers.
-async fn roles(nodes: &Nodes) -> [NodeId; 3] {
-    let leader = nodes.leader_known_to(1).await;
-    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
 }
 
 #[test]
@@ -50,7 +44,7 @@ fn c18_a_fault_that_all_servers_share_causes_no_election() {
 fn c18_a_stalled_follower_is_not_healthy_and_a_leader_that_needs_it_is_not_ready() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, stalled, other] = roles(&nodes).await;
+        let [leader, stalled, other] = nodes.roles().await;
         let term = nodes.leading_term();
         drop_large_packets(&nodes, leader, [stalled]);
         assert_eq!(register(&nodes, leader, "/v1/cp/names/large", 2_000).await, 201);
@@ -75,7 +69,7 @@ fn c18_a_stalled_follower_is_not_healthy_and_a_leader_that_needs_it_is_not_ready
 fn c18_a_new_leader_does_not_hand_over_to_a_voter_that_reaches_only_the_dead_one() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, winner, other] = roles(&nodes).await;
+        let [leader, winner, other] = nodes.roles().await;
         sleep(Duration::from_secs(2)).await;
         let routes = [(leader, winner), (other, winner)].into();
         FaultyRoutes { lost: Lost::NewConnections, routes }.set(&nodes, true);
@@ -91,13 +85,11 @@ fn c18_a_new_leader_does_not_hand_over_to_a_voter_that_reaches_only_the_dead_one
 #[test]
 fn c18_a_learner_that_comes_and_goes_does_not_keep_the_tie_breaker_from_leading() {
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
-            config.is_learner = config.name.as_deref() == Some("node-4");
-        });
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, fourth_is_learner);
         nodes.start_and_wait().await;
         let learner = nodes.join();
         nodes.wait_ready(learner).await;
-        let [leader, cut_off, tie_breaker] = roles(&nodes).await;
+        let [leader, cut_off, tie_breaker] = nodes.roles().await;
 
         let routes = [(leader, cut_off), (cut_off, leader)].into();
         FaultyRoutes { lost: Lost::Everything, routes }.set(&nodes, true);
@@ -119,7 +111,7 @@ fn t13_a_voter_is_removed_only_when_nobody_hears_it() {
             config.min_voters = Some(2);
         });
         nodes.start_and_wait().await;
-        let [leader, cut_off, other] = roles(&nodes).await;
+        let [leader, cut_off, other] = nodes.roles().await;
         let members = async || nodes.status(other).await["nodes"].as_array().unwrap().len();
         FaultyRoutes { lost: Lost::Everything, routes: [(leader, cut_off)].into() }
             .set(&nodes, true);
@@ -135,9 +127,7 @@ fn t13_a_voter_is_removed_only_when_nobody_hears_it() {
 #[test]
 fn t14_a_dead_learner_does_not_make_the_voters_unsure_after_a_yes() {
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
-            config.is_learner = config.name.as_deref() == Some("node-4");
-        });
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, fourth_is_learner);
         nodes.start_all().await.unwrap();
         let learner = nodes.join();
         nodes.wait_ready(learner).await;
@@ -155,7 +145,7 @@ fn t14_a_dead_learner_does_not_make_the_voters_unsure_after_a_yes() {
 fn t14_the_server_that_two_others_need_for_each_other_may_not_stop() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let [leader, one, other] = roles(&nodes).await;
+        let [leader, one, other] = nodes.roles().await;
         let client = nodes.client_of(&[nodes.url(one)], Mode::Cp);
         let ask = async |id: NodeId| client.can_stop(Some(&id.to_string())).await.unwrap();
         assert!(ask(leader).await.can_stop);
@@ -171,7 +161,7 @@ fn t14_the_server_that_two_others_need_for_each_other_may_not_stop() {
 fn t14_a_server_with_writes_that_its_peers_lack_may_not_stop() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let [leader, isolated, _] = roles(&nodes).await;
+        let [leader, isolated, _] = nodes.roles().await;
         let client = nodes.client_of(&[nodes.url(isolated), nodes.url(leader)], Mode::Cp);
         let ask = async || client.can_stop(Some(&isolated.to_string())).await.unwrap();
         nodes.isolate(isolated);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::nodes::{Nodes, until};
+use super::nodes::{Nodes, fourth_is_learner, until};
 use super::simulated;
 use crate::cluster::{POLL_PERIOD, client_of};
 use crate::gray::clients::{TTL, hold};
@@ -69,9 +69,7 @@ fn c19_connections_are_open_again_after_power_failures_and_earlier_handovers() {
 #[test]
 fn c19_a_learner_forwards_to_the_next_leader_without_a_new_connection() {
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
-            config.is_learner = config.name.as_deref() == Some("node-4");
-        });
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, fourth_is_learner);
         nodes.start_and_wait().await;
         let learner = nodes.join();
         nodes.wait_ready(learner).await;

@@ -116,6 +116,12 @@ impl Nodes {
             && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(reason))
     }
 
+    /// Returns the leader of the first `N` nodes, followed by the others in a ring.
+    pub async fn roles<const N: usize>(&self) -> [NodeId; N] {
+        let leader = self.leader_known_to(1).await;
+        std::array::from_fn(|at| (leader - 1 + at as NodeId) % N as NodeId + 1)
+    }
+
     /// Starts one more node, which joins through the others. Returns its id.
     pub fn join(&mut self) -> NodeId {
         Arc::get_mut(&mut self.cluster).expect("no task uses the cluster").grow(&self.test)
@@ -361,4 +367,9 @@ pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         assert!(begun.elapsed() < SOON, "timed out waiting until {what}");
         sleep(POLL_PERIOD).await;
     }
+}
+
+/// Configures a cluster of three so that the first node that joins it stays a learner.
+pub fn fourth_is_learner(config: &mut Config) {
+    config.is_learner = config.name.as_deref() == Some("node-4");
 }

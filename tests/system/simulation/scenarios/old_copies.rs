@@ -19,12 +19,6 @@ fn restore_disk(nodes: &Nodes, id: NodeId, copy: Files) {
     nodes.replace_disk(id, Some(copy));
 }
 
-/// Returns the leader and the two followers.
-async fn roles(nodes: &Nodes) -> [NodeId; 3] {
-    let leader = nodes.leader_known_to(1).await;
-    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
-}
-
 fn identity(nodes: &Nodes, id: NodeId) -> Value {
     serde_json::from_slice(&nodes.machine(id).read_file("/data/identity.json")).unwrap()
 }
@@ -65,7 +59,7 @@ async fn wait_rejected(nodes: &Nodes, one: NodeId, other: NodeId) {
 fn t9_a_leader_rejects_a_copy_of_the_current_incarnation_even_after_both_restart() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, copied, other] = roles(&nodes).await;
+        let [leader, copied, other] = nodes.roles().await;
         let old = nodes.machine(copied).copy_disk();
         nodes.kill(other);
         register(&nodes, leader).await;
@@ -90,7 +84,7 @@ fn t9_a_leader_rejects_a_copy_of_the_current_incarnation_even_after_both_restart
 fn t9_a_rejected_copy_can_be_removed_even_if_it_is_the_leader() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, copied, other] = roles(&nodes).await;
+        let [leader, copied, other] = nodes.roles().await;
         let old = nodes.machine(copied).copy_disk();
         // Only the leader learns of the incarnation that the copy does not know.
         nodes.kill(other);

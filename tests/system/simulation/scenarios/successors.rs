@@ -14,7 +14,7 @@ use crate::link_fault::{FaultyRoutes, Lost};
 const QUIET_TIME: Duration = Duration::from_secs(4);
 
 /// Returns the leader, followed by the other servers. Of equal followers, the first is preferred.
-async fn roles<const N: usize>(nodes: &Nodes) -> [NodeId; N] {
+async fn by_preference<const N: usize>(nodes: &Nodes) -> [NodeId; N] {
     sleep(QUIET_TIME).await;
     let leader = nodes.leader_known_to(1).await;
     let mut servers = std::array::from_fn(|at| at as NodeId + 1);
@@ -47,7 +47,7 @@ fn c15_a_followers_disk_gets_a_grace_period_of_one_election_timeout_and_a_round_
             // The network adds a millisecond of its own.
             nodes.change_peer_routes(|route| route.delay_ms = round_trip_ms / 2 - 1);
             nodes.start_and_wait().await;
-            let [leader, preferred, other] = roles(&nodes).await;
+            let [leader, preferred, other] = by_preference(&nodes).await;
 
             // The grade outlasts the fault, because no later entry is stored.
             nodes.machine(preferred).change_disk(|disk| disk.sync_delay_ms = sync_ms);
@@ -66,7 +66,7 @@ fn c15_a_followers_disk_gets_a_grace_period_of_one_election_timeout_and_a_round_
 fn c15_a_follower_that_is_short_of_space_is_passed_over() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, preferred, other] = roles(&nodes).await;
+        let [leader, preferred, other] = by_preference(&nodes).await;
         nodes.machine(preferred).fill_disk(4 << 20);
         sleep(QUIET_TIME).await;
 
@@ -79,7 +79,7 @@ fn c15_a_follower_that_is_short_of_space_is_passed_over() {
 fn c15_a_leader_stays_when_all_disks_begin_to_hang_together() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, ..] = roles::<3>(&nodes).await;
+        let [leader, ..] = by_preference::<3>(&nodes).await;
         (1..=3).for_each(|id| nodes.machine(id).change_disk(|disk| disk.hangs = true));
         nodes.call(leader, "PUT", "/v1/cp/names/a", r#"{"owner":"o"}"#).await;
 
@@ -92,7 +92,7 @@ fn c15_a_leader_stays_when_all_disks_begin_to_hang_together() {
 fn c18_a_fit_leader_does_not_resign_to_a_voter_that_reaches_more_but_cannot_catch_up() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 5).await;
-        let [leader, one, other, lagging, outpost] = roles(&nodes).await;
+        let [leader, one, other, lagging, outpost] = by_preference(&nodes).await;
 
         // Only the lagging voter reaches four voters, and the leader is not among them.
         let links =
@@ -112,7 +112,7 @@ fn c18_a_voter_that_lacks_over_a_thousand_entries_or_eight_megabytes_has_not_cau
     for (rounds, entries, names, meta_len) in [(21, 50, 1, 1), (18, 1, 32, 16_000)] {
         simulated(async |simulation, test| {
             let nodes = Nodes::new(&simulation, &test, 3).await;
-            let [leader, lagging, _] = roles(&nodes).await;
+            let [leader, lagging, _] = by_preference(&nodes).await;
             nodes.machine(lagging).change_disk(|disk| disk.hangs = true);
             let began = Instant::now();
             for _ in 0..rounds {
@@ -130,7 +130,7 @@ fn c18_a_voter_that_lacks_over_a_thousand_entries_or_eight_megabytes_has_not_cau
 fn c19_a_stopping_leader_waits_for_a_successor_whose_votes_are_slow() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let [leader, preferred, other] = roles(&nodes).await;
+        let [leader, preferred, other] = by_preference(&nodes).await;
         for id in [preferred, other] {
             nodes.machine(id).change_disk(|disk| disk.sync_delay_ms = 500);
         }

@@ -32,7 +32,7 @@ const BUFFER_LEN: usize = 64 << 10;
 const UNAUTHORIZED: &str =
     r#"{"title":"","status":401,"code":"unauthorized","outcome":"not_applied","retryable":false}"#;
 
-/// What happens to a request. A new rule also applies to the rest of a stream.
+/// The treatment of a request. A new rule also applies to the rest of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handling {
     Forward,

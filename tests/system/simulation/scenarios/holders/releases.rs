@@ -1,4 +1,4 @@
-//! What a client deletes, and how long it keeps trying (protocol H4, H12).
+//! The deletions of a client, and how long it retries them (protocol H4, H12).
 
 use std::time::Duration;
 

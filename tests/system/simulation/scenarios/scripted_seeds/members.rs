@@ -1,4 +1,4 @@
-//! What a member concludes from its seeds, and from the process at its own address.
+//! The conclusions that a member draws from its seeds, and from the process at its own address.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a leader checks before it adds a node that has asked to join.
+//! The checks that a leader makes before it adds a node that has asked to join.
 
 use quorate_server::internals::net::{SeedQuestion, SeedResponse, ask};
 
