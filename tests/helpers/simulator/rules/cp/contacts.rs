@@ -102,9 +102,10 @@ impl FollowerContact {
     pub fn note_response(&mut self, reply: &Reply, timeout_ms: u64, now_ms: u64) {
         let call = &reply.call;
         let is_vote = matches!(call.request, RaftRequest::Other(SmallRequest::Vote(_)));
-        if reply.confirms_leader() {
+        if reply.confirms_leader() || reply.accepts_snapshot() {
             self.confirmed = self.confirmed.max(call.sent);
-        } else if !is_vote || !reply.is_granted() {
+        }
+        if !(reply.confirms_leader() || (is_vote && reply.is_granted())) {
             return;
         }
 

@@ -155,6 +155,12 @@ impl Reply {
         )
     }
 
+    /// Returns whether the follower accepts the sender of a snapshot as its leader.
+    pub fn accepts_snapshot(&self) -> bool {
+        let RaftResponse::Snapshot(response) = &self.response else { return false };
+        response.vote.leader_id().term == self.call.term()
+    }
+
     pub fn is_granted(&self) -> bool {
         matches!(&self.response, RaftResponse::Vote(response) if response.vote_granted)
     }
