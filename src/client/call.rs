@@ -70,7 +70,8 @@ pub(crate) enum Resend {
     Always,
     /// Even while the attempt is under way, because a late duplicate is harmless (protocol H10).
     Hedged,
-    /// Like `Hedged`, but without the long backoff after `overloaded`, because a lease is at stake.
+    /// Like `Hedged`, but a lease is at stake: the request is sent in place of probes, and there is
+    /// no long backoff after `overloaded`.
     Promptly,
     /// Like `Always`, but any rejection is final, even a transient one.
     UntilRejected,

@@ -34,6 +34,16 @@ defmodule SlowServersTest do
     assert String.to_integer(timeout) > 4_000
   end
 
+  test "a slow keep-alive goes to the other servers instead of probes" do
+    stuck = delay("POST", :infinity)
+    client = slow_client([stuck, stuck, stuck, delay("POST", 0)], 8_000)
+    {config, _name} = Quorate.Client.split({client, :any})
+
+    response = Quorate.Client.request(config, "POST", "/leases/keepalive?", %{leases: ["a"]})
+    assert {:ok, 200, _, _} = response
+    refute_received {:request, "GET /v1/cp/ " <> _}
+  end
+
   test "a join fails over from a server that has become silent", %{name: name} do
     client = slow_client([delay("PUT", :infinity), delay("PUT", 0)], 8_000)
     assert Quorate.join({client, name}) == :ok

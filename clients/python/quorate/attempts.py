@@ -10,6 +10,7 @@ from .agreement import Agreement
 from .connection import Endpoint, Request
 from .endpoints import Endpoints
 from .errors import Error
+from .probes import PROBE_DELAY
 from .responses import LOCAL_REJECTIONS, TITLES, error_rank
 
 
@@ -31,6 +32,9 @@ class Attempts:
 
     def next_server(self, has_late_result: Callable[[], bool]) -> Endpoint:
         """Returns the server to ask. A late result of a hedged attempt cuts the probes short."""
+        if self._replaces_probe():
+            return self._endpoints.pick(self._tries, time.monotonic() + PROBE_DELAY)
+
         # A rejection becomes final only after every server was asked, so none may be skipped.
         if self._needs_probes and not self.agreement.is_pending():
             # If all servers are slow, the first attempt needs most of the request's time.
@@ -41,6 +45,22 @@ class Attempts:
                 self._endpoints.needs_probes = False
 
         return self._endpoints.pick(self._tries, self._deadline)
+
+    def hedge_time(self) -> float:
+        """Returns when to ask another server too, if the next attempt has no response by then."""
+        if self._replaces_probe():
+            return min(time.monotonic() + PROBE_DELAY, self._deadline)
+        return self._endpoints.attempt_deadline(self._deadline)
+
+    def _replaces_probe(self) -> bool:
+        """Returns true if the next attempt is a keep-alive that gets only the head start of a
+        probe. A server may respond to probes and still be unable to renew a lease (protocol H10).
+        """
+        if not (self._request.is_keep_alive and self._has_timed_out) or self.agreement.is_pending():
+            return False
+
+        untried = [server for server in self._endpoints.known() if not self._tries[server]]
+        return len(untried) > 1
 
     def retry_after(self, at: Endpoint, error: Error) -> float | None:
         """Records a failed attempt. Returns the backoff, or None if no attempt may follow."""

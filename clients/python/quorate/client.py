@@ -375,7 +375,8 @@ class Client:
                     raise failure(request, broken, at.name) from None
 
                 if hedge:
-                    return accept(*self._ask_hedged(hedge, at, request, read, deadline))
+                    share = attempts.hedge_time()
+                    return accept(*self._ask_hedged(hedge, at, request, read, share, deadline))
                 return accept(at, self.ask(at, request, read, deadline))
             except Error as error:
                 longest = max(longest, time.monotonic() - began)
@@ -410,13 +411,14 @@ class Client:
         at: Endpoint,
         request: Request,
         read: Callable[[Any], T],
+        share: float,
         deadline: float,
     ) -> tuple[Endpoint, Reply[T]]:
         def send(until: float) -> Reply[T]:
             return self._exchange(at, request, read, until, until)
 
         try:
-            return hedge.ask(at, send, self.endpoints.attempt_deadline(deadline), deadline)
+            return hedge.ask(at, send, share, deadline)
         except TransportError as late:
             raise failure(request, late, at.name) from None
 

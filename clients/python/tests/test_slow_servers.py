@@ -80,6 +80,11 @@ class SlowServersTest(WaitingTest):
         client = self.client(is_silent, GOOD, timeout=60)
         in_thread(client.call, Request("POST", "leases/a/keepalive"), dict).result(10)
 
+    def test_a_slow_keep_alive_goes_to_the_other_servers_instead_of_probes(self) -> None:
+        client = self.client(is_silent, is_silent, is_silent, GOOD, timeout=60)
+        in_thread(client.call, Request("POST", "leases/a/keepalive"), dict).result(10)
+        self.assertEqual(self.count("GET"), 0)
+
     def test_a_request_that_ran_out_of_time_makes_the_next_one_start_elsewhere(self) -> None:
         # This timeout allows one attempt at each server, so the second server fails last.
         client = self.client(is_silent, is_silent, timeout=0.38)

@@ -15,6 +15,7 @@ use quorate_api::{CodeKind, FailureReason};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use self::responsive::PROBE_DELAY;
 use super::access::AccessToken;
 use super::agreement::{Agreement, CONFIRM_TIMEOUT};
 use super::backoff::Backoff;
@@ -354,7 +355,7 @@ impl Attempts<'_> {
     pub async fn next(&mut self) -> Result<Attempt, Cause> {
         // A rejection becomes final only after every server was asked, so none may be skipped.
         let is_confirming = self.agreement.is_pending();
-        if self.needs_probes && !is_confirming {
+        if self.needs_probes && !is_confirming && !self.replaces_probe() {
             self.skip_silent_servers().await;
         }
 
@@ -374,6 +375,14 @@ impl Attempts<'_> {
         let share = self.share();
         let timeout = if self.resend == Resend::IfNotApplied { self.left() } else { share };
         Ok(Attempt { caller, timeout, connect_timeout: share })
+    }
+
+    /// Returns whether the next attempt is a keep-alive that gets only the head start of a probe.
+    /// A server may respond to probes and still be unable to renew a lease (protocol H10).
+    fn replaces_probe(&self) -> bool {
+        let is_slow_keep_alive = self.resend == Resend::Promptly && self.has_timed_out;
+        let untried = self.servers.count().saturating_sub(self.backoff.attempts);
+        is_slow_keep_alive && untried > 1 && !self.agreement.is_pending()
     }
 
     /// Advances to the first server of this round that responds to a probe, if there is one.
@@ -411,6 +420,8 @@ impl Attempts<'_> {
         let left = self.left();
         if self.servers.count() == 1 || left <= 2 * SPLIT_MIN {
             left
+        } else if self.replaces_probe() {
+            PROBE_DELAY
         } else if self.resend.is_hedged() {
             left / 2
         } else {

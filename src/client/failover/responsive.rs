@@ -11,7 +11,7 @@ use crate::backoff::Backoff;
 
 /// The head start of each probe over the next one, as in Happy Eyeballs (RFC 8305). It keeps the
 /// order of the servers, so that the clients of a silent server do not all move to the nearest one.
-const PROBE_DELAY: Duration = Duration::from_millis(50);
+pub(super) const PROBE_DELAY: Duration = Duration::from_millis(50);
 /// The longest wait for a response to any probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -448,18 +448,9 @@ defmodule Quorate.Client do
 
   defp try_next(%{probes: :running} = call), do: await(call, time_left(call))
 
-  # The probes have a process of their own, so that a slow response to a hedged attempt still
-  # counts. A rejection becomes final only after every server was asked, so none may be skipped.
-  defp try_next(%{probes: :due, config: config} = call) when call.agreement == %{} do
-    parent = self()
-    candidates = untried_servers(call)
-
-    spawn_helper(:link, fn ->
-      silent = isolated(fn -> Probes.silent(config, candidates, div(time_left(call), 2)) end)
-      send(parent, {:silent, silent})
-    end)
-
-    await(%{call | probes: :running}, time_left(call))
+  # A rejection becomes final only after every server was asked, so none may be skipped.
+  defp try_next(%{probes: :due} = call) when call.agreement == %{} do
+    if replaces_probe?(call), do: try_next(%{call | probes: nil}), else: start_probes(call)
   end
 
   defp try_next(call) do
@@ -485,11 +476,35 @@ defmodule Quorate.Client do
     end
   end
 
+  # The probes have a process of their own, so that a slow response to a hedged attempt still
+  # counts.
+  defp start_probes(%{config: config} = call) do
+    parent = self()
+    candidates = untried_servers(call)
+
+    spawn_helper(:link, fn ->
+      silent = isolated(fn -> Probes.silent(config, candidates, div(time_left(call), 2)) end)
+      send(parent, {:silent, silent})
+    end)
+
+    await(%{call | probes: :running}, time_left(call))
+  end
+
+  # Returns true if the next attempt is a keep-alive that gets only the head start of a probe. A
+  # server may respond to probes and still be unable to renew a lease (protocol H10).
+  defp replaces_probe?(call) do
+    untried = Enum.reject(idle_servers(call), &is_map_key(call.tries, &1))
+    keep_alive?(call) and call.running != [] and call.agreement == %{} and length(untried) > 1
+  end
+
+  defp keep_alive?(%{request: {_method, path, _body}}), do: String.ends_with?(path, "/keepalive?")
+
   # Returns the timeout of an attempt, and how long to wait for it before asking another server.
   defp attempt_times(%{is_hedged: true} = call, others) do
     # The first server probably works, so it gets a third of the time. The rest is shared.
     shares = if call.tries == %{}, do: 3, else: length(others) + 1
-    {time_left(call), min(div(time_left(call), shares), @silence_max)}
+    delay_max = if replaces_probe?(call), do: Probes.delay(), else: @silence_max
+    {time_left(call), min(div(time_left(call), shares), delay_max)}
   end
 
   defp attempt_times(call, others) do
@@ -639,9 +654,7 @@ defmodule Quorate.Client do
   defp pause(_call, 0), do: 0
 
   defp pause(call, round) do
-    path = elem(call.request, 1)
-
-    if call.overloaded and not String.ends_with?(path, "/keepalive?"),
+    if call.overloaded and not keep_alive?(call),
       do: @pause_max - :rand.uniform(div(@pause_max, 2)),
       else: :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
   end

@@ -10,6 +10,9 @@ defmodule Quorate.Probes do
   # The longest wait for a response to any probe.
   @timeout 1_000
 
+  @doc "Returns the head start of a probe over the next one, in ms."
+  def delay, do: @delay
+
   @doc """
   Returns the candidates that precede the first one that responds within `limit` ms, or `[]`
   if none responds. Call this in a temporary process, whose exit cancels the other probes.

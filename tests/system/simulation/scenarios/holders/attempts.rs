@@ -177,6 +177,25 @@ fn h10_a_keep_alive_is_hedged_after_a_second_and_may_take_five() {
 }
 
 #[test]
+fn h10_a_slow_keep_alive_goes_to_all_other_servers_once_instead_of_probes() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 4);
+        let _lease = client.lease(30 * SECOND).await.unwrap();
+
+        // Such a server works, but cannot reach the leader.
+        network.disturb(Ignore, |request| request.is_keep_alive());
+        sleep(9 * SECOND).await;
+
+        let first_round =
+            [(0, 1, "POST"), (1_000, 2, "POST"), (1_050, 3, "POST"), (1_100, 4, "POST")];
+
+        // Later rounds are not hurried, because the whole cluster may be slow.
+        let second_round = [(2_117, 1, PROBE), (2_117, 1, "POST"), (3_117, 2, PROBE)];
+        network.assert_begins_with(&[&first_round[..], &second_round].concat());
+    });
+}
+
+#[test]
 fn h10_a_write_gets_half_of_the_time_or_twice_as_long_as_the_previous_write() {
     with_one_node(async |nodes, test| {
         for (previous_ms, attempt_ms) in [(500, 3_000), (2_000, 4_000)] {
