@@ -141,6 +141,54 @@ def bootstrap():
     diagram.save("bootstrap.svg")
 
 
+def tour_write():
+    diagram = Diagram("A registration in cp", "Alice", "Server 2", "Server 1 (leader)", "Server 3")
+    diagram.message(0, 1, "register billing")
+    diagram.message(1, 2, "forward the command")
+    diagram.note(2, "admits it, appends a log entry")
+    diagram.message(2, 3, "replicate the entry")
+    diagram.message(2, 1, "replicate the entry")
+    diagram.message(3, 2, "stored")
+    diagram.note(2, "committed: applies it to the table")
+    diagram.message(2, 1, "the outcome")
+    diagram.message(1, 0, "granted, fencing token 7")
+    diagram.save("tour-write.svg")
+
+
+def tour_cp():
+    diagram = Diagram("A leased name in cp during a partition", "Alice", "Server 1", "Servers 2 and 3", "Bob")
+    diagram.event("A partition isolates Alice and server 1, the leader of term 4")
+    diagram.note(2, "elect server 2 in term 5")
+    diagram.note(2, "give her lease a full TTL")
+    diagram.message(0, 1, "keep-alive")
+    diagram.message(1, 2, "quorum round: lost", RED)
+    diagram.message(1, 0, "not renewed", RED)
+    diagram.note(0, "stops at her deadline")
+    diagram.note(2, "commit the expiry")
+    diagram.message(3, 2, "register billing")
+    diagram.message(2, 3, "granted, fencing token 9")
+    diagram.event("The partition heals")
+    diagram.message(2, 1, "term 5, and the log")
+    diagram.save("tour-cp.svg")
+
+
+def tour_ap():
+    diagram = Diagram("A leased name in ap during a partition", "Alice", "Server 1", "Servers 2 and 3", "Bob")
+    diagram.event("A partition isolates Alice and server 1")
+    diagram.message(0, 1, "keep-alive")
+    diagram.message(1, 0, "renewed, but unsure")
+    diagram.note(2, "hide her lease after TTL + 1 s")
+    diagram.message(3, 2, "register billing")
+    diagram.message(2, 3, "granted: split brain", RED)
+    diagram.event("The partition heals")
+    diagram.message(2, 1, "Bob's grant")
+    diagram.note(2, "her lease is live, her grant is older")
+    diagram.message(2, 1, "remove Bob's grant")
+    diagram.message(3, 2, "keep-alive")
+    diagram.message(2, 3, "you lost the name", RED)
+    diagram.save("tour-ap.svg")
+
+
 if __name__ == "__main__":
-    for draw in (election, lease, fencing, merge, bootstrap):
+    for draw in (election, lease, fencing, merge, bootstrap, tour_write, tour_cp, tour_ap):
         draw()
