@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::layout::code_only;
-use super::{Source, Violation, assert_none, product_sources, read, root, sources};
+use super::{Source, Violation, assert_none, product_sources, protocol, read, root, sources};
 
 const FILE_LINES_MAX: usize = 700;
 /// Non-standard words that are banned from identifiers, each with the term to use instead. The
@@ -157,10 +157,9 @@ fn cited(line: &str) -> impl Iterator<Item = &str> {
         })
 }
 
-/// Returns the numbers of the protocol's rules. Each rule starts with its number in bold.
+/// Returns the ids of the protocol's rules.
 fn rules(page: &str) -> BTreeSet<String> {
-    let begins = page.lines().filter_map(|line| line.strip_prefix("**"));
-    begins.filter_map(|line| line.split_once('.')).map(|(number, _)| number.to_owned()).collect()
+    protocol::rules(page).iter().map(|rule| rule.id.to_owned()).collect()
 }
 
 #[test]
@@ -237,7 +236,7 @@ fn no_page_defines_a_javascript_function_twice() {
 
 #[test]
 fn deliberate_violations_are_detected() {
-    let rules = rules("**A1. Who counts.** A grant\n\nwords\n**T2. Check.** It");
+    let rules = rules("# Page\n### A1. Who counts\n\nwords\n### T2. Check\n");
     let count = |text: &str| violations(&Source::new("src/model/new.rs", text), &rules).len();
     assert_eq!(count("/// Decides (protocol A1, protocol T2). A protocol A word."), 0);
     assert_eq!(count("// see protocol A9"), 1);
