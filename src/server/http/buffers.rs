@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::response::StreamHandle;
 use super::socket::Socket;
+use super::streaming::StreamHandle;
 use crate::limits::{ConnectionTicket, OpenConnections};
 
 /// The read buffers of hyper, rustls and the kernel. The first never shrinks again.

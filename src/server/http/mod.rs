@@ -1,9 +1,10 @@
 //! The HTTP API. To follow a request, read in this order:
 //!
-//! - [`serve`]: connections and their timeouts, and responses while the node starts
+//! - [`serve`]: connections and their timeouts
 //! - [`socket`]: the timeouts of a connection's socket, and how it is closed
 //! - [`buffers`]: the memory that a connection holds
 //! - [`wakeups`]: avoids needless polls
+//! - [`slot`]: responses while the node starts or stops
 //! - [`mod@router`]: axum's router, with all routes
 //! - [`middleware`], [`endpoint`]: what happens before and after every handler
 //! - [`unread_body`]: keeps a connection usable if a handler has not read its body
@@ -14,7 +15,8 @@
 //! - [`request`], [`request_error`]: the extractor for path, parameters and body, and its errors
 //! - [`pipeline`]: the steps from a request to the [`Service`] that the routes of a mode share
 //! - [`bulk`]: where large requests wait, so that they delay no others
-//! - [`response`], [`streams`]: responses, errors and streams
+//! - [`response`]: responses and errors
+//! - [`streaming`], [`streams`]: responses that are sent piece by piece, and how many may be open
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
 //! - [`heartbeats`]: the events from which a watcher measures its lag
 //! - [`cluster`], [`nodes`], [`relay`], [`health`], [`page`]: resources of the node
@@ -47,7 +49,9 @@ mod response;
 mod route;
 mod router;
 mod serve;
+mod slot;
 mod socket;
+mod streaming;
 mod streams;
 mod unread_body;
 mod wakeups;
@@ -67,7 +71,8 @@ use self::cluster_id::ClusterIdHeader;
 pub use self::messages::message_body;
 use self::page::LivePage;
 pub use self::router::{ClientInsight, HttpApi, router};
-pub use self::serve::{ApiSlot, ServeOptions, serve_with};
+pub use self::serve::{ServeOptions, serve_with};
+pub use self::slot::ApiSlot;
 use self::streams::Streams;
 use crate::limits::{RequestLimits, TenantWindows};
 use crate::metrics::requests::RequestCounts;

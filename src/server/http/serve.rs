@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
@@ -14,7 +14,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use quorate_api::{Code, NodeId, ReadyBody, write};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
@@ -22,22 +21,16 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::buffers::ConnectionBuffers;
-use super::cluster_id::ClusterIdHeader;
 use super::endpoint::RequestSource;
-use super::health::waiting_metrics;
-use super::request_error::RequestError;
-use super::response::{StreamHandle, close_after, json};
-use super::router::HttpApi;
+use super::response::close_after;
+use super::slot::{ApiSlot, Encryption};
 use super::socket::{IdleTimer, Socket, WriteTimeout};
-use super::unread_body::UnreadBody;
+use super::streaming::StreamHandle;
 use super::wakeups::poll_when_woken;
 use crate::env::network::{ClientListener, ClientStream};
-use crate::limits::{
-    ConnectionLimits, ConnectionTicket, ConnectionTurns, CpuScheduler, OpenConnections, Tenant,
-};
+use crate::limits::{ConnectionLimits, ConnectionTicket, ConnectionTurns, CpuScheduler, Tenant};
 use crate::net::tls::{HttpTls, PeerCertificate};
 use crate::panics::contained;
-use crate::service::WaitingService;
 use crate::trust::Trusted;
 
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
@@ -142,15 +135,6 @@ pub async fn serve_with(
         tracing::warn!("requests were still in flight when the server stopped");
     }
     Ok(())
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Encryption {
-    Tls,
-    /// No certificate proves the server's name to a browser.
-    Plain,
-    /// The server requires TLS, but the client has sent plain text.
-    Missing,
 }
 
 /// Serves one connection, and closes it.
@@ -357,135 +341,4 @@ impl HttpConnection<'_> {
 fn ends_one_connection(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
-}
-
-/// A slot for the API of a node that is still starting. Clones share it.
-///
-/// Until the slot is filled, the node serves `/livez` and `/metrics`, and rejects other requests
-/// with the reason why it is not ready. While the node drains before stopping, only `/readyz`
-/// fails.
-#[derive(Clone)]
-pub struct ApiSlot {
-    node: NodeId,
-    /// The reason why the node does not serve, in one line. Empty while the node serves.
-    waiting: watch::Receiver<String>,
-    service: Arc<WaitingService>,
-    connections: Arc<OpenConnections>,
-    api: Arc<OnceLock<HttpApi>>,
-    /// Empty until the node belongs to a cluster, which may be long before it serves.
-    cluster_id: Arc<OnceLock<ClusterIdHeader>>,
-}
-
-impl ApiSlot {
-    pub fn new(
-        node: NodeId,
-        waiting: watch::Receiver<String>,
-        service: WaitingService,
-        connections: Arc<OpenConnections>,
-    ) -> Self {
-        Self {
-            node,
-            waiting,
-            service: Arc::new(service),
-            connections,
-            api: Arc::default(),
-            cluster_id: Arc::default(),
-        }
-    }
-
-    /// Names the node's cluster in all further responses. An empty id means that the node has no
-    /// cluster yet. A running node never changes its cluster, so only the first id counts.
-    pub fn set_cluster_id(&self, id: &str) {
-        if !id.is_empty() {
-            self.cluster_id.get_or_init(|| ClusterIdHeader::new(id));
-        }
-    }
-
-    /// Fills the slot. All further requests go to the API.
-    pub fn set(&self, api: HttpApi) {
-        self.set_cluster_id(api.cluster_id());
-        assert!(self.api.set(api).is_ok(), "there is one API");
-    }
-
-    async fn respond(&self, mut request: Request<Body>, encryption: Encryption) -> Response<Body> {
-        let mut response = match self.api_for(&request, encryption) {
-            Ok(api) => api.respond(request).await,
-            Err(mut response) => {
-                if let Some(Err(error)) =
-                    self.cluster_id.get().map(|id| id.check(request.headers()))
-                {
-                    *response = error.respond(request.method());
-                }
-                if let Some(unread) = UnreadBody::of(&mut request) {
-                    unread.discard(&mut response).await;
-                }
-                *response
-            }
-        };
-        if let Some(cluster_id) = self.cluster_id.get() {
-            cluster_id.add_to(response.headers_mut());
-        }
-        // A pooled connection to a stopping node would break in the middle of a later request.
-        if !self.waiting.borrow().is_empty() {
-            close_after(&mut response);
-        }
-        response
-    }
-
-    /// Returns the API, or the response for a request that must not reach it.
-    fn api_for(
-        &self,
-        request: &Request<Body>,
-        encryption: Encryption,
-    ) -> Result<&HttpApi, Box<Response<Body>>> {
-        let reject = |error: RequestError| Box::new(error.respond(request.method()));
-        if encryption == Encryption::Missing {
-            return Err(reject(RequestError::malformed("this server requires TLS: use https://")));
-        }
-        if let Some(api) = self.api.get() {
-            if encryption == Encryption::Plain {
-                api.check_host(request.uri(), request.headers()).map_err(reject)?;
-            }
-            // Fail the readiness check, so that load balancers drain a stopping node while it still
-            // serves requests.
-            if request.uri().path() == "/readyz" && !self.waiting.borrow().is_empty() {
-                return Err(Box::new(self.not_serving(request)));
-            }
-            return Ok(api);
-        }
-        if request.uri().path() == "/livez" {
-            return Err(Box::new(json(
-                200,
-                write::bytes(32, &ReadyBody { node: self.node, ready: true }),
-            )));
-        }
-        if request.uri().path() == "/metrics" {
-            return Err(Box::new(waiting_metrics(&self.service, request.headers())));
-        }
-        Err(Box::new(self.not_serving(request)))
-    }
-
-    fn not_serving(&self, request: &Request<Body>) -> Response<Body> {
-        let detail = self.waiting.borrow().clone().into();
-        RequestError { code: Code::Starting, detail }.respond(request.method())
-    }
-
-    fn end_streams(&self) {
-        if let Some(api) = self.api.get() {
-            api.end_streams();
-        }
-    }
-}
-
-impl From<HttpApi> for ApiSlot {
-    fn from(api: HttpApi) -> Self {
-        let slot = Self::new(
-            0,
-            watch::Sender::default().subscribe(),
-            WaitingService::default(),
-            api.connections(),
-        );
-        slot.set(api);
-        slot
-    }
 }

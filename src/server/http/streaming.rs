@@ -1,0 +1,156 @@
+//! Responses that are sent piece by piece: server-sent events, and backups.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::http::Response;
+use axum::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
+use futures_util::stream::{self, Stream, StreamExt};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::request::HttpRequest;
+use super::response::{close_after, typed};
+use super::streams::StreamPermit;
+use crate::registry::StreamBacklog;
+use crate::service::Revocation;
+
+/// Without this header, nginx holds events back until its buffer is full.
+const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+
+/// Events are coalesced into one write until it reaches this size.
+const GATHERED_LEN_MAX: usize = 16 * 1024;
+/// The copies that a watch keeps of each name or prefix in its filter, and their overhead in bytes.
+const FILTER_COPIES: usize = 4;
+const FILTER_ITEM_BYTES: usize = 400;
+/// The heartbeat interval of an idle stream, so that each side notices when the other is gone.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+/// The first pause between two comments that probe a reader. It doubles up to [`HEARTBEAT`].
+const PROBE_PAUSE: Duration = Duration::from_millis(5);
+/// The beginning of a stream: the time after which a browser reconnects, in milliseconds.
+const PREAMBLE: &[u8] = b"retry: 1000\n\n";
+/// A comment, which readers ignore.
+const COMMENT: &[u8] = b":\n\n";
+
+/// The handle with which a connection supervises its stream. It is stored as a response extension.
+#[derive(Clone)]
+pub(super) struct StreamHandle {
+    pub revocation: Revocation,
+    /// Asks the stream to send something soon, because the reader has half-closed the connection.
+    /// Only a write shows whether the reader is gone.
+    pub probe: Arc<Notify>,
+    /// Notified when the stream is evicted in favour of another client's stream.
+    pub evicted: Arc<Notify>,
+    /// The length of the longest chunk since the connection had last sent everything.
+    pub longest_chunk: Arc<AtomicUsize>,
+    pub filter_bytes: usize,
+    pub backlog: Option<StreamBacklog>,
+}
+
+impl HttpRequest {
+    /// Returns the handle for a stream that has no backlog and takes no permit.
+    pub fn stream_handle(&self) -> StreamHandle {
+        let filter = self.head.uri.query().unwrap_or_default().split('&');
+        StreamHandle {
+            revocation: self.service().revocation(self.caller()),
+            probe: Arc::default(),
+            evicted: Arc::default(),
+            longest_chunk: Arc::default(),
+            filter_bytes: filter.map(|item| FILTER_ITEM_BYTES + FILTER_COPIES * item.len()).sum(),
+            backlog: None,
+        }
+    }
+
+    /// Returns a streaming response, which is aborted if the client's access token is revoked.
+    pub fn stream(
+        &self,
+        content_type: &'static str,
+        body: Body,
+        handle: StreamHandle,
+    ) -> Response<Body> {
+        let mut response = typed(200, content_type, body);
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response.headers_mut().insert(PROXY_BUFFERING, HeaderValue::from_static("no"));
+        close_after(&mut response);
+        response.extensions_mut().insert(handle);
+        response
+    }
+
+    /// Returns a stream of server-sent events. It ends after the last event, or when the server
+    /// stops.
+    ///
+    /// The next event is produced only when the connection can send it, so that nothing is buffered
+    /// for a slow reader.
+    pub fn event_stream(
+        &self,
+        permit: StreamPermit,
+        backlog: Option<StreamBacklog>,
+        events: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Response<Body> {
+        let handle = StreamHandle {
+            evicted: permit.ticket.evicted.clone(),
+            backlog,
+            ..self.stream_handle()
+        };
+        let longest_chunk = handle.longest_chunk.clone();
+        let events = gather(events).inspect(move |chunk| {
+            longest_chunk.fetch_max(chunk.len(), Ordering::Relaxed);
+        });
+        let events: Pin<Box<dyn Stream<Item = Bytes> + Send>> = Box::pin(events);
+        let state = (permit, events, handle.probe.clone(), HEARTBEAT);
+        let chunks = stream::unfold(state, |(mut permit, mut events, probe, silence)| async move {
+            let comment = Bytes::from_static(COMMENT);
+            let longer = HEARTBEAT.min(silence * 2);
+            let (chunk, silence) = tokio::select! {
+                biased;
+                () = permit.ended() => return None,
+                event = timeout(silence, events.next()) => match event {
+                    Ok(event) => (event?, silence),
+                    Err(_) => (comment, longer),
+                },
+                () = probe.notified() => (comment, PROBE_PAUSE),
+            };
+            Some((chunk, (permit, events, probe, silence)))
+        });
+        let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
+        self.stream("text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)), handle)
+    }
+}
+
+/// Joins the events that are ready, so that they cost one write. Never waits for another event.
+fn gather(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
+    let mut events = Box::pin(events.fuse());
+    stream::poll_fn(move |context| {
+        let Some(first) = ready!(events.poll_next_unpin(context)) else { return Poll::Ready(None) };
+        let mut joined = Vec::new();
+        while first.len().max(joined.len()) < GATHERED_LEN_MAX
+            && let Poll::Ready(Some(next)) = events.poll_next_unpin(context)
+        {
+            if joined.is_empty() {
+                joined.extend_from_slice(&first);
+            }
+            joined.extend_from_slice(&next);
+        }
+        Poll::Ready(Some(if joined.is_empty() { first } else { joined.into() }))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn events_that_are_ready_go_into_one_write_and_none_is_waited_for() {
+        let events = stream::iter(["a", "b", "c"].map(Bytes::from)).chain(stream::pending());
+        assert_eq!(Box::pin(gather(events)).next().now_or_never(), Some(Some(Bytes::from("abc"))));
+        let endless = Box::pin(gather(stream::repeat(Bytes::from("a")))).next().now_or_never();
+        assert_eq!(endless.flatten().map(|chunk| chunk.len()), Some(GATHERED_LEN_MAX));
+    }
+}
