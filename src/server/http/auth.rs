@@ -14,19 +14,27 @@ const BEARER: &[u8] = b"Bearer ";
 /// Returns the principal that sent a request.
 pub(super) fn authenticate(service: &Service, request: &Request) -> Result<Principal, AuthError> {
     // An in-process request may carry its principal as an extension.
-    let given = request.extensions().get::<Principal>().cloned();
-    if let Some(principal) = given.or_else(|| service.anybody()) {
-        return Ok(principal);
+    if let Some(principal) = request.extensions().get::<Principal>() {
+        return Ok(principal.clone());
     }
-    service.authenticate(bearer_token(request.headers())?).ok_or(AuthError::Invalid)
+
+    // A server without credentials ignores the header.
+    if let Some(anybody) = service.anybody() {
+        return Ok(anybody);
+    }
+
+    let token = bearer_token(request.headers())?;
+    service.authenticate(token).ok_or(AuthError::Invalid)
 }
 
 /// Returns the request's access token.
 pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
-    let (value, None) = (values.next().ok_or(AuthError::Missing)?, values.next()) else {
+    let value = values.next().ok_or(AuthError::Missing)?;
+    if values.next().is_some() {
         return Err(AuthError::Invalid);
-    };
+    }
+
     let (scheme, token) =
         value.as_bytes().split_at_checked(BEARER.len()).ok_or(AuthError::Invalid)?;
     if !scheme.eq_ignore_ascii_case(BEARER) {

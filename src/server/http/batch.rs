@@ -16,23 +16,75 @@ use crate::limits::{Resource, SMALL_COMMAND_BYTES};
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
 
 pub fn routes() -> Vec<Route> {
-    vec![
-        Route::post("/batch", apply)
-            .named(
-                "batch",
-                "apply_batch",
-                "Applies up to 1,000 commands in order, and returns the result of each.",
-            )
-            .description(
-                "A rejected command does not stop the others. If any command is malformed, the \
-                 whole batch is rejected and nothing is applied. In `cp` a batch is one log entry, \
-                 so it is applied atomically. Lease commands are not allowed in a batch.",
-            )
-            .params(WRITE_OPTIONS)
-            .body::<BatchBody>()
-            .json_response::<BatchResultsBody>(200, "One result for each command, in order.")
-            .command_problems(&[FAILURES, &[Code::Full]]),
-        Route::post("/delete-prefix", delete_prefix)
+    vec![apply_route(), delete_prefix_route()]
+}
+
+fn apply_route() -> Route {
+    Route::post("/batch", apply)
+        .named(
+            "batch",
+            "apply_batch",
+            "Applies up to 1,000 commands in order, and returns the result of each.",
+        )
+        .description(
+            "A rejected command does not stop the others. If any command is malformed, the whole \
+             batch is rejected and nothing is applied. In `cp` a batch is one log entry, so it is \
+             applied atomically. Lease commands are not allowed in a batch.",
+        )
+        .params(WRITE_OPTIONS)
+        .body::<BatchBody>()
+        .json_response::<BatchResultsBody>(200, "One result for each command, in order.")
+        .command_problems(&[FAILURES, &[Code::Full]])
+}
+
+async fn apply(request: HttpRequest) -> HandlerResult {
+    let (options, _, body) = request.read_command().await?;
+    if body.len() > SMALL_COMMAND_BYTES {
+        request.begin_bulk_command(options.deadline).await?;
+    }
+    let actions = read_actions(&request, body)?;
+
+    let mut result =
+        request.service().batch(request.caller(), request.mode, actions, options).await?;
+    if let Ok(reply) = &mut result {
+        limit_rejected_metas(&mut reply.value);
+    }
+    // A batch is never idempotent, because one command may have deleted what another registered.
+    Ok(request
+        .respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
+}
+
+/// Parses and checks the commands of a batch, and reserves the memory for its response.
+fn read_actions(request: &HttpRequest, body: Bytes) -> Result<Vec<Action>, RequestError> {
+    let BatchBody { commands } = parse_json(&body)?;
+    if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
+        return Err(RequestError::malformed(format!(
+            "commands must contain 1 to {BATCH_LEN_MAX} items"
+        )));
+    }
+
+    let actions = commands
+        .into_iter()
+        .enumerate()
+        .map(|(index, command)| {
+            let action = batch::read_command(request.mode, command)
+                .map_err(|error| RequestError::malformed(format!("commands[{index}]: {error}")))?;
+
+            // The service checks this too, but only after memory for the response is reserved.
+            request.caller().check_action(&action)?;
+            Ok(action)
+        })
+        .collect::<Result<Vec<_>, RequestError>>()?;
+
+    // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
+    // The response may repeat the request, and the metadata of the entries that were in the way.
+    let rejected_meta_len = (actions.len() * META_LEN_MAX).min(REJECTED_META_LEN_MAX);
+    take_or_reject(request.permit(), Resource::ResponseBytes, body.len() + rejected_meta_len)?;
+    Ok(actions)
+}
+
+fn delete_prefix_route() -> Route {
+    Route::post("/delete-prefix", delete_prefix)
         .named(
             "batch",
             "delete_prefix",
@@ -49,13 +101,12 @@ pub fn routes() -> Vec<Route> {
             200,
             "The number of entries on this page, and the cursor of the next one.",
         )
-        .command_problems(&[FAILURES, &[Code::Full]]),
-    ]
+        .command_problems(&[FAILURES, &[Code::Full]])
 }
 
 async fn delete_prefix(request: HttpRequest) -> HandlerResult {
-    let (options, _, sent) = request.read_page_command().await?;
-    let deletion = parse_json::<DeletePrefixBody>(&sent)?;
+    let (options, _, body) = request.read_page_command().await?;
+    let deletion = parse_json::<DeletePrefixBody>(&body)?;
     if !(1..=IDENT_LEN_MAX).contains(&deletion.prefix.len()) {
         let reason = format!(
             "pass a prefix of 1 to {IDENT_LEN_MAX} bytes: an empty one would delete everything"
@@ -71,42 +122,4 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         request.service().delete_prefix(request.caller(), request.mode, &deletion, options).await?;
     // A retry could delete entries that were registered in the meantime.
     Ok(request.respond(result, false, |page, _| json(200, write::bytes(128, page))))
-}
-
-async fn apply(request: HttpRequest) -> HandlerResult {
-    let (options, _, sent) = request.read_command().await?;
-    if sent.len() > SMALL_COMMAND_BYTES {
-        request.begin_bulk_command(options.deadline).await?;
-    }
-    let actions = actions(&request, sent)?;
-    let mut result =
-        request.service().batch(request.caller(), request.mode, actions, options).await?;
-    if let Ok(reply) = &mut result {
-        limit_rejected_metas(&mut reply.value);
-    }
-    // A batch is never idempotent, because one command may have deleted what another registered.
-    Ok(request
-        .respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
-}
-
-fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, RequestError> {
-    let BatchBody { commands } = parse_json(&sent)?;
-    if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
-        return Err(RequestError::malformed(format!(
-            "commands must contain 1 to {BATCH_LEN_MAX} items"
-        )));
-    }
-    let action = |(at, item)| {
-        let action = batch::read_command(request.mode, item)
-            .map_err(|error| RequestError::malformed(format!("commands[{at}]: {error}")))?;
-        // The service checks this too, but only after memory for the response has been reserved.
-        request.caller().check_action(&action)?;
-        Ok(action)
-    };
-    let actions =
-        commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, RequestError>>()?;
-    // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
-    let rejected = (actions.len() * META_LEN_MAX).min(REJECTED_META_LEN_MAX);
-    take_or_reject(request.permit(), Resource::ResponseBytes, sent.len() + rejected)?;
-    Ok(actions)
 }

@@ -45,18 +45,19 @@ impl ConnectionBuffers {
         &self,
         mut serving: Pin<&mut impl Future<Output = ()>>,
         ticket: &ConnectionTicket,
-        all: &OpenConnections,
+        connections: &OpenConnections,
     ) {
         let mut charged = (0, false);
         let mut timer = None::<Pin<Box<Sleep>>>;
         poll_fn(|cx| {
             // The evicted tasks are ready to run, so this lasts one round of the scheduler.
-            if all.awaits_evictions() {
+            if connections.awaits_evictions() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             let served = serving.as_mut().poll(cx);
 
+            // Only a changed charge takes the lock that all connections share.
             let bytes = self.measure(served.is_ready()) / STEP_BYTES * STEP_BYTES;
             let is_stalled_stream = self.socket.is_blocked() && self.stream.initialized();
             if (bytes, is_stalled_stream) != charged {
@@ -78,7 +79,11 @@ impl ConnectionBuffers {
         let is_blocked = self.socket.is_blocked();
         // A connection that only lingers discards its input, and has no read buffers.
         let has_long_input = self.socket.had_long_input() && !has_ended;
-        let mut bytes = if has_long_input { LONG_INPUT_BYTES } else { 0 };
+
+        let mut bytes = 0;
+        if has_long_input {
+            bytes += LONG_INPUT_BYTES;
+        }
         if is_blocked {
             bytes += BLOCKED_BYTES + self.response_len.load(Ordering::Relaxed);
         }
@@ -88,7 +93,11 @@ impl ConnectionBuffers {
             }
             // A vector that has grown may have twice the capacity that it uses.
             bytes += 2 * stream.longest_chunk.load(Ordering::Relaxed);
-            bytes += stream.filter_bytes + stream.backlog.as_ref().map_or(0, |backlog| backlog());
+
+            bytes += stream.filter_bytes;
+            if let Some(backlog) = &stream.backlog {
+                bytes += backlog();
+            }
         }
         bytes
     }

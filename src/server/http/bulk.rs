@@ -99,7 +99,13 @@ pub(super) fn long_page(query: &mut Query) -> Option<&mut Page> {
         Query::Names { page }
         | Query::Members { page, .. }
         | Query::Groups { page }
-        | Query::Leases { page, .. } => Some(page).filter(|page| page.limit > SHORT_LIST_LEN),
+        | Query::Leases { page, .. } => {
+            if page.limit > SHORT_LIST_LEN {
+                Some(page)
+            } else {
+                None
+            }
+        }
         // Only the leader can describe a lease, so there is no cheap way to learn its length.
         Query::Whereis { .. } | Query::Membership { .. } | Query::Lease { .. } => None,
     }

@@ -18,119 +18,113 @@ const FAULTS_OFF: &str = "fault injection is disabled; start the server with --e
 const DELAY_MS_MAX: u64 = 60_000;
 
 pub fn routes() -> Vec<Route> {
-    let probes = ObjectBuilder::new()
-        .additional_properties(Some(ObjectBuilder::new().schema_type(Type::Boolean)));
     vec![
-        Route::get("/v1/cluster", status)
-            .named(
-                "cluster",
-                "cluster_status",
-                "Returns the status of the cluster as this server sees it.",
-            )
-            .params(&[TIMEOUT])
-            .json_response::<ClusterStatus>(200, "The cluster."),
-        Route::get("/v1/cluster/self-check", check_self)
-            .named(
-                "cluster",
-                "check_self",
-                "Tests whether this server can write to `cp` and connect to its peers anew.",
-            )
-            .description(
-                "The write changes no entry, but needs a credential that may write something. The \
-                 test can take 4 s, so pass a longer `timeout_ms`. \
-                 `quorate cluster can-stop` sends this request.",
-            )
-            .params(&[TIMEOUT])
-            .json_response::<SelfCheckBody>(200, "The write has reached this server's disk.")
-            .problems(&[NODE_FAILURES, &[Code::Full]]),
-        Route::get("/v1/credential", credential)
-            .named(
-                "cluster",
-                "get_credential",
-                "Returns the name and the permissions of the client's credential.",
-            )
-            .params(&[TIMEOUT])
-            .json_response::<CredentialBody>(200, "The client's permissions."),
-        Route::get("/v1/usage", usage)
-            .named(
-                "cluster",
-                "get_usage",
-                "Returns the usage by credential and by top-level prefix. For admins.",
-            )
-            .description(
-                "The server reads its whole copy of both registries, which may need a long \
-                 `timeout_ms`.",
-            )
-            .params(&[TIMEOUT])
-            .json_response::<UsageBody>(200, "The usage.")
-            .problems(&[NODE_FAILURES]),
-        Route::get("/v1/ap/conflicts", conflicts)
-            .named(
-                "conflicts",
-                "list_conflicts",
-                "Lists the conflict records that this server knows, oldest first, a page at a \
-                 time.",
-            )
-            .params(&[AFTER, LIMIT, TIMEOUT])
-            .json_response::<ConflictsBody>(200, "One page.")
-            .problems(&[&[Code::Starting]]),
-        Route::post("/v1/ap/conflicts/{id}/ack", acknowledge)
-            .named(
-                "conflicts",
-                "acknowledge_conflict",
-                "Acknowledges a conflict record on behalf of its loser. Idempotent.",
-            )
-            .params(&[RECORD, TIMEOUT])
-            .json_response::<AcknowledgedBody>(200, "Acknowledged.")
-            .problems(&[&[Code::Starting, Code::NotFound]]),
-        Route::get("/v1/faults", faults)
-            .named("faults", "get_faults", "Returns the faults that are active at this server.")
-            .params(&[TIMEOUT])
-            .json_response::<Faults>(200, "The active faults.")
-            .problems(&[&[Code::NoSuchRoute]]),
-        Route::put("/v1/faults", set_faults)
-            .named("faults", "set_faults", "Replaces the active faults at this server.")
-            .params(&[TIMEOUT])
-            .body::<Faults>()
-            .json_response::<Faults>(200, "The faults that are now active.")
-            .problems(&[&[Code::NoSuchRoute]]),
-        Route::delete("/v1/faults", clear_faults)
-            .named("faults", "clear_faults", "Heals all faults at this server.")
-            .params(&[TIMEOUT])
-            .json_response::<Faults>(200, "No faults are active now.")
-            .problems(&[&[Code::NoSuchRoute]]),
-        Route::get("/v1/faults/probe", probe)
-            .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")
-            .params(&[TIMEOUT])
-            .response(200, response("Whether each peer responded, by node id.", JSON, probes))
-            .problems(&[&[Code::NoSuchRoute]]),
+        status_route(),
+        check_self_route(),
+        credential_route(),
+        usage_route(),
+        conflicts_route(),
+        acknowledge_route(),
+        faults_route(),
+        set_faults_route(),
+        clear_faults_route(),
+        probe_route(),
     ]
 }
 
+fn status_route() -> Route {
+    Route::get("/v1/cluster", status)
+        .named(
+            "cluster",
+            "cluster_status",
+            "Returns the status of the cluster as this server sees it.",
+        )
+        .params(&[TIMEOUT])
+        .json_response::<ClusterStatus>(200, "The cluster.")
+}
+
 async fn status(request: HttpRequest) -> HandlerResult {
-    request.deadline()?;
-    Ok(json(200, write::bytes(1_024, &request.service().status(request.caller())?)))
+    request.check_params()?;
+    let status = request.service().status(request.caller())?;
+    Ok(json(200, write::bytes(1_024, &status)))
+}
+
+fn check_self_route() -> Route {
+    Route::get("/v1/cluster/self-check", check_self)
+        .named(
+            "cluster",
+            "check_self",
+            "Tests whether this server can write to `cp` and connect to its peers anew.",
+        )
+        .description(
+            "The write changes no entry, but needs a credential that may write something. The test \
+             can take 4 s, so pass a longer `timeout_ms`. `quorate cluster can-stop` sends this \
+             request.",
+        )
+        .params(&[TIMEOUT])
+        .json_response::<SelfCheckBody>(200, "The write has reached this server's disk.")
+        .problems(&[NODE_FAILURES, &[Code::Full]])
 }
 
 async fn check_self(request: HttpRequest) -> HandlerResult {
-    Ok(match request.service().check_self(request.caller(), request.deadline()?).await? {
-        Ok(body) => json(200, write::bytes(256, &body)),
-        Err(reason) => node_failure(&reason),
-    })
+    let deadline = request.deadline()?;
+    match request.service().check_self(request.caller(), deadline).await? {
+        Ok(body) => Ok(json(200, write::bytes(256, &body))),
+        Err(reason) => Ok(node_failure(&reason)),
+    }
+}
+
+fn credential_route() -> Route {
+    Route::get("/v1/credential", credential)
+        .named(
+            "cluster",
+            "get_credential",
+            "Returns the name and the permissions of the client's credential.",
+        )
+        .params(&[TIMEOUT])
+        .json_response::<CredentialBody>(200, "The client's permissions.")
 }
 
 async fn credential(request: HttpRequest) -> HandlerResult {
-    request.deadline()?;
+    request.check_params()?;
     Ok(json(200, write::bytes(256, &request.caller().describe()?)))
+}
+
+fn usage_route() -> Route {
+    Route::get("/v1/usage", usage)
+        .named(
+            "cluster",
+            "get_usage",
+            "Returns the usage by credential and by top-level prefix. For admins.",
+        )
+        .description(
+            "The server reads its whole copy of both registries, which may need a long \
+             `timeout_ms`.",
+        )
+        .params(&[TIMEOUT])
+        .json_response::<UsageBody>(200, "The usage.")
+        .problems(&[NODE_FAILURES])
 }
 
 async fn usage(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
     let scan = request.service().usage(request.caller(), deadline);
-    Ok(match request.read_in_bulk(deadline, scan).await?? {
-        Ok(usage) => json(200, write::bytes(1_024, &usage)),
-        Err(reason) => node_failure(&reason),
-    })
+    match request.read_in_bulk(deadline, scan).await?? {
+        Ok(usage) => Ok(json(200, write::bytes(1_024, &usage))),
+        Err(reason) => Ok(node_failure(&reason)),
+    }
+}
+
+fn conflicts_route() -> Route {
+    Route::get("/v1/ap/conflicts", conflicts)
+        .named(
+            "conflicts",
+            "list_conflicts",
+            "Lists the conflict records that this server knows, oldest first, a page at a time.",
+        )
+        .params(&[AFTER, LIMIT, TIMEOUT])
+        .json_response::<ConflictsBody>(200, "One page.")
+        .problems(&[&[Code::Starting]])
 }
 
 async fn conflicts(request: HttpRequest) -> HandlerResult {
@@ -143,16 +137,30 @@ async fn conflicts(request: HttpRequest) -> HandlerResult {
         Ok(records) => records,
         Err(reason) => return Ok(node_failure(&reason)),
     };
-    let more = records.len() > limit;
+    let has_more = records.len() > limit;
     records.truncate(limit);
-    let next = if more { records.last().map(|record| record.id.to_string()) } else { None };
+    let next = if has_more { records.last().map(|record| record.id.to_string()) } else { None };
     let conflicts = records.iter().map(ConflictBody::of).collect();
     Ok(json(200, write::bytes(1_024, &ConflictsBody { conflicts, next })))
 }
 
+fn acknowledge_route() -> Route {
+    Route::post("/v1/ap/conflicts/{id}/ack", acknowledge)
+        .named(
+            "conflicts",
+            "acknowledge_conflict",
+            "Acknowledges a conflict record on behalf of its loser. Idempotent.",
+        )
+        .params(&[RECORD, TIMEOUT])
+        .json_response::<AcknowledgedBody>(200, "Acknowledged.")
+        .problems(&[&[Code::Starting, Code::NotFound]])
+}
+
 async fn acknowledge(request: HttpRequest) -> HandlerResult {
-    request.deadline()?;
-    match request.service().acknowledge_conflict(request.caller(), &request.segment(&RECORD)?)? {
+    request.check_params()?;
+    let id = request.segment(&RECORD)?;
+
+    match request.service().acknowledge_conflict(request.caller(), &id)? {
         Ok(true) => Ok(json(200, write::bytes(32, &AcknowledgedBody { acknowledged: true }))),
         Ok(false) => Err(RequestError {
             code: Code::NotFound,
@@ -162,9 +170,26 @@ async fn acknowledge(request: HttpRequest) -> HandlerResult {
     }
 }
 
+fn faults_route() -> Route {
+    Route::get("/v1/faults", faults)
+        .named("faults", "get_faults", "Returns the faults that are active at this server.")
+        .params(&[TIMEOUT])
+        .json_response::<Faults>(200, "The active faults.")
+        .problems(&[&[Code::NoSuchRoute]])
+}
+
 async fn faults(request: HttpRequest) -> HandlerResult {
-    request.deadline()?;
+    request.check_params()?;
     Ok(json(200, write::bytes(256, &active_faults(&request)?)))
+}
+
+fn set_faults_route() -> Route {
+    Route::put("/v1/faults", set_faults)
+        .named("faults", "set_faults", "Replaces the active faults at this server.")
+        .params(&[TIMEOUT])
+        .body::<Faults>()
+        .json_response::<Faults>(200, "The faults that are now active.")
+        .problems(&[&[Code::NoSuchRoute]])
 }
 
 async fn set_faults(request: HttpRequest) -> HandlerResult {
@@ -176,15 +201,36 @@ async fn set_faults(request: HttpRequest) -> HandlerResult {
     activate_faults(&request, &faults)
 }
 
+fn clear_faults_route() -> Route {
+    Route::delete("/v1/faults", clear_faults)
+        .named("faults", "clear_faults", "Heals all faults at this server.")
+        .params(&[TIMEOUT])
+        .json_response::<Faults>(200, "No faults are active now.")
+        .problems(&[&[Code::NoSuchRoute]])
+}
+
 async fn clear_faults(request: HttpRequest) -> HandlerResult {
-    request.deadline()?;
+    request.check_params()?;
     activate_faults(&request, &Faults::default())
+}
+
+fn probe_route() -> Route {
+    let probes = ObjectBuilder::new()
+        .additional_properties(Some(ObjectBuilder::new().schema_type(Type::Boolean)));
+
+    Route::get("/v1/faults/probe", probe)
+        .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")
+        .params(&[TIMEOUT])
+        .response(200, response("Whether each peer responded, by node id.", JSON, probes))
+        .problems(&[&[Code::NoSuchRoute]])
 }
 
 async fn probe(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
     active_faults(&request)?;
-    Ok(json(200, write::bytes(256, &request.service().probe(request.caller(), deadline).await?)))
+
+    let responded = request.service().probe(request.caller(), deadline).await?;
+    Ok(json(200, write::bytes(256, &responded)))
 }
 
 /// Returns the faults, or rejects the request on a server without fault injection.
@@ -192,11 +238,13 @@ fn active_faults(request: &HttpRequest) -> Result<Faults, RequestError> {
     request.service().faults(request.caller())?.ok_or(RequestError::not_enabled(FAULTS_OFF))
 }
 
+/// Replaces the active faults, and responds with the new ones.
 fn activate_faults(request: &HttpRequest, faults: &Faults) -> HandlerResult {
-    match request.service().set_faults(request.caller(), faults.clone())? {
-        true => Ok(json(200, write::bytes(256, faults))),
-        false => Err(RequestError::not_enabled(FAULTS_OFF)),
+    let is_enabled = request.service().set_faults(request.caller(), faults.clone())?;
+    if !is_enabled {
+        return Err(RequestError::not_enabled(FAULTS_OFF));
     }
+    Ok(json(200, write::bytes(256, faults)))
 }
 
 fn check_faults(faults: &Faults) -> Result<(), RequestError> {

@@ -38,91 +38,42 @@ const UNSURE_DETAIL: &str = "this server reaches at most half of the voters, or 
     server, or pass allow_unsure=true to get a possibly incomplete list";
 
 pub fn routes() -> Vec<Route> {
-    let targets = Array::new(reference::<PrometheusTargetGroup>());
     vec![
-        Route::get("/groups", list)
-            .named(
-                "groups",
-                "list_groups",
-                "Lists groups that have members, in byte order, a page at a time.",
-            )
-            .params(&[PREFIX, LIMIT, AFTER])
-            .params(LIST_OPTIONS)
-            .json_response::<GroupsBody>(200, "One page.")
-            .problems(&[FAILURES]),
-        Route::get("/groups/{group}/members", members)
-            .named(
-                "groups",
-                "list_members",
-                "Lists a group's members in byte order, a page at a time.",
-            )
-            .description("A group that nobody joined is empty, not missing.")
-            .params(&[GROUP, LIMIT, AFTER, NODE])
-            .params(ENTRY_OPTIONS)
-            .json_response::<MembersBody>(200, "One page.")
-            .problems(&[FAILURES]),
-        Route::get("/groups/{group}/members/{member}", membership)
-            .named("groups", "membership", "Returns one membership.")
-            .params(&[
-                GROUP,
-                MEMBER,
-                TOKEN.described(
-                    "Fail with 412 unless this fencing token is \
-            current.",
-                ),
-            ])
-            .params(ENTRY_OPTIONS)
-            .entry(200, MEMBERSHIP, "The membership.")
-            .problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::put("/groups/{group}/members/{member}", join)
-            .named("groups", "join", "Joins a group.")
-            .description(
-                "Joining again updates the metadata and the lease, and keeps the fencing token. A \
-                 join without a lease is rejected if the member has one.",
-            )
-            .params(&[GROUP, MEMBER])
-            .params(WRITE_OPTIONS)
-            .optional_body::<JoinBody>()
-            .entry(201, MEMBERSHIP, "A new membership.")
-            .entry(200, MEMBERSHIP, "The member had already joined.")
-            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::MemberLeased, Code::Full]]),
-        Route::delete("/groups/{group}/members/{member}", leave)
-            .named("groups", "leave", "Leaves a group.")
-            .description(
-                "With a fencing token, deletes only the membership that has this token. Otherwise \
-             deletes the current membership.",
-            )
-            .params(&[
-                GROUP,
-                MEMBER,
-                TOKEN.described("The fencing token of the membership to delete."),
-            ])
-            .params(WRITE_OPTIONS)
-            .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-            .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::get("/groups/{group}/http_sd", http_sd)
-            .named(
-                "groups",
-                "http_sd",
-                "Lists all members of a group for Prometheus' `http_sd_configs`.",
-            )
-            .description(
-                "Members that are not HOST:PORT are omitted. In `ap`, an unsure server responds \
-                 with 503 `unsure` instead of a possibly incomplete list, so that Prometheus keeps \
-                 its previous targets.",
-            )
-            .params(&[GROUP])
-            .params(ENTRY_OPTIONS)
-            .params(&[ALLOW_UNSURE])
-            .schema::<PrometheusTargetGroup>()
-            .response(200, response("The members, grouped by metadata.", JSON, targets))
-            .problems(&[FAILURES, &[Code::Unsure]]),
+        list_route(),
+        members_route(),
+        membership_route(),
+        join_route(),
+        leave_route(),
+        http_sd_route(),
     ]
+}
+
+fn list_route() -> Route {
+    Route::get("/groups", list)
+        .named(
+            "groups",
+            "list_groups",
+            "Lists groups that have members, in byte order, a page at a time.",
+        )
+        .params(&[PREFIX, LIMIT, AFTER])
+        .params(LIST_OPTIONS)
+        .json_response::<GroupsBody>(200, "One page.")
+        .problems(&[FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     request.query(Query::Groups { page: params.page()? }, &options).await
+}
+
+fn members_route() -> Route {
+    Route::get("/groups/{group}/members", members)
+        .named("groups", "list_members", "Lists a group's members in byte order, a page at a time.")
+        .description("A group that nobody joined is empty, not missing.")
+        .params(&[GROUP, LIMIT, AFTER, NODE])
+        .params(ENTRY_OPTIONS)
+        .json_response::<MembersBody>(200, "One page.")
+        .problems(&[FAILURES])
 }
 
 async fn members(request: HttpRequest) -> HandlerResult {
@@ -139,6 +90,19 @@ fn parse_node(text: &str, this_node: NodeId) -> Result<NodeId, &'static str> {
     }
 }
 
+fn membership_route() -> Route {
+    Route::get("/groups/{group}/members/{member}", membership)
+        .named("groups", "membership", "Returns one membership.")
+        .params(&[
+            GROUP,
+            MEMBER,
+            TOKEN.described("Fail with 412 unless this fencing token is current."),
+        ])
+        .params(ENTRY_OPTIONS)
+        .entry(200, MEMBERSHIP, "The membership.")
+        .problems(&[FAILURES, ENTRY_REJECTIONS])
+}
+
 async fn membership(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let group = request.segment(&GROUP)?;
@@ -146,13 +110,41 @@ async fn membership(request: HttpRequest) -> HandlerResult {
     request.query(Query::Membership { group, member, token: params.token()? }, &options).await
 }
 
+fn join_route() -> Route {
+    Route::put("/groups/{group}/members/{member}", join)
+        .named("groups", "join", "Joins a group.")
+        .description(
+            "Joining again updates the metadata and the lease, and keeps the fencing token. A join \
+             without a lease is rejected if the member has one.",
+        )
+        .params(&[GROUP, MEMBER])
+        .params(WRITE_OPTIONS)
+        .optional_body::<JoinBody>()
+        .entry(201, MEMBERSHIP, "A new membership.")
+        .entry(200, MEMBERSHIP, "The member had already joined.")
+        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::MemberLeased, Code::Full]])
+}
+
 async fn join(request: HttpRequest) -> HandlerResult {
-    let (options, _, sent) = request.read_command().await?;
+    let (options, _, body) = request.read_command().await?;
     let group = request.segment(&GROUP)?;
     let member = request.segment(&MEMBER)?;
-    let join = parse_optional_json::<JoinBody>(&sent)?;
+    let join = parse_optional_json::<JoinBody>(&body)?;
     let ttl_ms = join.ttl_ms;
     request.put_entry(join.action(group, member)?, ttl_ms, options).await
+}
+
+fn leave_route() -> Route {
+    Route::delete("/groups/{group}/members/{member}", leave)
+        .named("groups", "leave", "Leaves a group.")
+        .description(
+            "With a fencing token, deletes only the membership that has this token. Otherwise \
+             deletes the current membership.",
+        )
+        .params(&[GROUP, MEMBER, TOKEN.described("The fencing token of the membership to delete.")])
+        .params(WRITE_OPTIONS)
+        .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+        .command_problems(&[FAILURES, ENTRY_REJECTIONS])
 }
 
 async fn leave(request: HttpRequest) -> HandlerResult {
@@ -160,6 +152,28 @@ async fn leave(request: HttpRequest) -> HandlerResult {
     let group = request.segment(&GROUP)?;
     let member = request.segment(&MEMBER)?;
     request.execute(Action::Leave { group, member, token: params.token()? }, options).await
+}
+
+fn http_sd_route() -> Route {
+    let targets = Array::new(reference::<PrometheusTargetGroup>());
+
+    Route::get("/groups/{group}/http_sd", http_sd)
+        .named(
+            "groups",
+            "http_sd",
+            "Lists all members of a group for Prometheus' `http_sd_configs`.",
+        )
+        .description(
+            "Members that are not HOST:PORT are omitted. In `ap`, an unsure server responds with \
+             503 `unsure` instead of a possibly incomplete list, so that Prometheus keeps its \
+             previous targets.",
+        )
+        .params(&[GROUP])
+        .params(ENTRY_OPTIONS)
+        .params(&[ALLOW_UNSURE])
+        .schema::<PrometheusTargetGroup>()
+        .response(200, response("The members, grouped by metadata.", JSON, targets))
+        .problems(&[FAILURES, &[Code::Unsure]])
 }
 
 async fn http_sd(request: HttpRequest) -> HandlerResult {
@@ -171,15 +185,20 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
         ));
     }
     let group = request.segment::<Group>(&GROUP)?;
+
+    // The query only serves to find out whether the list is short, and may bypass the bulk queue.
     let list = Query::Members { group: group.clone(), page: Page::default(), node: None };
     let reading = all_targets(&request, group, &options);
     let result = request.read_list(&list, options.deadline, reading).await??;
+
+    // Prometheus keeps its targets after an error, but drops those that a list is missing.
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
-    Ok(request.found(result, |targets, _| match is_unsure && !allow_unsure {
-        true => {
-            RequestError { code: Code::Unsure, detail: UNSURE_DETAIL.into() }.respond(&Method::GET)
+    Ok(request.found(result, |targets, _| {
+        if is_unsure && !allow_unsure {
+            let error = RequestError { code: Code::Unsure, detail: UNSURE_DETAIL.into() };
+            return error.respond(&Method::GET);
         }
-        false => json(200, targets.json()),
+        json(200, targets.json())
     }))
 }
 
@@ -192,31 +211,38 @@ async fn all_targets(
 ) -> Result<Result<Reply<PrometheusTargets>, QueryFailure>, Forbidden> {
     let permit = Permit::new(&request.context().limits, request.caller().usage());
     let mut targets = PrometheusTargets::new(group.clone());
-    let mut first = None;
+    let mut earlier_pages = None;
     let mut after = None;
+
     loop {
         let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
         let query = Query::Members { group: group.clone(), page, node: None };
-        let Reply { value, revision, provenance } =
+        let reply =
             match request.service().query(request.caller(), request.mode, query, options).await? {
                 Ok(reply) => reply,
                 Err(failure) => return Ok(Err(failure)),
             };
+        let Reply { value, revision, provenance } = reply;
         let QueryResult::Entries { entries, next } = value else {
-            let what = format!("unexpected result for this query: {value:?}");
-            return Ok(Err(QueryFailure(FailureReason::Internal(what))));
+            let message = format!("unexpected result for this query: {value:?}");
+            return Ok(Err(QueryFailure(FailureReason::Internal(message))));
         };
-        let added = entries.iter().map(|entry| targets.add(entry.holder_text(), &entry.meta)).sum();
-        if !permit.take(Resource::ResponseBytes, added) {
+
+        // The list has no limit on its length, so its memory is charged as it grows.
+        let added_bytes =
+            entries.iter().map(|entry| targets.add(entry.holder_text(), &entry.meta)).sum();
+        if !permit.take(Resource::ResponseBytes, added_bytes) {
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }
-        let (revision, earlier) = first.unwrap_or((revision, provenance));
+
+        let (revision, earlier) = earlier_pages.unwrap_or((revision, provenance));
         let provenance = earlier.followed_by(provenance);
         if next.is_none() {
             return Ok(Ok(Reply { value: targets, revision, provenance }));
         }
-        first = Some((revision, provenance));
+        earlier_pages = Some((revision, provenance));
         after = next;
+
         // A local read never waits, so one turn would otherwise cover all pages.
         tokio::task::yield_now().await;
     }

@@ -24,76 +24,93 @@ const MODE: Param = Param::query(
 );
 
 pub fn routes() -> Vec<Route> {
-    vec![
-        Route::get("/livez", livez)
-            .named(
-                "health",
-                "livez",
-                "Reports that the process is alive. Never rejected, even under overload.",
-            )
-            .json_response::<ReadyBody>(200, "The process is alive."),
-        Route::get("/readyz", readyz)
-            .named(
-                "health",
-                "readyz",
-                "Reports whether this server is ready to serve both modes, or the given mode.",
-            )
-            .description(
-                "Before you restart or replace the next machine, wait until this server is ready \
-                 in both modes.",
-            )
-            .params(&[MODE, TIMEOUT])
-            .json_response::<ReadyBody>(200, "The server is ready.")
-            .problems(&[NODE_FAILURES]),
-        Route::get("/metrics", metrics)
-            .named("health", "metrics", "Returns this server's metrics in Prometheus' text format.")
-            .description(
-                "Any valid credential is enough, because the metrics contain no names, groups or \
-                 owners.",
-            )
-            .response(200, response("The metrics.", "text/plain", text_schema())),
-    ]
+    vec![livez_route(), readyz_route(), metrics_route()]
+}
+
+fn livez_route() -> Route {
+    Route::get("/livez", livez)
+        .named(
+            "health",
+            "livez",
+            "Reports that the process is alive. Never rejected, even under overload.",
+        )
+        .json_response::<ReadyBody>(200, "The process is alive.")
 }
 
 async fn livez(request: HttpRequest) -> HandlerResult {
     ready(&request)
 }
 
+fn readyz_route() -> Route {
+    Route::get("/readyz", readyz)
+        .named(
+            "health",
+            "readyz",
+            "Reports whether this server is ready to serve both modes, or the given mode.",
+        )
+        .description(
+            "Before you restart or replace the next machine, wait until this server is ready in \
+             both modes.",
+        )
+        .params(&[MODE, TIMEOUT])
+        .json_response::<ReadyBody>(200, "The server is ready.")
+        .problems(&[NODE_FAILURES])
+}
+
 async fn readyz(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
     let mode = params.parsed(&MODE, str::parse::<Mode>)?;
+
     let service = request.service();
-    let not_ready =
-        |error: String| Err(RequestError { code: Code::Starting, detail: error.into() });
-    if let Some(error) = service.suspension() {
-        return not_ready(error);
+    if let Some(reason) = service.suspension() {
+        return Err(not_ready(reason));
     }
-    if mode != Some(Mode::Cp)
-        && let Some(error) = service.rejected_by_peers()
-    {
-        return not_ready(error);
+
+    // Without a mode in the request, the checks of both modes apply.
+    let checks_ap = mode != Some(Mode::Cp);
+    if checks_ap && let Some(reason) = service.rejected_by_peers() {
+        return Err(not_ready(reason));
     }
+
     // Once this node is ready, an operator may stop the next server, so this node must already be a
-    // voter.
-    if mode != Some(Mode::Ap)
-        && let Some(error) = service.joining()
-    {
-        return not_ready(error);
+    // voter (protocol T10).
+    let checks_cp = mode != Some(Mode::Ap);
+    if checks_cp && let Some(reason) = service.joining() {
+        return Err(not_ready(reason));
     }
-    match service.ready(mode, deadline).await {
-        Ok(()) => ready(&request),
-        // If a peer has rejected the connection, that is the likely cause, and its message says
-        // what to do.
-        Err(
-            reason @ (FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout),
-        ) => service.any_rejection().map_or_else(|| Ok(node_failure(&reason)), not_ready),
-        Err(reason) => Ok(node_failure(&reason)),
+
+    let Err(failure) = service.ready(mode, deadline).await else { return ready(&request) };
+
+    // If a peer has rejected the connection, that is the likely cause of a missing quorum, and the
+    // peer's message says what to do.
+    let lacks_quorum = matches!(
+        failure,
+        FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout
+    );
+    if lacks_quorum && let Some(reason) = service.any_rejection() {
+        return Err(not_ready(reason));
     }
+    Ok(node_failure(&failure))
+}
+
+fn not_ready(reason: String) -> RequestError {
+    RequestError { code: Code::Starting, detail: reason.into() }
 }
 
 fn ready(request: &HttpRequest) -> HandlerResult {
-    Ok(json(200, write::bytes(32, &ReadyBody { node: request.context().state.node, ready: true })))
+    let body = ReadyBody { node: request.context().state.node, ready: true };
+    Ok(json(200, write::bytes(32, &body)))
+}
+
+fn metrics_route() -> Route {
+    Route::get("/metrics", metrics)
+        .named("health", "metrics", "Returns this server's metrics in Prometheus' text format.")
+        .description(
+            "Any valid credential is enough, because the metrics contain no names, groups or \
+             owners.",
+        )
+        .response(200, response("The metrics.", "text/plain", text_schema()))
 }
 
 async fn metrics(request: HttpRequest) -> HandlerResult {
@@ -123,8 +140,11 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
 /// Serves `/metrics` on a node whose API has not started yet.
 pub(super) fn waiting_metrics(service: &WaitingService, headers: &HeaderMap) -> Response<Body> {
     let token = bearer_token(headers);
-    match service.meter(token.as_ref().ok().copied()) {
-        Some(meter) => typed(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text()),
-        None => token.err().unwrap_or(AuthError::Invalid).respond(&Method::GET),
+    if let Some(meter) = service.meter(token.as_ref().ok().copied()) {
+        return typed(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text());
     }
+
+    // The access token is missing or malformed, or else the service does not know it.
+    let error = token.err().unwrap_or(AuthError::Invalid);
+    error.respond(&Method::GET)
 }

@@ -26,8 +26,8 @@ pub(super) fn with_heartbeats(
         // The watch is polled first, because only then does it see the changes that were made while
         // the socket was blocked.
         let next = events.poll_next_unpin(context);
-        let is_due = timer.as_mut().poll(context).is_ready()
-            || reported_lag.is_none_or(|reported| reported > NOTABLE_LAG && lag().is_zero());
+
+        let is_due = timer.as_mut().poll(context).is_ready() || is_due_early(reported_lag, &lag);
         if !is_due || next == Poll::Ready(None) {
             return next;
         }
@@ -43,6 +43,15 @@ pub(super) fn with_heartbeats(
         }
         Poll::Ready(Some(bytes.into()))
     })
+}
+
+/// Returns whether a heartbeat is due before its period is over: as the first event of the stream,
+/// or because a reported backlog has ended.
+fn is_due_early(reported_lag: Option<Duration>, lag: &WatchLag) -> bool {
+    match reported_lag {
+        None => true,
+        Some(reported) => reported > NOTABLE_LAG && lag().is_zero(),
+    }
 }
 
 #[cfg(test)]

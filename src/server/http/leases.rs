@@ -42,89 +42,28 @@ const BACKLOG_AGE_MAX: Duration = Duration::from_millis(500);
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::get("/leases", list)
-            .named(
-                "leases",
-                "list_leases",
-                "Lists live leases in byte order of their ids, a page at a time.",
-            )
-            .description("Lists your own leases. An admin sees all leases.")
-            .params(&[LIMIT, AFTER])
-            .params(LIST_OPTIONS)
-            .json_response::<LeasesBody>(200, "One page.")
-            .problems(&[FAILURES]),
-        Route::post("/leases", create)
-            .named(
-                "leases",
-                "create_lease",
-                "Creates a lease. When the lease expires, the entries bound to it are deleted.",
-            )
-            .description(
-                "If you choose the id, the request is idempotent: an existing lease with the same \
-                 id, TTL and credential is kept alive, and the status is 200.",
-            )
-            .params(WRITE_OPTIONS)
-            .body::<CreateLeaseBody>()
-            .json_response::<LeaseBody>(201, "A new lease.")
-            .json_response::<LeaseBody>(200, "The lease already existed, and was kept alive.")
-            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::LeaseTaken, Code::Full]]),
-        Route::get("/leases/{id}", status)
-            .named(
-                "leases",
-                "lease_status",
-                "Returns a live lease, with a page of its names and members.",
-            )
-            .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])
-            .json_response::<LeaseStatusBody>(200, "The lease.")
-            .problems(&[FAILURES, LEASE_REJECTIONS]),
-        Route::delete("/leases/{id}", revoke)
-            .named(
-                "leases",
-                "revoke_lease",
-                "Revokes a lease, and immediately deletes all entries bound to it. Idempotent.",
-            )
-            .params(&[LEASE])
-            .params(WRITE_OPTIONS)
-            .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-            .command_problems(&[FAILURES, LEASE_REJECTIONS]),
-        Route::delete("/credentials/{credential}/leases", revoke_all)
-            .named(
-                "leases",
-                "revoke_leases_of",
-                "Revokes a page of the leases of a credential. For admins. Idempotent.",
-            )
-            .params(&[CREDENTIAL, AFTER, TIMEOUT])
-            .json_response::<RevokedLeasesBody>(
-                200,
-                "The page is revoked. Repeat the request until `next` is null.",
-            )
-            .command_problems(&[FAILURES]),
-        Route::post("/leases/{id}/keepalive", keep_alive)
-            .named(
-                "leases",
-                "keep_alive",
-                "Renews a lease for its full TTL. Any server accepts this request.",
-            )
-            .description(
-                "An entry can be deleted while its lease is still alive. To detect that, pass the \
-             entry's `token`, or compare `digest` with the digest of your own fencing tokens.",
-            )
-            .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
-            .optional_body::<KeepAliveBody>()
-            .json_response::<KeptAliveBody>(200, "The lease was renewed.")
-            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::TokenStale]]),
-        Route::post("/leases/keepalive", keep_alive_each)
-            .named(
-                "leases",
-                "keep_alive_each",
-                "Keeps up to 1,000 leases alive independently, and returns one status for each, in \
-             order.",
-            )
-            .params(&[TIMEOUT, FORWARD])
-            .body::<KeepAliveEachBody>()
-            .json_response::<KeptAliveEachBody>(200, "The result for each lease.")
-            .command_problems(&[FAILURES]),
+        list_route(),
+        create_route(),
+        status_route(),
+        revoke_route(),
+        revoke_all_route(),
+        keep_alive_route(),
+        keep_alive_each_route(),
     ]
+}
+
+fn list_route() -> Route {
+    Route::get("/leases", list)
+        .named(
+            "leases",
+            "list_leases",
+            "Lists live leases in byte order of their ids, a page at a time.",
+        )
+        .description("Lists your own leases. An admin sees all leases.")
+        .params(&[LIMIT, AFTER])
+        .params(LIST_OPTIONS)
+        .json_response::<LeasesBody>(200, "One page.")
+        .problems(&[FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
@@ -132,15 +71,31 @@ async fn list(request: HttpRequest) -> HandlerResult {
     request.query(Query::Leases { page: params.page()?, of: None }, &options).await
 }
 
+fn create_route() -> Route {
+    Route::post("/leases", create)
+        .named(
+            "leases",
+            "create_lease",
+            "Creates a lease. When the lease expires, the entries bound to it are deleted.",
+        )
+        .description(
+            "If you choose the id, the request is idempotent: an existing lease with the same id, \
+             TTL and credential is kept alive, and the status is 200.",
+        )
+        .params(WRITE_OPTIONS)
+        .body::<CreateLeaseBody>()
+        .json_response::<LeaseBody>(201, "A new lease.")
+        .json_response::<LeaseBody>(200, "The lease already existed, and was kept alive.")
+        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::LeaseTaken, Code::Full]])
+}
+
 async fn create(request: HttpRequest) -> HandlerResult {
-    let (options, _, sent) = request.read_command().await?;
-    let CreateLeaseBody { ttl_ms, lease } = parse_json(&sent)?;
+    let (options, _, body) = request.read_command().await?;
+    let CreateLeaseBody { ttl_ms, lease } = parse_json(&body)?;
     check_ttl(ttl_ms)?;
-    let action = Action::CreateLease {
-        lease: lease.map(|id| id.parse()).transpose()?,
-        ttl_ms,
-        credential: None,
-    };
+    let lease = lease.map(|id| id.parse()).transpose()?;
+
+    let action = Action::CreateLease { lease, ttl_ms, credential: None };
     let retry_is_safe = action.retry_is_safe();
     match request.service().execute(request.caller(), request.mode, action, options).await? {
         // Only a keep-alive reports the remaining time of an existing lease.
@@ -164,59 +119,129 @@ pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {
     Ok(())
 }
 
+fn status_route() -> Route {
+    Route::get("/leases/{id}", status)
+        .named(
+            "leases",
+            "lease_status",
+            "Returns a live lease, with a page of its names and members.",
+        )
+        .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])
+        .json_response::<LeaseStatusBody>(200, "The lease.")
+        .problems(&[FAILURES, LEASE_REJECTIONS])
+}
+
 async fn status(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    request
-        .query(Query::Lease { lease: request.segment(&LEASE)?, page: params.page()? }, &options)
-        .await
+    let query = Query::Lease { lease: request.segment(&LEASE)?, page: params.page()? };
+    request.query(query, &options).await
+}
+
+fn revoke_route() -> Route {
+    Route::delete("/leases/{id}", revoke)
+        .named(
+            "leases",
+            "revoke_lease",
+            "Revokes a lease, and immediately deletes all entries bound to it. Idempotent.",
+        )
+        .params(&[LEASE])
+        .params(WRITE_OPTIONS)
+        .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+        .command_problems(&[FAILURES, LEASE_REJECTIONS])
 }
 
 async fn revoke(request: HttpRequest) -> HandlerResult {
     let (options, ..) = request.read_command().await?;
-    request
-        .execute(Action::RevokeLease { lease: request.segment(&LEASE)?, by: None }, options)
-        .await
+    let action = Action::RevokeLease { lease: request.segment(&LEASE)?, by: None };
+    request.execute(action, options).await
+}
+
+fn revoke_all_route() -> Route {
+    Route::delete("/credentials/{credential}/leases", revoke_all)
+        .named(
+            "leases",
+            "revoke_leases_of",
+            "Revokes a page of the leases of a credential. For admins. Idempotent.",
+        )
+        .params(&[CREDENTIAL, AFTER, TIMEOUT])
+        .json_response::<RevokedLeasesBody>(
+            200,
+            "The page is revoked. Repeat the request until `next` is null.",
+        )
+        .command_problems(&[FAILURES])
 }
 
 async fn revoke_all(request: HttpRequest) -> HandlerResult {
     let (options, mut params, _) = request.read_page_command().await?;
     let credential = request.segment(&CREDENTIAL)?;
     let after = params.take(&AFTER).map(String::from);
-    let revoking = request.service().revoke_leases_of(
-        request.caller(),
-        request.mode,
-        credential,
-        after,
-        options.deadline,
-    );
-    Ok(request.respond(revoking.await?, true, |revoked, _| json(200, write::bytes(64, revoked))))
+
+    let result = request
+        .service()
+        .revoke_leases_of(request.caller(), request.mode, credential, after, options.deadline)
+        .await?;
+    Ok(request.respond(result, true, |revoked, _| json(200, write::bytes(64, revoked))))
+}
+
+fn keep_alive_route() -> Route {
+    Route::post("/leases/{id}/keepalive", keep_alive)
+        .named(
+            "leases",
+            "keep_alive",
+            "Renews a lease for its full TTL. Any server accepts this request.",
+        )
+        .description(
+            "An entry can be deleted while its lease is still alive. To detect that, pass the \
+             entry's `token`, or compare `digest` with the digest of your own fencing tokens.",
+        )
+        .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
+        .optional_body::<KeepAliveBody>()
+        .json_response::<KeptAliveBody>(200, "The lease was renewed.")
+        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::TokenStale]])
 }
 
 async fn keep_alive(request: HttpRequest) -> HandlerResult {
-    let (options, mut params, sent) = request.read_unlogged().await?;
-    reserve_ids(&request, &sent, options).await?;
-    let KeepAliveBody { tokens, seen } = parse_optional_json(&sent)?;
+    let (options, mut params, body) = request.read_unlogged().await?;
+    reserve_ids(&request, &body, options).await?;
+
+    // The fencing token in the URL is checked together with those in the body.
+    let KeepAliveBody { tokens, seen } = parse_optional_json(&body)?;
     let required = params.token()?;
     let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
     tokens.extend(required);
     let leases = vec![request.segment(&LEASE)?];
     let seen = parse_list("seen", &seen, str::parse)?;
+
     renew_one(&request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
-        match required
-            .is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
+        // The error has no outcome, because the keep-alive itself was applied.
+        if let Some(token) = required
+            && (kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
         {
-            // The error has no outcome, because the keep-alive itself was applied.
-            true => request.rejected(&Rejection::TokenStale { current: None }, None),
-            false => json(200, lease::kept_alive(kept)),
+            return request.rejected(&Rejection::TokenStale { current: None }, None);
         }
+        json(200, lease::kept_alive(kept))
     })
     .await
 }
 
+fn keep_alive_each_route() -> Route {
+    Route::post("/leases/keepalive", keep_alive_each)
+        .named(
+            "leases",
+            "keep_alive_each",
+            "Keeps up to 1,000 leases alive independently, and returns one status for each, in \
+             order.",
+        )
+        .params(&[TIMEOUT, FORWARD])
+        .body::<KeepAliveEachBody>()
+        .json_response::<KeptAliveEachBody>(200, "The result for each lease.")
+        .command_problems(&[FAILURES])
+}
+
 async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
-    let (options, _, sent) = request.read_unlogged().await?;
-    reserve_ids(&request, &sent, options).await?;
-    let KeepAliveEachBody { leases, seen } = parse_json(&sent)?;
+    let (options, _, body) = request.read_unlogged().await?;
+    reserve_ids(&request, &body, options).await?;
+    let KeepAliveEachBody { leases, seen } = parse_json(&body)?;
     if leases.is_empty() {
         return Err(RequestError::malformed("leases must contain at least one id"));
     }
@@ -236,11 +261,11 @@ async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
 /// Reserves room for the ids in the body of a keep-alive (protocol M7).
 async fn reserve_ids(
     request: &HttpRequest,
-    sent: &[u8],
+    body: &[u8],
     options: WriteOptions,
 ) -> Result<(), RequestError> {
     // This is an upper bound. Parsing the body would make a rejection expensive.
-    let ids = 1 + sent.iter().filter(|byte| **byte == b',').count();
+    let ids = 1 + body.iter().filter(|byte| **byte == b',').count();
     if ids <= FEW_IDS {
         return Ok(());
     }

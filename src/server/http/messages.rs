@@ -26,37 +26,31 @@ const DELIVERY: &str =
     "The message is delivered at most once, to the inboxes that are currently open on any server.";
 
 pub fn routes() -> Vec<Route> {
-    vec![
-        Route::post("/names/{name}/messages", send)
-            .named("messages", "send", "Sends a message to the owner of the name.")
-            .description(DELIVERY)
-            .params(&[NAME, TIMEOUT, FORWARD])
-            .body::<MessageBody>()
-            .json_response::<SentBody>(200, "Sent, possibly to no open inbox.")
-            .command_problems(&[FAILURES, &[Code::NotFound]]),
-        Route::post("/groups/{group}/messages", publish)
-            .named("messages", "publish", "Sends a message to every member of the group.")
-            .description(DELIVERY)
-            .params(&[GROUP, TIMEOUT, FORWARD])
-            .body::<MessageBody>()
-            .json_response::<SentBody>(200, "Published, possibly to no open inbox.")
-            .command_problems(&[FAILURES]),
-        Route::get("/inbox/{owner}", inbox)
-            .named("messages", "inbox", "Opens an inbox.")
-            .description(
-                "Streams the messages that are sent from now on to names that this owner holds and \
-                 to groups that it has joined. Every open inbox of an owner gets every message. A \
-                 reader that is too slow loses messages, and gets a `gap` event in their place.",
-            )
-            .params(&[OWNER, TIMEOUT])
-            .events::<InboxEventSchema>(
-                "The stream: events `message` (InboxMessageBody) and `gap` (GapBody).",
-            ),
-    ]
+    vec![send_route(), publish_route(), inbox_route()]
+}
+
+fn send_route() -> Route {
+    Route::post("/names/{name}/messages", send)
+        .named("messages", "send", "Sends a message to the owner of the name.")
+        .description(DELIVERY)
+        .params(&[NAME, TIMEOUT, FORWARD])
+        .body::<MessageBody>()
+        .json_response::<SentBody>(200, "Sent, possibly to no open inbox.")
+        .command_problems(&[FAILURES, &[Code::NotFound]])
 }
 
 async fn send(request: HttpRequest) -> HandlerResult {
     send_to(&request, || request.segment(&NAME).map(Recipient::Name)).await
+}
+
+fn publish_route() -> Route {
+    Route::post("/groups/{group}/messages", publish)
+        .named("messages", "publish", "Sends a message to every member of the group.")
+        .description(DELIVERY)
+        .params(&[GROUP, TIMEOUT, FORWARD])
+        .body::<MessageBody>()
+        .json_response::<SentBody>(200, "Published, possibly to no open inbox.")
+        .command_problems(&[FAILURES])
 }
 
 async fn publish(request: HttpRequest) -> HandlerResult {
@@ -67,9 +61,9 @@ async fn send_to(
     request: &HttpRequest,
     recipient: impl FnOnce() -> Result<Recipient, RequestError>,
 ) -> HandlerResult {
-    let (options, _, sent) = request.read_unlogged().await?;
+    let (options, _, body) = request.read_unlogged().await?;
     let to = recipient()?;
-    let MessageBody { message } = parse_json(&sent)?;
+    let MessageBody { message } = parse_json(&body)?;
     if message.get().len() > MESSAGE_LEN_MAX {
         return Err(RequestError::too_large("a message must be at most 64 KiB"));
     }
@@ -84,12 +78,28 @@ async fn send_to(
     }))
 }
 
+fn inbox_route() -> Route {
+    Route::get("/inbox/{owner}", inbox)
+        .named("messages", "inbox", "Opens an inbox.")
+        .description(
+            "Streams the messages that are sent from now on to names that this owner holds and to \
+             groups that it has joined. Every open inbox of an owner gets every message. A reader \
+             that is too slow loses messages, and gets a `gap` event in their place.",
+        )
+        .params(&[OWNER, TIMEOUT])
+        .events::<InboxEventSchema>(
+            "The stream: events `message` (InboxMessageBody) and `gap` (GapBody).",
+        )
+}
+
 async fn inbox(request: HttpRequest) -> HandlerResult {
-    request.deadline()?;
+    request.check_params()?;
     let owner = request.segment(&OWNER)?;
     let permit = request.context().streams.acquire(StreamKind::Inbox, request.caller())?;
     let inbox = request.service().open_inbox(request.caller(), request.mode, &owner)?;
-    Ok(request.event_stream(permit, Some(inbox.backlog()), events(inbox).map(Bytes::from)))
+
+    let backlog = inbox.backlog();
+    Ok(request.event_stream(permit, Some(backlog), events(inbox).map(Bytes::from)))
 }
 
 fn events(inbox: InboxReader) -> impl Stream<Item = Vec<u8>> + Send {

@@ -36,22 +36,27 @@ pub(super) async fn admit_and_count(
 ) -> Response {
     let context = &*endpoint.context;
     let method = request.method().clone();
-    let origin = request.headers().get(ORIGIN);
-    let known_origin =
-        origin.filter(|origin| origins::is_known_origin(&context.state, origin)).cloned();
+    let known_origin = match request.headers().get(ORIGIN) {
+        Some(origin) if origins::is_known_origin(&context.state, origin) => Some(origin.clone()),
+        Some(_) | None => None,
+    };
     let unread = UnreadBody::of(&mut request);
 
     let mut response = match endpoint.admit(&request, known_origin.is_some()) {
         Ok((caller, permit)) => {
-            // The current turn may be that of a new connection, or of an earlier request.
-            if let Some(from) = request.extensions().get::<Arc<RequestSource>>() {
-                from.turns.job(WorkClass::Request).turn().await;
+            // The handler runs in a turn of its own client (protocol M6). The current turn may be
+            // that of a new connection, or of an earlier request.
+            if let Some(source) = request.extensions().get::<Arc<RequestSource>>() {
+                source.turns.job(WorkClass::Request).turn().await;
             }
+
             let admitted =
                 Arc::new(Admitted { endpoint: endpoint.clone(), caller: caller.clone(), permit });
             request.extensions_mut().insert(admitted.clone());
             let response = next.run(request).await;
-            // A batch has reserved room for its response, which must not count twice.
+
+            // Release the request's permit first. A batch has reserved room for its response,
+            // which must not count twice.
             drop(admitted);
             endpoint.complete(response, &method, &caller)
         }
@@ -85,6 +90,8 @@ impl Endpoint {
         let method = request.method();
         let headers = request.headers();
         let reject = |error: RequestError| Box::new(error.respond(method));
+
+        // A browser sends its preflight without an access token, so origins are handled first.
         if headers.contains_key(ORIGIN) {
             if !origin_is_known {
                 return Err(reject(origins::foreign_origin()));
@@ -93,10 +100,12 @@ impl Endpoint {
                 return Err(Box::new(origins::preflight()));
             }
         }
+
+        // A client that has reached the wrong cluster must fail over, and would not after a 401.
         self.context.cluster_id.check(headers).map_err(reject)?;
 
-        let from = request.extensions().get::<Arc<RequestSource>>();
-        let address = from.and_then(|from| from.address);
+        let source = request.extensions().get::<Arc<RequestSource>>();
+        let address = source.and_then(|source| source.address);
         let caller = match auth::authenticate(service, request) {
             Ok(caller) => caller.at(address),
             // These requests are bounded by the connection limit. If they were charged,
@@ -111,10 +120,7 @@ impl Endpoint {
         };
 
         let tenant = caller.tenant();
-        if request.body().size_hint().lower() > SHORT_BODY_LEN
-            && !is_unlimited(&self.template)
-            && !service.connections().has_room_to_grow(&tenant)
-        {
+        if !self.has_room_for_body(request, &tenant) {
             service.connections().note_rejection(&tenant);
             let mut response = reject(RequestError::overloaded(
                 "this client's connections have no memory left for a long request; try again in a \
@@ -126,26 +132,50 @@ impl Endpoint {
         }
 
         let permit = Permit::new(&self.context.limits, caller.usage());
-        let taken = take_request(&permit, from.map(|from| &from.ticket), &tenant);
-        if let Err(error) = taken
-            && !is_unlimited(&self.template)
-        {
+        if let Err(error) = self.check_load(&permit, source, &tenant) {
             service.connections().note_rejection(&tenant);
             return Err(reject(error));
         }
-        if let Some(from) = from {
-            from.turns.attribute_to(&tenant);
-            if from.turns.is_congested(WorkClass::Request) && may_shed(&self.template) {
-                service.connections().note_rejection(&tenant);
-                return Err(reject(RequestError::congested()));
-            }
-        }
+
+        // A node that may have formed a second cluster serves neither mode (protocol T11).
         if self.mode.is_some()
             && let Some(reason) = service.suspension()
         {
             return Err(reject(RequestError { code: Code::Starting, detail: reason.into() }));
         }
         Ok((caller, permit))
+    }
+
+    /// Returns whether the connection's buffers may grow for the declared body (protocol M5).
+    fn has_room_for_body(&self, request: &Request, tenant: &Tenant) -> bool {
+        request.body().size_hint().lower() <= SHORT_BODY_LEN
+            || is_unlimited(&self.template)
+            || self.context.state.service.connections().has_room_to_grow(tenant)
+    }
+
+    /// Charges a request to its tenant. Rejects the request if the tenant has used up its share of
+    /// connections or requests (protocol M5), or of the CPU (protocol M6).
+    fn check_load(
+        &self,
+        permit: &Permit,
+        source: Option<&Arc<RequestSource>>,
+        tenant: &Tenant,
+    ) -> Result<(), RequestError> {
+        // A request to an unlimited path is charged too, but proceeds even if that fails.
+        let ticket = source.map(|source| &source.ticket);
+        if let Err(error) = take_request(permit, ticket, tenant)
+            && !is_unlimited(&self.template)
+        {
+            return Err(error);
+        }
+
+        // A request from within the process takes no turns.
+        let Some(source) = source else { return Ok(()) };
+        source.turns.attribute_to(tenant);
+        if source.turns.is_congested(WorkClass::Request) && may_shed(&self.template) {
+            return Err(RequestError::congested());
+        }
+        Ok(())
     }
 
     /// Turns a handler's response into the one that the client gets.
@@ -169,21 +199,24 @@ impl Endpoint {
 
     /// Counts the bytes of a long response until it is sent. Rejects a query if there is no room.
     fn limit_response(&self, response: Response, method: &Method, caller: &Principal) -> Response {
-        let len = response.body().size_hint().exact();
+        // A stream has no exact length, and is charged to its connection instead.
+        let Some(len) = response.body().size_hint().exact() else { return response };
+
         // Public responses share one buffer, regardless of how many clients read them.
-        let Some(len) =
-            len.filter(|len| *len > SHORT_RESPONSE_LEN && !auth::is_public(&self.template))
-        else {
+        if len <= SHORT_RESPONSE_LEN || auth::is_public(&self.template) {
             return response;
-        };
-        let permit = Permit::new(&self.context.limits, caller.usage());
-        // A command may have been applied, so the response must not claim that it was not.
-        if !permit.take(Resource::ResponseBytes, len as usize) && !is_command(method) {
-            return RequestError::overloaded(
-                "too many responses are waiting to be read by clients; try again in a moment",
-            )
-            .respond(method);
         }
+
+        // A command may have been applied, so its response is sent even if there is no room.
+        let permit = Permit::new(&self.context.limits, caller.usage());
+        let has_room = permit.take(Resource::ResponseBytes, len as usize);
+        if !has_room && !is_command(method) {
+            let detail =
+                "too many responses are waiting to be read by clients; try again in a moment";
+            return RequestError::overloaded(detail).respond(method);
+        }
+
+        // The bytes own the permit, so the charge ends when hyper drops them.
         response.map(|body| {
             let bytes = to_bytes(body, usize::MAX).now_or_never().and_then(Result::ok);
             Body::from(permit.attach(bytes.expect("the body is in memory")))
@@ -225,7 +258,8 @@ fn is_unlimited(path: &str) -> bool {
 /// Returns whether requests to a path are rejected while their client has too many that wait for
 /// the CPU. Rejecting the others would do more harm than letting them wait.
 fn may_shed(path: &str) -> bool {
-    !(matches!(path, "/livez" | "/readyz" | "/v1/faults")
+    let is_exempt = matches!(path, "/livez" | "/readyz" | "/v1/faults")
         || path.ends_with("/keepalive")
-        || path.ends_with("/watch"))
+        || path.ends_with("/watch");
+    !is_exempt
 }

@@ -34,59 +34,134 @@ const CONDITION_REJECTIONS: &[Code] =
     &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
 
 pub fn routes() -> Vec<Route> {
-    vec![
-        Route::get("/names", list)
-            .named("names", "list_names", "Lists names in byte order, a page at a time.")
-            .params(&[PREFIX, LIMIT, AFTER])
-            .params(ENTRY_OPTIONS)
-            .json_response::<NamesBody>(200, "One page.")
-            .problems(&[FAILURES]),
-        Route::get("/names/{name}", whereis)
-            .named("names", "whereis", "Returns the owner of a name.")
-            .params(&[NAME, TOKEN])
-            .params(ENTRY_OPTIONS)
-            .entry(200, NAME_ENTRY, "The name and its owner.")
-            .problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::put("/names/{name}", register)
-            .named("names", "register", "Registers a name.")
-            .description(
-                "Only registers a free name, unless a condition is given. Conditions cannot be \
-                 combined. If the same owner and lease already hold the name, only the metadata \
-                 changes, and the fencing token stays the same. With `ttl_ms` every request has a \
-                 new lease, so a repeated request finds the name taken.",
-            )
-            .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE])
-            .params(WRITE_OPTIONS)
-            .params(&[IF_MATCH, IF_NONE_MATCH])
-            .body::<RegisterBody>()
-            .entry(201, NAME_ENTRY, "A new registration.")
-            .entry(200, NAME_ENTRY, "The same owner and lease already held the name.")
-            .command_problems(&[FAILURES, LEASE_REJECTIONS, CONDITION_REJECTIONS, &[Code::Full]]),
-        Route::delete("/names/{name}", unregister)
-            .named("names", "unregister", "Unregisters a name.")
-            .description(
-                "With a fencing token, deletes only the registration that has this token. \
-            Otherwise deletes the current registration.",
-            )
-            .params(&[NAME, TOKEN.described("The fencing token of the registration to delete.")])
-            .params(WRITE_OPTIONS)
-            .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-            .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::get("/changed", changed)
-            .named(
-                "names",
-                "check_changed",
-                "Checks whether names have changed, without reading them.",
-            )
-            .description(
-                "The check has the consistency of a read. `changed` is also true if the server \
-                 cannot know: without `since`, or if its history lacks that position.",
-            )
-            .params(&[ONE_NAME, PREFIX, SINCE])
-            .params(LIST_OPTIONS)
-            .json_response::<ChangedBody>(200, "The result, and the position for the next check.")
-            .problems(&[FAILURES]),
-    ]
+    vec![list_route(), whereis_route(), register_route(), unregister_route(), changed_route()]
+}
+
+fn list_route() -> Route {
+    Route::get("/names", list)
+        .named("names", "list_names", "Lists names in byte order, a page at a time.")
+        .params(&[PREFIX, LIMIT, AFTER])
+        .params(ENTRY_OPTIONS)
+        .json_response::<NamesBody>(200, "One page.")
+        .problems(&[FAILURES])
+}
+
+async fn list(request: HttpRequest) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    request.query(Query::Names { page: params.page()? }, &options).await
+}
+
+fn whereis_route() -> Route {
+    Route::get("/names/{name}", whereis)
+        .named("names", "whereis", "Returns the owner of a name.")
+        .params(&[NAME, TOKEN])
+        .params(ENTRY_OPTIONS)
+        .entry(200, NAME_ENTRY, "The name and its owner.")
+        .problems(&[FAILURES, ENTRY_REJECTIONS])
+}
+
+async fn whereis(request: HttpRequest) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    let query = Query::Whereis { name: request.segment(&NAME)?, token: params.token()? };
+    request.query(query, &options).await
+}
+
+fn register_route() -> Route {
+    Route::put("/names/{name}", register)
+        .named("names", "register", "Registers a name.")
+        .description(
+            "Only registers a free name, unless a condition is given. Conditions cannot be \
+             combined. If the same owner and lease already hold the name, only the metadata \
+             changes, and the fencing token stays the same. With `ttl_ms` every request has a new \
+             lease, so a repeated request finds the name taken.",
+        )
+        .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE])
+        .params(WRITE_OPTIONS)
+        .params(&[IF_MATCH, IF_NONE_MATCH])
+        .body::<RegisterBody>()
+        .entry(201, NAME_ENTRY, "A new registration.")
+        .entry(200, NAME_ENTRY, "The same owner and lease already held the name.")
+        .command_problems(&[FAILURES, LEASE_REJECTIONS, CONDITION_REJECTIONS, &[Code::Full]])
+}
+
+async fn register(request: HttpRequest) -> HandlerResult {
+    let (options, mut params, body) = request.read_command().await?;
+    let name = request.segment(&NAME)?;
+    let condition = read_condition(&request, &mut params)?;
+    let registration = parse_json::<RegisterBody>(&body)?;
+    let ttl_ms = registration.ttl_ms;
+    request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
+}
+
+/// Reads the condition of a registration. Errors use the HTTP names of the parameters and headers.
+fn read_condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, RequestError> {
+    let takeover = params.flag(&TAKEOVER)?;
+    let token = params.take(&IF_TOKEN);
+    let token = token.as_deref();
+    let tag = request.header(&IF_MATCH)?;
+    let if_match = tag.map(parse_entity_tag).transpose()?;
+    let if_none_match = request.header(&IF_NONE_MATCH)?;
+
+    let fields = ConditionFields { takeover, token, if_match, if_none_match };
+    fields.parse(request.mode).map_err(|error| match error {
+        InvalidCondition::Token(reason) => {
+            params::invalid(&IF_TOKEN, token.unwrap_or_default(), reason)
+        }
+        InvalidCondition::IfMatch(reason) => {
+            RequestError::malformed(format!("If-Match: {}: {reason}", tag.unwrap_or_default()))
+        }
+        InvalidCondition::IfNoneMatch => RequestError::malformed("If-None-Match accepts only *"),
+        InvalidCondition::Several => RequestError::malformed(
+            "takeover, token, If-Match and If-None-Match are mutually exclusive",
+        ),
+    })
+}
+
+/// Parses the value of `If-Match`. A list of tags and a weak tag (`W/"7"`) are rejected.
+fn parse_entity_tag(tag: &str) -> Result<IfMatch<'_>, RequestError> {
+    if tag == "*" {
+        return Ok(IfMatch::Any);
+    }
+
+    let unquoted = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    match unquoted {
+        Some(revision) if !revision.contains('"') => Ok(IfMatch::Revision(revision)),
+        _ => Err(RequestError::malformed(
+            "If-Match takes * or one strong ETag: a revision in double quotes",
+        )),
+    }
+}
+
+fn unregister_route() -> Route {
+    Route::delete("/names/{name}", unregister)
+        .named("names", "unregister", "Unregisters a name.")
+        .description(
+            "With a fencing token, deletes only the registration that has this token. Otherwise \
+             deletes the current registration.",
+        )
+        .params(&[NAME, TOKEN.described("The fencing token of the registration to delete.")])
+        .params(WRITE_OPTIONS)
+        .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+        .command_problems(&[FAILURES, ENTRY_REJECTIONS])
+}
+
+async fn unregister(request: HttpRequest) -> HandlerResult {
+    let (options, mut params, _) = request.read_command().await?;
+    let action = Action::Unregister { name: request.segment(&NAME)?, token: params.token()? };
+    request.execute(action, options).await
+}
+
+fn changed_route() -> Route {
+    Route::get("/changed", changed)
+        .named("names", "check_changed", "Checks whether names have changed, without reading them.")
+        .description(
+            "The check has the consistency of a read. `changed` is also true if the server cannot \
+             know: without `since`, or if its history lacks that position.",
+        )
+        .params(&[ONE_NAME, PREFIX, SINCE])
+        .params(LIST_OPTIONS)
+        .json_response::<ChangedBody>(200, "The result, and the position for the next check.")
+        .problems(&[FAILURES])
 }
 
 async fn changed(request: HttpRequest) -> HandlerResult {
@@ -105,72 +180,4 @@ async fn changed(request: HttpRequest) -> HandlerResult {
         .changed(request.caller(), request.mode, &names, since.as_ref(), &options)
         .await?;
     Ok(request.found(result, |body, _| json(200, write::bytes(128, body))))
-}
-
-async fn list(request: HttpRequest) -> HandlerResult {
-    let (options, mut params) = request.read_query()?;
-    request.query(Query::Names { page: params.page()? }, &options).await
-}
-
-async fn whereis(request: HttpRequest) -> HandlerResult {
-    let (options, mut params) = request.read_query()?;
-    request
-        .query(Query::Whereis { name: request.segment(&NAME)?, token: params.token()? }, &options)
-        .await
-}
-
-async fn register(request: HttpRequest) -> HandlerResult {
-    let (options, mut params, sent) = request.read_command().await?;
-    let name = request.segment(&NAME)?;
-    let condition = condition(&request, &mut params)?;
-    let registration = parse_json::<RegisterBody>(&sent)?;
-    let ttl_ms = registration.ttl_ms;
-    request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
-}
-
-async fn unregister(request: HttpRequest) -> HandlerResult {
-    let (options, mut params, _) = request.read_command().await?;
-    request
-        .execute(
-            Action::Unregister { name: request.segment(&NAME)?, token: params.token()? },
-            options,
-        )
-        .await
-}
-
-/// Reads the condition of a registration. Errors use the HTTP names of the parameters and headers.
-fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, RequestError> {
-    let takeover = params.flag(&TAKEOVER)?;
-    let token = params.take(&IF_TOKEN);
-    let tag = request.header(&IF_MATCH)?;
-    let token = token.as_deref();
-    let if_match = tag.map(parse_entity_tag).transpose()?;
-    let fields = ConditionFields {
-        takeover,
-        token,
-        if_match,
-        if_none_match: request.header(&IF_NONE_MATCH)?,
-    };
-    fields.parse(request.mode).map_err(|error| match error {
-        InvalidCondition::Token(reason) => {
-            params::invalid(&IF_TOKEN, token.unwrap_or_default(), reason)
-        }
-        InvalidCondition::IfMatch(reason) => {
-            RequestError::malformed(format!("If-Match: {}: {reason}", tag.unwrap_or_default()))
-        }
-        InvalidCondition::IfNoneMatch => RequestError::malformed("If-None-Match accepts only *"),
-        InvalidCondition::Several => RequestError::malformed(
-            "takeover, token, If-Match and If-None-Match are mutually exclusive",
-        ),
-    })
-}
-
-fn parse_entity_tag(tag: &str) -> Result<IfMatch<'_>, RequestError> {
-    match tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-        None if tag == "*" => Ok(IfMatch::Any),
-        Some(revision) if !revision.contains('"') => Ok(IfMatch::Revision(revision)),
-        _ => Err(RequestError::malformed(
-            "If-Match takes * or one strong ETag: a revision in double quotes",
-        )),
-    }
 }

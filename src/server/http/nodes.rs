@@ -1,6 +1,5 @@
 //! The cluster's nodes: promote, remove, choose the leader, upgrade; snapshots and backups of `cp`.
 
-use std::borrow::Cow;
 use std::convert::Infallible;
 
 use axum::body::Body;
@@ -31,11 +30,18 @@ const CHANGE_REJECTIONS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, C
 const NODE_REJECTIONS: &[Code] = &[Code::NodeUnknown, Code::NodeRemoved];
 
 pub fn routes() -> Vec<Route> {
-    let bytes = text_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)));
-    let file =
-        response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
     vec![
-        Route::post("/v1/cluster/upgrade", upgrade)
+        upgrade_route(),
+        promote_route(),
+        remove_route(),
+        transfer_route(),
+        snapshot_route(),
+        backup_route(),
+    ]
+}
+
+fn upgrade_route() -> Route {
+    Route::post("/v1/cluster/upgrade", upgrade)
         .named(
             "cluster",
             "upgrade",
@@ -51,8 +57,15 @@ pub fn routes() -> Vec<Route> {
         .command_problems(&[
             NODE_FAILURES,
             &[Code::ChangeUnderWay, Code::NotLeader, Code::NodeUnfit],
-        ]),
-        Route::post("/v1/cluster/nodes/{id}/promote", promote)
+        ])
+}
+
+async fn upgrade(request: HttpRequest) -> HandlerResult {
+    change(&request, |_| Ok(MembershipChange::Upgrade)).await
+}
+
+fn promote_route() -> Route {
+    Route::post("/v1/cluster/nodes/{id}/promote", promote)
         .named(
             "cluster",
             "promote_node",
@@ -66,8 +79,15 @@ pub fn routes() -> Vec<Route> {
             CHANGE_REJECTIONS,
             NODE_REJECTIONS,
             &[Code::NodeBehind, Code::NodeUnfit],
-        ]),
-        Route::delete("/v1/cluster/nodes/{id}", remove)
+        ])
+}
+
+async fn promote(request: HttpRequest) -> HandlerResult {
+    change(&request, |_| Ok(MembershipChange::Promote { node: path_id(&request)? })).await
+}
+
+fn remove_route() -> Route {
+    Route::delete("/v1/cluster/nodes/{id}", remove)
         .named(
             "cluster",
             "remove_node",
@@ -79,13 +99,15 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[NODE, TIMEOUT])
         .json_response::<RemovedBody>(200, "The server has been removed.")
-        .command_problems(&[
-            NODE_FAILURES,
-            CHANGE_REJECTIONS,
-            NODE_REJECTIONS,
-            &[Code::CannotLead],
-        ]),
-        Route::post("/v1/cluster/transfer-leader", transfer)
+        .command_problems(&[NODE_FAILURES, CHANGE_REJECTIONS, NODE_REJECTIONS, &[Code::CannotLead]])
+}
+
+async fn remove(request: HttpRequest) -> HandlerResult {
+    change(&request, |_| Ok(MembershipChange::Remove { node: path_id(&request)? })).await
+}
+
+fn transfer_route() -> Route {
+    Route::post("/v1/cluster/transfer-leader", transfer)
         .named(
             "cluster",
             "transfer_leader",
@@ -98,72 +120,74 @@ pub fn routes() -> Vec<Route> {
             NODE_FAILURES,
             NODE_REJECTIONS,
             &[Code::ChangeUnderWay, Code::CannotLead],
-        ]),
-        Route::post("/v1/cluster/snapshot", snapshot)
-            .named(
-                "cluster",
-                "snapshot",
-                "Takes a snapshot of this server's `cp` table, so that its log can be compacted.",
-            )
-            .params(&[TIMEOUT])
-            .json_response::<SnapshotBody>(200, "The snapshot is on disk.")
-            .command_problems(&[NODE_FAILURES]),
-        Route::get("/v1/cluster/backup", backup)
-            .named(
-                "cluster",
-                "backup",
-                "Returns the whole `cp` table at one revision, no older than this request, for \
-                 `quorate restore`.",
-            )
-            .params(&[TIMEOUT])
-            .response(200, file.header("Quorate-Revision", text_header("The table's revision.")))
-            .problems(&[NODE_FAILURES]),
-    ]
-}
-
-async fn upgrade(request: HttpRequest) -> HandlerResult {
-    change(&request, |_| Ok(MembershipChange::Upgrade)).await
-}
-
-async fn promote(request: HttpRequest) -> HandlerResult {
-    change(&request, |_| Ok(MembershipChange::Promote { node: path_id(&request)? })).await
-}
-
-async fn remove(request: HttpRequest) -> HandlerResult {
-    change(&request, |_| Ok(MembershipChange::Remove { node: path_id(&request)? })).await
+        ])
 }
 
 async fn transfer(request: HttpRequest) -> HandlerResult {
-    change(&request, |sent| {
-        let TransferBody { to } = parse_optional_json(sent)?;
+    change(&request, |body| {
+        let TransferBody { to } = parse_optional_json(body)?;
         Ok(MembershipChange::Lead { node: to.map(check_id).transpose()? })
     })
     .await
 }
 
+fn snapshot_route() -> Route {
+    Route::post("/v1/cluster/snapshot", snapshot)
+        .named(
+            "cluster",
+            "snapshot",
+            "Takes a snapshot of this server's `cp` table, so that its log can be compacted.",
+        )
+        .params(&[TIMEOUT])
+        .json_response::<SnapshotBody>(200, "The snapshot is on disk.")
+        .command_problems(&[NODE_FAILURES])
+}
+
 async fn snapshot(request: HttpRequest) -> HandlerResult {
-    Ok(match request.service().take_snapshot(request.caller(), request.deadline()?).await? {
+    let deadline = request.deadline()?;
+    match request.service().take_snapshot(request.caller(), deadline).await? {
         Ok(index) => {
-            json(200, write::bytes(64, &SnapshotBody { node: request.context().state.node, index }))
+            let body = SnapshotBody { node: request.context().state.node, index };
+            Ok(json(200, write::bytes(64, &body)))
         }
         // The snapshot may still be written, which does no harm.
-        Err(reason) => request.failure(&reason, Some(FailureOutcome::Unknown), true),
-    })
+        Err(reason) => Ok(request.failure(&reason, Some(FailureOutcome::Unknown), true)),
+    }
+}
+
+fn backup_route() -> Route {
+    let bytes = text_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)));
+    let file =
+        response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
+
+    Route::get("/v1/cluster/backup", backup)
+        .named(
+            "cluster",
+            "backup",
+            "Returns the whole `cp` table at one revision, no older than this request, for \
+             `quorate restore`.",
+        )
+        .params(&[TIMEOUT])
+        .response(200, file.header("Quorate-Revision", text_header("The table's revision.")))
+        .problems(&[NODE_FAILURES])
 }
 
 async fn backup(request: HttpRequest) -> HandlerResult {
-    Ok(match request.service().backup(request.caller(), request.deadline()?).await? {
-        Ok(Backup { revision, len, mut pieces }) => {
-            let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
-            let mut response =
-                request.stream(BINARY, Body::from_stream(pieces), request.stream_handle());
-            let headers = response.headers_mut();
-            headers.insert(CONTENT_LENGTH, HeaderValue::from(len));
-            headers.insert(HeaderName::from_static(header::REVISION), HeaderValue::from(revision));
-            response
-        }
-        Err(reason) => node_failure(&reason),
-    })
+    let deadline = request.deadline()?;
+    let Backup { revision, len, mut pieces } =
+        match request.service().backup(request.caller(), deadline).await? {
+            Ok(backup) => backup,
+            Err(reason) => return Ok(node_failure(&reason)),
+        };
+
+    let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
+    let mut response = request.stream(BINARY, Body::from_stream(pieces), request.stream_handle());
+
+    // The length lets the client notice a download that ends early.
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_LENGTH, HeaderValue::from(len));
+    headers.insert(HeaderName::from_static(header::REVISION), HeaderValue::from(revision));
+    Ok(response)
 }
 
 /// Applies the membership change that `read` parses from the request body.
@@ -172,89 +196,93 @@ async fn change(
     read: impl FnOnce(&[u8]) -> Result<MembershipChange, RequestError>,
 ) -> HandlerResult {
     let deadline = request.deadline()?;
+
+    // The permission is checked before the body uses any memory.
     request.caller().check_admin()?;
-    let sent = request.read_body(deadline).await?;
-    let (reason, outcome) = match request
-        .service()
-        .change_membership(request.caller(), read(&sent)?, deadline)
-        .await?
-    {
+    let body = request.read_body(deadline).await?;
+    let change = read(&body)?;
+
+    let result = request.service().change_membership(request.caller(), change, deadline).await?;
+    let (reason, outcome) = match result {
         Ok(Ok(outcome)) => return Ok(outcome_response(outcome)),
         Ok(Err(rejection)) => return Err(rejected(&rejection)),
         Err(CommandFailure::NotApplied(reason)) => (reason, FailureOutcome::NotApplied),
         Err(CommandFailure::Unknown(reason)) => (reason, FailureOutcome::Unknown),
     };
+
+    // Every membership change may be retried.
     Ok(request.failure(&reason, Some(outcome), true))
 }
 
+/// Returns the response to a membership change that has succeeded.
 fn outcome_response(outcome: MembershipOutcome) -> Response<Body> {
-    match outcome {
-        MembershipOutcome::Member { node, peer, role, .. } => json(
-            200,
-            write::bytes(64, &MemberBody { id: node, peer, role: role.as_str().to_owned() }),
-        ),
+    let body = match outcome {
+        MembershipOutcome::Member { node, peer, role, .. } => {
+            write::bytes(64, &MemberBody { id: node, peer, role: role.as_str().to_owned() })
+        }
         MembershipOutcome::Version { version, now } => {
-            json(200, write::bytes(64, &UpgradeBody { cluster_version: version, raised: now }))
+            write::bytes(64, &UpgradeBody { cluster_version: version, raised: now })
         }
         MembershipOutcome::Removed { node, now } => {
-            let removed = if now { "now" } else { "before" }.to_owned();
-            json(200, write::bytes(64, &RemovedBody { id: node, removed }))
+            let removed = if now { "now" } else { "before" };
+            write::bytes(64, &RemovedBody { id: node, removed: removed.to_owned() })
         }
-        MembershipOutcome::Leads { node } => {
-            json(200, write::bytes(64, &LeaderBody { leader: node }))
-        }
-    }
+        MembershipOutcome::Leads { node } => write::bytes(64, &LeaderBody { leader: node }),
+    };
+    json(200, body)
 }
 
+/// Returns the error for a rejected membership change, with an explanation for the operator.
 fn rejected(rejection: &MembershipRejection) -> RequestError {
-    let (code, detail): (_, Cow<'static, str>) = match rejection {
-        MembershipRejection::Unknown { node } => {
-            (Code::NodeUnknown, format!("there is no server {node}").into())
+    let code = match rejection {
+        MembershipRejection::Unknown { .. } => Code::NodeUnknown,
+        MembershipRejection::Removed { .. } => Code::NodeRemoved,
+        MembershipRejection::Unfit { .. } => Code::NodeUnfit,
+        MembershipRejection::Behind { .. } => Code::NodeBehind,
+        MembershipRejection::QuorumAtRisk { .. } => Code::QuorumAtRisk,
+        MembershipRejection::CannotLead { .. } => Code::CannotLead,
+        MembershipRejection::UnderWay => Code::ChangeUnderWay,
+    };
+    RequestError { code, detail: explain(rejection).into() }
+}
+
+fn explain(rejection: &MembershipRejection) -> String {
+    match rejection {
+        MembershipRejection::Unknown { node } => format!("there is no server {node}"),
+        MembershipRejection::Removed { node } => format!("server {node} was removed"),
+        MembershipRejection::Unfit { reason } => reason.clone(),
+        MembershipRejection::Behind { node, entries } => {
+            format!("server {node} is {entries} log entries behind, or is unreachable: {SEE_LINKS}")
         }
-        MembershipRejection::Removed { node } => {
-            (Code::NodeRemoved, format!("server {node} was removed").into())
-        }
-        MembershipRejection::Unfit { reason } => (Code::NodeUnfit, reason.clone().into()),
-        MembershipRejection::Behind { node, entries } => (
-            Code::NodeBehind,
-            format!(
-                "server {node} is {entries} log entries behind, or is unreachable: {SEE_LINKS}"
-            )
-            .into(),
+        MembershipRejection::QuorumAtRisk { voters, in_reach } => format!(
+            "only {in_reach} of {voters} voters would be reachable, which is not a majority: first \
+             bring the other servers back, or remove those that are gone"
         ),
-        MembershipRejection::QuorumAtRisk { voters, in_reach } => {
-            let detail = format!(
-                "only {in_reach} of {voters} voters would be reachable, which is not a majority: \
-                 first bring the other servers back, or remove those that are gone"
-            );
-            (Code::QuorumAtRisk, detail.into())
-        }
-        MembershipRejection::CannotLead { node: Some(node) } => (
-            Code::CannotLead,
+        MembershipRejection::CannotLead { node: Some(node) } => {
             format!("server {node} is not a voter, is unreachable, or is behind: {SEE_LINKS}")
-                .into(),
-        ),
+        }
         MembershipRejection::CannotLead { node: None } => {
-            (Code::CannotLead, "there is no other voter to take over".into())
+            "there is no other voter to take over".to_owned()
         }
         MembershipRejection::UnderWay => {
-            (Code::ChangeUnderWay, "the request was not processed; try again in a moment".into())
+            "the request was not processed; try again in a moment".to_owned()
         }
-    };
-    RequestError { code, detail }
+    }
 }
 
 /// Parses the node id in the path. Only the canonical form is accepted: 7, but not +7 or 07.
 pub(super) fn path_id(request: &HttpRequest) -> Result<NodeId, RequestError> {
     let text = request.quoted_segment(&NODE).unwrap_or_default();
-    let id = text.parse().ok().filter(|id: &NodeId| id.to_string() == text);
-    check_id(id.unwrap_or_default())
+    match text.parse::<NodeId>() {
+        Ok(id) if id.to_string() == text => check_id(id),
+        _ => Err(invalid_id()),
+    }
 }
 
 fn check_id(id: u64) -> Result<NodeId, RequestError> {
-    if id == 0 {
-        Err(RequestError::malformed("a node id must be a positive integer"))
-    } else {
-        Ok(id)
-    }
+    if id == 0 { Err(invalid_id()) } else { Ok(id) }
+}
+
+fn invalid_id() -> RequestError {
+    RequestError::malformed("a node id must be a positive integer")
 }

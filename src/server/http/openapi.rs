@@ -31,6 +31,12 @@ use super::route::{
 pub const NAME_ENTRY: &str = "NameEntry";
 pub const MEMBERSHIP: &str = "Membership";
 
+const INTRODUCTION: &str = "A replicated registry of names and groups in two modes: gossip (ap) \
+    and Raft (cp). If you omit the mode from a path under /v1/{mode}, the server uses its default \
+    mode. Every response with a status of 400 or above is application/problem+json. Any request \
+    may carry the header Quorate-Cluster-Id; a server of another cluster rejects it with 421. A \
+    server that was started with --credentials requires a bearer token.";
+/// The name of the security scheme.
 const BEARER: &str = "bearer";
 const MODE: Param = Param::path("mode", Kind::OneOf(&["cp", "ap"]), "The registry to use.");
 /// The errors of admission control, which every route can return.
@@ -51,49 +57,49 @@ pub async fn show(request: HttpRequest) -> HandlerResult {
 }
 
 /// Builds the OpenAPI document from the per-mode routes and the node's routes.
-pub(super) fn describe(of_modes: &[Route], of_node: &[Route]) -> Bytes {
+pub(super) fn describe(mode_routes: &[Route], node_routes: &[Route]) -> Bytes {
     let mut paths = Paths::new();
     let mut schemas = Vec::new();
     let mut ids = BTreeSet::new();
-    for (routes, has_mode) in [(of_modes, true), (of_node, false)] {
+    for (routes, has_mode) in [(mode_routes, true), (node_routes, false)] {
         for route in routes {
-            assert!(
-                ids.insert(&route.operation.operation_id),
-                "{} has an id of its own",
-                route.path
-            );
-            let path = if has_mode {
-                format!("/v1/{{mode}}{}", route.path)
-            } else {
-                route.path.to_owned()
-            };
+            // Client generators turn each id into the name of a function.
+            let is_new_id = ids.insert(&route.operation.operation_id);
+            assert!(is_new_id, "{} has an id of its own", route.path);
+
+            let prefix = if has_mode { "/v1/{mode}" } else { "" };
+            let path = format!("{prefix}{}", route.path);
             paths.add_path_operation(path, vec![method(&route.method)], operation(route, has_mode));
             schemas.extend(route.schemas.iter().cloned());
         }
     }
-    add_schema::<ProblemBody>(&mut schemas);
-    let mut components = Components::new();
-    components.schemas.extend(schemas);
-    split_entries(&mut components.schemas);
-    components.add_security_scheme(BEARER, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    let info = InfoBuilder::new().title("Quorate").version(env!("CARGO_PKG_VERSION"));
-    let info = info.description(Some(
-        "A replicated registry of names and groups in two modes: gossip (ap) and Raft (cp). If you \
-         omit the mode from a path under /v1/{mode}, the server uses its default mode. Every \
-         response with a status of 400 or above is application/problem+json. Any request may carry \
-         the header Quorate-Cluster-Id; a server of another cluster rejects it with 421. A server \
-         that was started with --credentials requires a bearer token.",
-    ));
+
+    let info = InfoBuilder::new()
+        .title("Quorate")
+        .version(env!("CARGO_PKG_VERSION"))
+        .description(Some(INTRODUCTION));
     // The empty requirement is for servers without credentials.
     let security = [SecurityRequirement::new(BEARER, [""; 0]), SecurityRequirement::default()];
     let document = OpenApiBuilder::new()
         .info(info)
         .paths(paths)
-        .components(Some(components))
-        .security(Some(security));
-    Bytes::from(
-        document.build().to_pretty_json().expect("the description is made of plain data") + "\n",
-    )
+        .components(Some(components(schemas)))
+        .security(Some(security))
+        .build();
+
+    let text = document.to_pretty_json().expect("the description is made of plain data");
+    Bytes::from(text + "\n")
+}
+
+/// Returns the definitions that the operations refer to: their schemas, and the security scheme.
+fn components(mut schemas: Schemas) -> Components {
+    add_schema::<ProblemBody>(&mut schemas);
+
+    let mut components = Components::new();
+    components.schemas.extend(schemas);
+    split_entries(&mut components.schemas);
+    components.add_security_scheme(BEARER, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
+    components
 }
 
 fn method(method: &Method) -> HttpMethod {
@@ -109,148 +115,219 @@ fn method(method: &Method) -> HttpMethod {
 /// Completes a route's description with its parameters, errors and common headers.
 fn operation(route: &Route, has_mode: bool) -> Operation {
     let mut operation = route.operation.clone();
-    let params = has_mode.then_some(&MODE).into_iter().chain(&route.params);
-    operation.parameters = Some(params.map(|param| RefOr::T(parameter(param))).collect::<Vec<_>>())
-        .filter(|all| !all.is_empty());
-    operation.security = is_public(route.path).then(Vec::new);
+
+    let mode: &[Param] = if has_mode { &[MODE] } else { &[] };
+    let params = mode.iter().chain(&route.params);
+    let parameters = params.map(|param| RefOr::T(parameter(param))).collect::<Vec<_>>();
+    if !parameters.is_empty() {
+        operation.parameters = Some(parameters);
+    }
+
+    // An empty list overrides the document's requirement of a bearer token.
+    if is_public(route.path) {
+        operation.security = Some(Vec::new());
+    }
+
     // An unknown mode in the path results in `no_such_route`.
-    let other_mode: &[Code] = if has_mode { &[Code::NoSuchRoute] } else { &[] };
-    for (status, text) in
-        by_status(&[ADMISSION, other_mode, &route.problems].concat(), route.may_be_unknown)
-    {
+    let unknown_mode: &[Code] = if has_mode { &[Code::NoSuchRoute] } else { &[] };
+    let codes = [ADMISSION, unknown_mode, &route.problems].concat();
+    for (status, sentences) in by_status(&codes, route.may_be_unknown) {
+        let description = sentences.join(" ");
         let problem =
-            response(&text.join(" "), "application/problem+json", reference::<ProblemBody>());
+            response(&description, "application/problem+json", reference::<ProblemBody>());
         operation.responses.responses.insert(status.to_string(), problem.build().into());
     }
-    let is_write = route.may_be_unknown;
+
     for (status, response) in &mut operation.responses.responses {
         let RefOr::T(response) = response else { continue };
-        let is_reply = has_mode && status.starts_with('2');
-        let headers = [
-            (true, "Quorate-Cluster-Id", "The id of the server's cluster."),
-            (true, "Quorate-Node", "The id of the responding server."),
-            (status == "429" || status == "503", "Retry-After", "In seconds."),
-            (status == "307", "Location", "The URL of the same request on the leader."),
-            (has_mode, "Quorate-Mode", "The mode that handled the request."),
-            (is_reply, "Quorate-Revision", "The revision of the response; a watch has none."),
-            (
-                is_reply,
-                "Quorate-Peers",
-                "`ap`: reachable peers out of all known peers, such as `2/3`.",
-            ),
-            (
-                is_reply,
-                "Quorate-Sure",
-                "`ap`: `false` if the response may be missing live entries, because the server \
-                 reaches at most half of the voters, or was partitioned, paused or started in the \
-                 last 10 s. Rejections such as 404 also have this header.",
-            ),
-            (
-                is_reply,
-                "Quorate-Acks",
-                "With `w`: the servers that have the write out of the number requested, such as \
-                 `1/2`.",
-            ),
-            (
-                is_reply && is_write,
-                "Quorate-Reserved",
-                "`ap`, if a name was granted: `false` if its arbiter did not confirm that it was \
-                 free, so that another server may have granted it too.",
-            ),
-            (
-                is_reply,
-                "Quorate-Staleness-Ms",
-                "`ap`: milliseconds since this server heard from all peers. `stale`: since it had \
-                 everything that was committed, or 2147483647 if it has not caught up since its \
-                 start.",
-            ),
-        ];
-        for (_, name, description) in headers.into_iter().filter(|(has_it, ..)| *has_it) {
+        for (name, description) in common_headers(route, has_mode, status) {
             response.headers.insert(name.to_owned(), text_header(description).into());
         }
     }
     operation
 }
 
+/// Returns the name and the description of each header that a response with this status may have.
+fn common_headers(
+    route: &Route,
+    has_mode: bool,
+    status: &str,
+) -> Vec<(&'static str, &'static str)> {
+    let mut headers = vec![
+        ("Quorate-Cluster-Id", "The id of the server's cluster."),
+        ("Quorate-Node", "The id of the responding server."),
+    ];
+    match status {
+        "429" | "503" => headers.push(("Retry-After", "In seconds.")),
+        "307" => headers.push(("Location", "The URL of the same request on the leader.")),
+        _ => {}
+    }
+
+    if !has_mode {
+        return headers;
+    }
+    headers.push(("Quorate-Mode", "The mode that handled the request."));
+
+    // The remaining headers describe the reply of a registry.
+    if !status.starts_with('2') {
+        return headers;
+    }
+    headers.extend([
+        ("Quorate-Revision", "The revision of the response; a watch has none."),
+        ("Quorate-Peers", "`ap`: reachable peers out of all known peers, such as `2/3`."),
+        (
+            "Quorate-Sure",
+            "`ap`: `false` if the response may be missing live entries, because the server reaches \
+             at most half of the voters, or was partitioned, paused or started in the last 10 s. \
+             Rejections such as 404 also have this header.",
+        ),
+        (
+            "Quorate-Acks",
+            "With `w`: the servers that have the write out of the number requested, such as `1/2`.",
+        ),
+    ]);
+
+    let is_write = route.may_be_unknown;
+    if is_write {
+        headers.push((
+            "Quorate-Reserved",
+            "`ap`, if a name was granted: `false` if its arbiter did not confirm that it was free, \
+             so that another server may have granted it too.",
+        ));
+    }
+
+    headers.push((
+        "Quorate-Staleness-Ms",
+        "`ap`: milliseconds since this server heard from all peers. `stale`: since it had \
+         everything that was committed, or 2147483647 if it has not caught up since its start.",
+    ));
+    headers
+}
+
+/// Translates one of our parameter declarations into utoipa's.
 fn parameter(param: &Param) -> Parameter {
-    let of_type = |kind| ObjectBuilder::new().schema_type(kind);
-    let schema: RefOr<Schema> = match param.kind {
+    let (place, required) = match param.place {
+        Place::Path => (ParameterIn::Path, Required::True),
+        Place::Query => (ParameterIn::Query, Required::False),
+        Place::Header => (ParameterIn::Header, Required::False),
+    };
+
+    ParameterBuilder::new()
+        .name(param.name)
+        .parameter_in(place)
+        .required(required)
+        .description(Some(param.description))
+        .schema(Some(value_schema(param.kind)))
+        .build()
+}
+
+/// Returns the schema of the values that a parameter takes.
+fn value_schema(kind: Kind) -> RefOr<Schema> {
+    match kind {
         Kind::Text => text_schema().into(),
         Kind::Repeated => Array::new(text_schema()).into(),
         Kind::Ident { len_max } => {
             text_schema().min_length(Some(1)).max_length(Some(len_max)).into()
         }
         Kind::Number { max } => {
-            let number =
-                of_type(Type::Integer).format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)));
-            number.minimum(Some(1)).maximum((max < u64::MAX).then_some(max)).into()
+            let maximum = if max == u64::MAX { None } else { Some(max) };
+            ObjectBuilder::new()
+                .schema_type(Type::Integer)
+                .format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)))
+                .minimum(Some(1))
+                .maximum(maximum)
+                .into()
         }
-        Kind::Flag => of_type(Type::Boolean).into(),
+        Kind::Flag => ObjectBuilder::new().schema_type(Type::Boolean).into(),
         Kind::OneOf(values) => text_schema().enum_values(Some(values.iter().copied())).into(),
-    };
-    let (place, required) = match param.place {
-        Place::Path => (ParameterIn::Path, Required::True),
-        Place::Query => (ParameterIn::Query, Required::False),
-        Place::Header => (ParameterIn::Header, Required::False),
-    };
-    let parameter = ParameterBuilder::new().name(param.name).parameter_in(place).required(required);
-    parameter.description(Some(param.description)).schema(Some(schema)).build()
+    }
 }
 
 /// Returns the statuses that these codes have, each with a sentence for each of its codes.
 fn by_status(codes: &[Code], may_be_unknown: bool) -> BTreeMap<u16, Vec<String>> {
-    let mut texts = BTreeMap::<u16, Vec<String>>::new();
+    let mut sentences = BTreeMap::<u16, Vec<String>>::new();
     for code in codes {
-        let mut statuses = match may_be_unknown {
-            true => BTreeSet::from([
-                code.status(FailureOutcome::NotApplied),
-                code.status(FailureOutcome::Unknown),
-            ]),
-            false => BTreeSet::from([code.query_status()]),
-        };
-        statuses.extend((*code == Code::NotLeader).then_some(REDIRECT_STATUS));
+        let mut statuses = BTreeSet::new();
+        if may_be_unknown {
+            statuses.insert(code.status(FailureOutcome::NotApplied));
+            statuses.insert(code.status(FailureOutcome::Unknown));
+        } else {
+            statuses.insert(code.query_status());
+        }
+
+        // A server that knows the leader's URL responds with a redirect instead.
+        if *code == Code::NotLeader {
+            statuses.insert(REDIRECT_STATUS);
+        }
+
+        let sentence = format!("`{}`: {}", code.row().text, code.row().title);
         for status in statuses {
-            texts.entry(status).or_default().push(format!(
-                "`{}`: {}",
-                code.row().text,
-                code.row().title
-            ));
+            sentences.entry(status).or_default().push(sentence.clone());
         }
     }
-    texts
+    sentences
+}
+
+/// One of the two kinds of an [`EntryBody`].
+struct EntryKind {
+    /// The name of its schema.
+    name: &'static str,
+    description: &'static str,
+    /// The optional fields of an [`EntryBody`] that this kind always has.
+    required: &'static [&'static str],
+    /// The fields that only the other kind has.
+    absent: &'static [&'static str],
+    /// The name of the schema of a page of such entries.
+    page: Cow<'static, str>,
+    /// The field of that page which lists the entries.
+    list_field: &'static str,
 }
 
 /// Describes the two kinds of an [`EntryBody`] as two schemas, so that a generated client knows
 /// which fields it gets.
 fn split_entries(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
-    const OF_NAME: &[&str] = &["name", "owner", "registered_at", "hides"];
-    const OF_MEMBER: &[&str] = &["group", "member", "joined_at"];
-    let kinds = [
-        (
-            NAME_ENTRY,
-            "A name and its owner.",
-            &OF_NAME[..3],
-            OF_MEMBER,
-            (NamesBody::name(), "names"),
-        ),
-        (MEMBERSHIP, "A member of a group.", OF_MEMBER, OF_NAME, (MembersBody::name(), "members")),
-    ];
-    let mut either =
-        OneOfBuilder::new().description(Some("A name with its owner, or a group with one member."));
-    for (kind, description, required, absent, (page, list)) in kinds {
-        let (RefOr::T(Schema::Object(mut entry)), Some(RefOr::T(Schema::Object(page)))) =
-            (EntryBody::schema(), schemas.get_mut(&*page))
-        else {
-            unreachable!("entries and pages are objects");
-        };
-        page.properties.insert(list.to_owned(), Array::new(Ref::from_schema_name(kind)).into());
-        entry.description = Some(description.to_owned());
-        entry.properties.retain(|field, _| !absent.contains(&field.as_str()));
-        entry.required.splice(0..0, required.iter().map(ToString::to_string));
-        schemas.insert(kind.to_owned(), entry.into());
-        either = either.item(Ref::from_schema_name(kind));
-    }
+    let name_entry = EntryKind {
+        name: NAME_ENTRY,
+        description: "A name and its owner.",
+        required: &["name", "owner", "registered_at"],
+        absent: &["group", "member", "joined_at"],
+        page: NamesBody::name(),
+        list_field: "names",
+    };
+    let membership = EntryKind {
+        name: MEMBERSHIP,
+        description: "A member of a group.",
+        required: &["group", "member", "joined_at"],
+        absent: &["name", "owner", "registered_at", "hides"],
+        page: MembersBody::name(),
+        list_field: "members",
+    };
+    add_entry_kind(schemas, &name_entry);
+    add_entry_kind(schemas, &membership);
+
+    // All other schemas still refer to `EntryBody`, which becomes a choice between the two.
+    let either = OneOfBuilder::new()
+        .description(Some("A name with its owner, or a group with one member."))
+        .item(Ref::from_schema_name(NAME_ENTRY))
+        .item(Ref::from_schema_name(MEMBERSHIP));
     schemas.insert(EntryBody::name().into_owned(), either.into());
+}
+
+/// Adds the schema of one kind of entry, and makes the schema of its page refer to it.
+fn add_entry_kind(schemas: &mut BTreeMap<String, RefOr<Schema>>, kind: &EntryKind) {
+    let (RefOr::T(Schema::Object(mut entry)), Some(RefOr::T(Schema::Object(page)))) =
+        (EntryBody::schema(), schemas.get_mut(&*kind.page))
+    else {
+        unreachable!("entries and pages are objects");
+    };
+
+    let list = Array::new(Ref::from_schema_name(kind.name));
+    page.properties.insert(kind.list_field.to_owned(), list.into());
+
+    entry.description = Some(kind.description.to_owned());
+    entry.properties.retain(|field, _| !kind.absent.contains(&field.as_str()));
+    entry.required.splice(0..0, kind.required.iter().map(ToString::to_string));
+    schemas.insert(kind.name.to_owned(), entry.into());
 }
 
 /// The schema of one event of a watch: `text/event-stream` with JSON in its `data`.

@@ -24,14 +24,25 @@ const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorat
 /// rejected, whereas tower-http's CORS layer would execute them and only hide the responses.
 pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
     let Ok(origin) = origin.to_str() else { return false };
-    let same = |known: &str| known.trim_end_matches('/').eq_ignore_ascii_case(origin);
-    let is_node = |url: &str| {
-        same(url) || (is_loopback(url) && LOOPBACK.iter().any(|name| same(&with_host(url, name))))
-    };
-    state.allow_origins.iter().any(|known| same(known))
-        || state.service.node_urls().any(|(_, url)| is_node(&url))
+    state.allow_origins.iter().any(|allowed| is_same_origin(allowed, origin))
+        || state.service.node_urls().any(|(_, url)| is_origin_of_node(&url, origin))
 }
 
+/// Returns whether a page from this origin was served by the node with this URL.
+fn is_origin_of_node(url: &str, origin: &str) -> bool {
+    if is_same_origin(url, origin) {
+        return true;
+    }
+
+    // A user may open the page of a local node under any name of the loopback address.
+    is_loopback(url) && LOOPBACK.iter().any(|host| is_same_origin(&with_host(url, host), origin))
+}
+
+fn is_same_origin(url: &str, origin: &str) -> bool {
+    url.trim_end_matches('/').eq_ignore_ascii_case(origin)
+}
+
+/// Rejects a request from a web page whose origin is not allowed.
 pub(super) fn foreign_origin() -> RequestError {
     let detail = "start the server with --allow-origin to allow requests from that origin";
     RequestError { code: Code::ForeignOrigin, detail: detail.into() }
@@ -46,18 +57,29 @@ pub(super) fn check_host(
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(), RequestError> {
-    let host = uri.host().or_else(|| headers.get(HOST)?.to_str().ok().map(without_port));
-    let Some(host) = host.map(|host| host.trim_end_matches('.')) else { return Ok(()) };
-    let is_in = |url: &str| split_url(url).is_some_and(|(_, known, _)| is_same_name(known, host));
+    // A browser always names a host, so a request without one is no such attack.
+    let Some(host) = requested_host(uri, headers) else { return Ok(()) };
+    let host = host.trim_end_matches('.');
+
     if is_allowed(host, &state.allow_hosts)
         || matches!(uri.path(), "/livez" | "/readyz" | "/metrics")
-        || state.service.node_urls().any(|(_, url)| is_in(&url))
+        || state.service.node_urls().any(|(_, url)| has_host(&url, host))
     {
         return Ok(());
     }
+
     let detail =
         format!("if {host} is a name of this server, start the server with --allow-host {host}");
     Err(RequestError { code: Code::UnknownHost, detail: detail.into() })
+}
+
+/// Returns the host that a request names, without its port. An absolute URL overrides the header.
+fn requested_host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Option<&'a str> {
+    if let Some(host) = uri.host() {
+        return Some(host);
+    }
+    let header = headers.get(HOST)?.to_str().ok()?;
+    Some(without_port(header))
 }
 
 /// Responds to a CORS preflight request.
@@ -93,6 +115,10 @@ fn split_url(url: &str) -> Option<(&str, &str, &str)> {
     let authority = rest.split('/').next()?;
     let host = without_port(authority);
     Some((scheme, host, authority[host.len()..].trim_start_matches(':')))
+}
+
+fn has_host(url: &str, host: &str) -> bool {
+    split_url(url).is_some_and(|(_, known, _)| is_same_name(known, host))
 }
 
 fn is_loopback(url: &str) -> bool {

@@ -27,22 +27,37 @@ impl LivePage {
     pub fn new(control: Option<SocketAddr>) -> Self {
         let style = live_page::STYLES.concat();
         let script = live_page::script();
-        let hash = |text: &str| BASE64.encode(digest(&SHA256, text.as_bytes()).as_ref());
-        // The nodes of a local cluster share an address, and this node may not know all of them
-        // yet.
-        let local = control.map_or_else(String::new, |at| format!(" http://{}:*", at.ip()));
-        let policy = format!(
-            "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; img-src data:; \
-             base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src \
-             'self'{local}",
-            hash(&script),
-            hash(&style),
-        );
-        let control = control.map_or_else(String::new, |at| format!("http://{at}"));
-        let text =
-            live_page::PAGE.replacen("/*CONTROL*/", &control, 1).replacen("/*STYLE*/", &style, 1);
-        Self { text: Bytes::from(text.replacen("/*SCRIPT*/", &script, 1)), policy }
+        let policy = security_policy(&script, &style, control);
+
+        let control_url = match control {
+            Some(address) => format!("http://{address}"),
+            None => String::new(),
+        };
+        let text = live_page::PAGE
+            .replacen("/*CONTROL*/", &control_url, 1)
+            .replacen("/*STYLE*/", &style, 1)
+            .replacen("/*SCRIPT*/", &script, 1);
+        Self { text: Bytes::from(text), policy }
     }
+}
+
+/// Returns a Content-Security-Policy that allows only this script and this style. It ends with
+/// `connect-src`, so that further addresses can be appended.
+fn security_policy(script: &str, style: &str, control: Option<SocketAddr>) -> String {
+    // The nodes of a local cluster share an address, and this node may not know all of them yet.
+    let local_nodes = match control {
+        Some(address) => format!(" http://{}:*", address.ip()),
+        None => String::new(),
+    };
+
+    let hash = |text: &str| BASE64.encode(digest(&SHA256, text.as_bytes()).as_ref());
+    format!(
+        "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; img-src data:; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src \
+         'self'{local_nodes}",
+        hash(script),
+        hash(style),
+    )
 }
 
 /// Serves the page without authentication, because it contains no secrets.
@@ -79,11 +94,11 @@ fn source(url: &str) -> Option<String> {
     let scheme = url.scheme_str()?;
     let authority = url.authority()?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-.:".contains(c);
-    Some(if authority.as_str().chars().all(is_plain) {
-        format!("{scheme}://{authority}")
+    if authority.as_str().chars().all(is_plain) {
+        Some(format!("{scheme}://{authority}"))
     } else {
-        format!("{scheme}:")
-    })
+        Some(format!("{scheme}:"))
+    }
 }
 
 #[cfg(test)]

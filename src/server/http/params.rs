@@ -151,11 +151,15 @@ pub(super) struct Params<'q> {
 
 /// Returns the timeout of a request to any route, without checking its other parameters.
 pub(super) fn timeout_in(query: Option<&str>) -> Duration {
-    let mut pairs = query.unwrap_or_default().split('&');
-    let given = pairs.find_map(|pair| {
-        Params::parse(Some(pair), &[TIMEOUT], Mode::Cp).ok()?.number(&TIMEOUT).ok()?
-    });
-    given.map_or(TIMEOUT_DEFAULT, Duration::from_millis)
+    // Each pair is parsed alone, because the parser would reject the others as unknown.
+    for pair in query.unwrap_or_default().split('&') {
+        if let Ok(mut params) = Params::parse(Some(pair), &[TIMEOUT], Mode::Cp)
+            && let Ok(Some(timeout_ms)) = params.number(&TIMEOUT)
+        {
+            return Duration::from_millis(timeout_ms);
+        }
+    }
+    TIMEOUT_DEFAULT
 }
 
 impl<'q> Params<'q> {
@@ -165,27 +169,24 @@ impl<'q> Params<'q> {
         declared: &[Param],
         mode: Mode,
     ) -> Result<Self, RequestError> {
-        let known = || declared.iter().filter(|param| param.place == Place::Query);
         let mut given: Vec<(&'static str, Cow<'q, str>)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let unreadable = |reason| {
                 RequestError::malformed(format!("the parameter {name:?} cannot be read: {reason}"))
             };
+
+            // If a misspelt `token=` were ignored, the request would be applied unconditionally.
             let name = unquote_parameter(name).map_err(unreadable)?;
-            let Some(param) = known().find(|param| param.name == name) else {
-                let known = known().map(|param| param.name).collect::<Vec<_>>().join(", ");
-                return Err(RequestError::malformed(format!(
-                    "unknown parameter {name:?}; this path accepts: {known}"
-                )));
+            let Some(param) = in_query(declared).find(|param| param.name == name) else {
+                return Err(unknown(&name, declared));
             };
             let value = unquote_parameter(value).map_err(unreadable)?;
-            if param.kind != Kind::Repeated
-                && given.iter().any(|(earlier, _)| *earlier == param.name)
-            {
-                return Err(RequestError::malformed(format!(
-                    "the parameter {name:?} is given twice"
-                )));
+
+            let may_repeat = param.kind == Kind::Repeated;
+            if !may_repeat && given.iter().any(|(earlier, _)| *earlier == param.name) {
+                let detail = format!("the parameter {name:?} is given twice");
+                return Err(RequestError::malformed(detail));
             }
             given.push((param.name, value));
         }
@@ -194,8 +195,8 @@ impl<'q> Params<'q> {
 
     /// Removes and returns a parameter.
     pub fn take(&mut self, param: &Param) -> Option<Cow<'q, str>> {
-        let at = self.given.iter().position(|(given, _)| *given == param.name)?;
-        Some(self.given.swap_remove(at).1)
+        let index = self.given.iter().position(|(given, _)| *given == param.name)?;
+        Some(self.given.swap_remove(index).1)
     }
 
     /// Removes and returns all values of a repeated parameter.
@@ -212,9 +213,11 @@ impl<'q> Params<'q> {
         param: &Param,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<Option<T>, RequestError> {
-        self.take(param)
-            .map(|text| parse(&text).map_err(|error| invalid(param, &text, error)))
-            .transpose()
+        let Some(text) = self.take(param) else { return Ok(None) };
+        match parse(&text) {
+            Ok(value) => Ok(Some(value)),
+            Err(error) => Err(invalid(param, &text, error)),
+        }
     }
 
     /// Removes and parses a whole number, within the bounds of its declaration.
@@ -222,13 +225,14 @@ impl<'q> Params<'q> {
         let Kind::Number { max } = param.kind else {
             unreachable!("{} is declared as a number", param.name)
         };
-        self.parsed(param, |text| match text.parse::<u64>() {
-            Ok(number)
-                if (1..=max).contains(&number) && text.bytes().all(|b| b.is_ascii_digit()) =>
-            {
-                Ok(number)
+
+        self.parsed(param, |text| {
+            // Rust's parser alone would accept a leading `+`.
+            let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+            match text.parse::<u64>() {
+                Ok(number) if is_digits && (1..=max).contains(&number) => Ok(number),
+                _ => Err(format!("expected a whole number from 1 to {max}")),
             }
-            _ => Err(format!("expected a whole number from 1 to {max}")),
         })
     }
 
@@ -284,15 +288,20 @@ impl<'q> Params<'q> {
                 "w= is only valid in ap: cp always waits for a majority",
             ));
         }
-        let acks = acks.map_or(1, |acks| acks as usize);
+
         let reserves = self.optional_flag(&RESERVE)?;
         if reserves.is_some() && self.mode == Mode::Cp {
             return Err(RequestError::malformed(
                 "reserve= is only valid in ap: cp never grants a name twice",
             ));
         }
-        let reserves = reserves.unwrap_or(true);
-        Ok(WriteOptions { deadline: self.deadline()?, forward: self.forward()?, acks, reserves })
+
+        Ok(WriteOptions {
+            deadline: self.deadline()?,
+            forward: self.forward()?,
+            acks: acks.map_or(1, |acks| acks as usize),
+            reserves: reserves.unwrap_or(true),
+        })
     }
 
     /// Reads the [`ENTRY_OPTIONS`], or those of them that the route has.
@@ -353,6 +362,17 @@ impl<'q> Params<'q> {
             )),
         }
     }
+}
+
+/// Returns the declared parameters that belong in the query string.
+pub(super) fn in_query(declared: &[Param]) -> impl Iterator<Item = &Param> {
+    declared.iter().filter(|param| param.place == Place::Query)
+}
+
+/// Rejects a query parameter that the route has not declared, and lists the declared ones.
+fn unknown(name: &str, declared: &[Param]) -> RequestError {
+    let known = in_query(declared).map(|param| param.name).collect::<Vec<_>>().join(", ");
+    RequestError::malformed(format!("unknown parameter {name:?}; this path accepts: {known}"))
 }
 
 /// Rejects the value of a query parameter.

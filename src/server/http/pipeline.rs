@@ -46,12 +46,16 @@ impl HttpRequest {
     ) -> Result<WriteInput<'_>, RequestError> {
         let mut params = self.params()?;
         let options = params.write_options()?;
+
         self.check_key()?;
-        let sent = self.read_body(options.deadline).await?;
-        if let Some(bytes) = logged_bytes.map(|bytes| bytes + sent.len()) {
+        let body = self.read_body(options.deadline).await?;
+
+        // The leader's queues know no tenants, so a command first waits in its tenant's window.
+        if let Some(logged_bytes) = logged_bytes {
+            let bytes = logged_bytes + body.len();
             self.reserve_room(WindowKind::of_command(bytes), bytes, options.deadline).await?;
         }
-        Ok((options, params, sent))
+        Ok((options, params, body))
     }
 
     /// Checks the write permission for the name or group in the path, before the body uses any
@@ -60,11 +64,13 @@ impl HttpRequest {
         if self.caller().is_admin() {
             return Ok(());
         }
-        match self.quoted_segment(&NAME).or_else(|| self.quoted_segment(&GROUP)).map(unquote) {
-            Some(Ok(key)) => Ok(self.caller().check_write(&key)?),
-            // The handler rejects a malformed path.
-            Some(Err(_)) | None => Ok(()),
-        }
+
+        let quoted = self.quoted_segment(&NAME).or_else(|| self.quoted_segment(&GROUP));
+        let Some(quoted) = quoted else { return Ok(()) };
+
+        // The handler rejects a malformed path.
+        let Ok(key) = unquote(quoted) else { return Ok(()) };
+        Ok(self.caller().check_write(&key)?)
     }
 
     /// Executes a command, and returns the response.
@@ -99,6 +105,8 @@ impl HttpRequest {
             self.take_room(),
         ))
         .await?;
+
+        // A retry is not safe, because it would create another lease.
         Ok(self.outcome(result, false))
     }
 
@@ -109,10 +117,11 @@ impl HttpRequest {
         if let Some(position) = &options.min_revision {
             self.check_revision(&MIN_REVISION, &position.revision)?;
         }
-        // Without this check the read would fail with `no_quorum`, and clients would repeat it.
+
+        // A read from more nodes than there are would fail with `no_quorum`, which clients retry.
         if let Consistency::Quorum(nodes) = options.consistency
-            && let Some(max) =
-                self.service().read_nodes_max(self.caller(), self.mode)?.filter(|max| nodes > *max)
+            && let Some(max) = self.service().read_nodes_max(self.caller(), self.mode)?
+            && nodes > max
         {
             return Err(RequestError::malformed(format!(
                 "r={nodes} is more than the cluster's size: use r={max} at most"
@@ -133,8 +142,13 @@ impl HttpRequest {
 
     /// Executes a query, and returns the response.
     pub async fn query(&self, mut query: Query, options: &QueryOptions) -> HandlerResult {
-        let group =
-            if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };
+        // A list of members names its group, which the result does not contain.
+        let group = match &query {
+            Query::Members { group, .. } => Some(group.clone()),
+            _ => None,
+        };
+
+        // A list that may be long must not delay the client's other requests (protocol M6).
         let read = |query| self.service().query(self.caller(), self.mode, query, options);
         let result = match long_page(&mut query) {
             // Boxed, so that the future of a lookup does not grow.

@@ -37,19 +37,16 @@ const PATH: Param = Param::query(
 );
 
 pub fn routes() -> Vec<Route> {
-    let route = Route::get("/v1/cluster/nodes/{id}/relay", relay)
+    vec![relay_route()]
+}
+
+fn relay_route() -> Route {
+    Route::get("/v1/cluster/nodes/{id}/relay", relay)
         .named("cluster", "relay", "Sends a `GET` to another server over the peer port.")
         .description("That server responds as it would to a credential without permissions.")
         .params(&[NODE, PATH, TIMEOUT])
         .json_response::<RelayedBody>(200, "The other server's response.")
-        .problems(&[NODE_FAILURES, &[Code::NodeUnknown]]);
-    vec![route]
-}
-
-/// Returns the request for a path with its query string, unless that path may not be relayed.
-pub(super) fn relayed_request(path: &str) -> Option<Request> {
-    let path = path.parse::<PathAndQuery>().ok().filter(|it| PATHS.contains(&it.path()))?;
-    Request::get(path).body(Body::empty()).ok()
+        .problems(&[NODE_FAILURES, &[Code::NodeUnknown]])
 }
 
 async fn relay(request: HttpRequest) -> HandlerResult {
@@ -70,10 +67,19 @@ async fn relay(request: HttpRequest) -> HandlerResult {
 
     let due = deadline.max(Instant::now() + timeout_in(inner.uri().query()) + TRAVEL_TIME);
     let relayed = RelayedRequest { to: node, path: path.into_owned(), due, room };
-    Ok(match request.service().relay(request.caller(), relayed, deadline).await? {
-        Ok(response) => json(200, write::bytes(1_024, &response)),
-        Err(reason) => node_failure(&reason),
-    })
+    match request.service().relay(request.caller(), relayed, deadline).await? {
+        Ok(response) => Ok(json(200, write::bytes(1_024, &response))),
+        Err(reason) => Ok(node_failure(&reason)),
+    }
+}
+
+/// Returns the request for a path with its query string, unless that path may not be relayed.
+pub(super) fn relayed_request(path: &str) -> Option<Request> {
+    let path = path.parse::<PathAndQuery>().ok()?;
+    if !PATHS.contains(&path.path()) {
+        return None;
+    }
+    Request::get(path).body(Body::empty()).ok()
 }
 
 /// Rejects an id that is not a member, unless this server does not know the members yet.

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::ApiContext;
 use super::endpoint::{Admitted, RequestSource, take_or_reject};
-use super::params::{Param, Params, Place};
+use super::params::{Param, Params, in_query};
 use super::request_error::RequestError;
 use crate::limits::{ConnectionTurns, Permit, Resource, WindowKind, WindowPermit};
 use crate::service::{Principal, Service};
@@ -91,9 +91,8 @@ impl HttpRequest {
         }
         let declared = &self.admitted.endpoint.params;
         for name in self.head.headers.keys() {
-            if matches!(*name, IF_MATCH | IF_NONE_MATCH | IF_UNMODIFIED_SINCE)
-                && !declared.iter().any(|param| name == param.name)
-            {
+            let is_condition = matches!(*name, IF_MATCH | IF_NONE_MATCH | IF_UNMODIFIED_SINCE);
+            if is_condition && !declared.iter().any(|param| name == param.name) {
                 return Err(RequestError::malformed(format!(
                     "{name} is not supported here; use token= to select an entry by its fencing \
                      token"
@@ -106,25 +105,33 @@ impl HttpRequest {
     /// Fails unless the body is empty, which a chunked body reveals only when it is read.
     async fn reject_body(&self) -> Result<(), RequestError> {
         let body = self.take_body();
-        if body.size_hint().lower() <= PLACEHOLDER_LEN_MAX as u64
-            && let Ok(Ok(sent)) =
-                timeout_at(self.deadline()?, to_bytes(body, PLACEHOLDER_LEN_MAX)).await
-        {
-            // Some HTTP libraries send an empty object instead of no body.
-            let is_placeholder = sent == "{}" && self.head.method != Method::DELETE;
-            if is_placeholder || is_omitted(&sent) {
-                return Ok(());
-            }
+        if body.size_hint().lower() > PLACEHOLDER_LEN_MAX as u64 {
+            return Err(self.unexpected_body());
         }
 
-        let in_query =
-            self.admitted.endpoint.params.iter().filter(|param| param.place == Place::Query);
-        let accepted = in_query.map(|param| format!("?{}=", param.name)).collect::<Vec<_>>();
+        let reading = timeout_at(self.deadline()?, to_bytes(body, PLACEHOLDER_LEN_MAX));
+        let Ok(Ok(bytes)) = reading.await else { return Err(self.unexpected_body()) };
+
+        // Some HTTP libraries send an empty object instead of no body.
+        let is_placeholder = bytes == "{}" && self.head.method != Method::DELETE;
+        if is_placeholder || is_omitted(&bytes) {
+            return Ok(());
+        }
+        Err(self.unexpected_body())
+    }
+
+    /// Returns the error for a body on a route without one. It lists the query parameters, because
+    /// the client has probably put options in the body.
+    fn unexpected_body(&self) -> RequestError {
+        let declared = &self.admitted.endpoint.params;
+        let accepted =
+            in_query(declared).map(|param| format!("?{}=", param.name)).collect::<Vec<_>>();
+
         let mut detail = format!("{} takes no body here", self.head.method);
         if !accepted.is_empty() {
             detail += &format!("; pass options in the URL: {}", accepted.join(", "));
         }
-        Err(RequestError::malformed(detail))
+        RequestError::malformed(detail)
     }
 
     fn take_body(&self) -> Body {
@@ -167,7 +174,10 @@ impl HttpRequest {
         let windows = &self.context().windows;
         let room = windows.reserve(kind, self.caller().tenant(), amount, deadline).await;
         let room = room.ok_or_else(RequestError::congested)?;
-        *self.room.lock().expect("no panic while held") = Some(room);
+
+        let mut held = self.room.lock().expect("no panic while held");
+        debug_assert!(held.is_none(), "a request to {} reserves room twice", self.head.uri.path());
+        *held = Some(room);
         Ok(())
     }
 
@@ -181,7 +191,7 @@ impl HttpRequest {
 
     /// Returns the turns of the request's connection. A request from within the process has none.
     pub fn turns(&self) -> Option<&Arc<ConnectionTurns>> {
-        self.head.extensions.get::<Arc<RequestSource>>().map(|from| &from.turns)
+        self.head.extensions.get::<Arc<RequestSource>>().map(|source| &source.turns)
     }
 
     /// Parses the query string. A route that never calls this ignores its query string.
@@ -192,6 +202,12 @@ impl HttpRequest {
     /// Returns the deadline of a request whose only query parameter is `timeout_ms`.
     pub fn deadline(&self) -> Result<Instant, RequestError> {
         self.params()?.deadline()
+    }
+
+    /// Rejects an invalid query string, for a handler that never waits and so needs no deadline.
+    pub fn check_params(&self) -> Result<(), RequestError> {
+        self.deadline()?;
+        Ok(())
     }
 
     /// Returns a parameter of the path as it was sent, if the route has it.
@@ -221,14 +237,14 @@ impl HttpRequest {
     /// Returns a header that may be given once, without the space around it.
     pub fn header(&self, Param { name, .. }: &Param) -> Result<Option<&str>, RequestError> {
         let mut values = self.head.headers.get_all(*name).iter();
-        let value = values.next().map(|value| value.to_str().map(str::trim));
-        match (value, values.next()) {
-            (None, _) => Ok(None),
-            (Some(Ok(text)), None) => Ok(Some(text)),
-            (Some(Err(_)), None) => {
-                Err(RequestError::malformed(format!("{name} is not visible ASCII")))
-            }
-            (Some(_), Some(_)) => Err(RequestError::malformed(format!("{name} is given twice"))),
+        let Some(value) = values.next() else { return Ok(None) };
+        if values.next().is_some() {
+            return Err(RequestError::malformed(format!("{name} is given twice")));
+        }
+
+        match value.to_str() {
+            Ok(text) => Ok(Some(text.trim())),
+            Err(_) => Err(RequestError::malformed(format!("{name} is not visible ASCII"))),
         }
     }
 
@@ -284,7 +300,7 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
     }
     // Serde would also read a struct from an array of its fields.
     let is_object = body.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{');
-    let shape = match serde_json::from_slice(body) {
+    let shape_error = match serde_json::from_slice(body) {
         Ok(value) if is_object => return Ok(value),
         Err(error) if is_object => error.to_string(),
         Ok(_) | Err(_) => "expected a JSON object".to_owned(),
@@ -294,7 +310,7 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
         return Err(RequestError::malformed("the body is not UTF-8"));
     }
     match serde_json::from_slice::<IgnoredAny>(body) {
-        Ok(_) => Err(RequestError::wrong_shape(shape)),
+        Ok(_) => Err(RequestError::wrong_shape(shape_error)),
         Err(error) => Err(RequestError::malformed(format!("the body is not JSON: {error}"))),
     }
 }

@@ -30,13 +30,13 @@ impl RequestError {
             retryable: self.code.retryable(FailureOutcome::NotApplied, false),
             ..Problem::of(self.code, outcome)
         });
-        if matches!(self.code, Code::BodyLate | Code::TooLarge) {
-            // The rest of the body is not waited for.
-            close_after(&mut response);
-        }
-        if self.code == Code::WrongCluster {
+
+        match self.code {
+            // The rest of the body is not waited for, so no further request can follow it.
+            Code::BodyLate | Code::TooLarge => close_after(&mut response),
             // Behind a TCP load balancer, only a new connection can reach another server.
-            close_after(&mut response);
+            Code::WrongCluster => close_after(&mut response),
+            _ => {}
         }
         response
     }
@@ -138,11 +138,13 @@ impl HttpRequest {
 
     /// Returns the response to a watch that could not begin.
     pub fn watch_failure(&self, failure: &WatchFailure) -> Response<Body> {
-        let oldest = match failure {
-            WatchFailure::Compacted { oldest } => oldest,
-            WatchFailure::Failed(reason) => return self.failure(reason, None, true),
-        };
-        problem(&Problem { oldest: Some(oldest), ..Problem::of(Code::RevisionCompacted, None) })
+        match failure {
+            WatchFailure::Compacted { oldest } => problem(&Problem {
+                oldest: Some(oldest),
+                ..Problem::of(Code::RevisionCompacted, None)
+            }),
+            WatchFailure::Failed(reason) => self.failure(reason, None, true),
+        }
     }
 
     /// Returns the response to a query. `group` is the one whose members were asked for.
@@ -182,19 +184,20 @@ impl HttpRequest {
         }
     }
 
+    /// Builds the response with `write`, and adds the reply's revision and provenance as headers.
     fn success<T>(
         &self,
         reply: &Reply<T>,
         write: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
         let mut response = write(&reply.value, &reply.revision);
-        let Provenance { peers, is_sure, acks, staleness_ms, is_reserved } = &reply.provenance;
         let headers = response.headers_mut();
         headers.insert(REVISION, revision_value(&reply.revision));
+
+        let Provenance { peers, is_sure, acks, staleness_ms, is_reserved } = &reply.provenance;
         if let Some(peers) = peers {
-            headers.insert(PEERS, share(*peers));
+            headers.insert(PEERS, fraction(*peers));
         }
-        let flag = |is_set| HeaderValue::from_static(if is_set { "true" } else { "false" });
         if let Some(is_sure) = is_sure {
             headers.insert(SURE, flag(*is_sure));
         }
@@ -202,7 +205,7 @@ impl HttpRequest {
             headers.insert(RESERVED, flag(*is_reserved));
         }
         if let Some(acks) = acks {
-            headers.insert(ACKS, share(*acks));
+            headers.insert(ACKS, fraction(*acks));
         }
         if let Some(staleness_ms) = staleness_ms {
             headers.insert(STALENESS_MS, number(*staleness_ms));
@@ -218,10 +221,8 @@ impl HttpRequest {
         retry_is_safe: bool,
     ) -> Response<Body> {
         let code = reason_code(reason);
-        let mut status = match outcome {
-            Some(outcome) => code.status(outcome),
-            None => code.query_status(),
-        };
+
+        // Some reasons add a field to the body.
         let mut leader = None;
         let mut applied = None;
         let mut limit = None;
@@ -236,16 +237,21 @@ impl HttpRequest {
             | FailureReason::Overloaded
             | FailureReason::Timeout => {}
         }
+
+        // HTTP clients repeat a redirected request by themselves, so a command that may have been
+        // applied is never redirected.
         let leader_http = leader.and_then(|leader| self.url_of(leader));
+        let may_redirect = outcome != Some(FailureOutcome::Unknown);
         let location = match &leader_http {
-            Some(base) if outcome != Some(FailureOutcome::Unknown) => {
-                location(base, &self.head.uri)
-            }
+            Some(base) if may_redirect => location(base, &self.head.uri),
             _ => None,
         };
-        if location.is_some() {
-            status = REDIRECT_STATUS;
-        }
+        let status = match (&location, outcome) {
+            (Some(_), _) => REDIRECT_STATUS,
+            (None, Some(outcome)) => code.status(outcome),
+            (None, None) => code.query_status(),
+        };
+
         let mut response = problem(&Problem {
             status,
             detail: limit.as_deref().or(detail(reason)),
@@ -309,8 +315,13 @@ fn revision_value(revision: &Revision) -> HeaderValue {
     }
 }
 
-fn share((have, of): (usize, usize)) -> HeaderValue {
-    ascii([itoa::Buffer::new().format(have), "/", itoa::Buffer::new().format(of)].concat())
+/// Formats a header value such as `2/3`.
+fn fraction((part, total): (usize, usize)) -> HeaderValue {
+    ascii([itoa::Buffer::new().format(part), "/", itoa::Buffer::new().format(total)].concat())
+}
+
+fn flag(is_set: bool) -> HeaderValue {
+    HeaderValue::from_static(if is_set { "true" } else { "false" })
 }
 
 fn number(number: u64) -> HeaderValue {
@@ -334,7 +345,7 @@ pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
 
 fn detail(reason: &FailureReason) -> Option<&str> {
     match reason {
-        FailureReason::Internal(what) => Some(what),
+        FailureReason::Internal(message) => Some(message),
         FailureReason::Full => Some(
             "the request is larger than the room that is left, or the disks of other servers are \
              short of space: `quorate cluster` shows which",

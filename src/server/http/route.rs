@@ -86,17 +86,14 @@ impl Route {
     }
 
     fn new(method: Method, path: &'static str, handler: MethodRouter<Arc<ApiContext>>) -> Self {
-        let params = Vec::new();
-        let schemas = Vec::new();
-        let problems = Vec::new();
         Self {
             method,
             path,
-            params,
+            params: Vec::new(),
             handler,
             operation: Operation::new(),
-            schemas,
-            problems,
+            schemas: Vec::new(),
+            problems: Vec::new(),
             may_be_unknown: false,
         }
     }
@@ -150,10 +147,8 @@ impl Route {
     /// Describes a response that is one entry, by the name of its schema.
     pub fn entry(self, status: u16, schema: &str, description: &str) -> Self {
         let etag = text_header("The revision of the entry, in double quotes.");
-        self.response(
-            status,
-            response(description, JSON, Ref::from_schema_name(schema)).header("ETag", etag),
-        )
+        let entry = response(description, JSON, Ref::from_schema_name(schema));
+        self.response(status, entry.header("ETag", etag))
     }
 
     /// Describes a stream of server-sent events.

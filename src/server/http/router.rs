@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, Uri};
@@ -12,7 +12,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::MethodRouter;
 use futures_util::FutureExt;
-use quorate_api::{Code, Mode, RelayedBody, header};
+use quorate_api::{Code, Mode, ProblemBody, RelayedBody, header};
 use tower_service::Service;
 
 use super::endpoint::Endpoint;
@@ -28,64 +28,105 @@ use crate::service::Principal;
 
 /// Builds the API.
 pub fn router(state: HttpState) -> HttpApi {
-    let of_modes = [
-        names::routes,
-        groups::routes,
-        leases::routes,
-        batch::routes,
-        watch::routes,
-        messages::routes,
-    ];
-    let of_modes = of_modes.iter().flat_map(|routes| routes()).collect::<Vec<_>>();
-    let of_node = [cluster::routes, nodes::routes, relay::routes, health::routes]
-        .iter()
-        .flat_map(|routes| routes())
-        .collect::<Vec<_>>();
-    let undescribed = [Route::get("/", page::show), Route::get("/openapi.json", openapi::show)];
-    let mut paths = BTreeMap::<String, Vec<(&Route, Option<Mode>)>>::new();
-    for (prefix, mode) in [("/v1/cp", Mode::Cp), ("/v1/ap", Mode::Ap), ("/v1", state.default_mode)]
-    {
-        for route in &of_modes {
-            paths.entry(format!("{prefix}{}", route.path)).or_default().push((route, Some(mode)));
-        }
-    }
-    for route in of_node.iter().chain(&undescribed) {
-        paths.entry(route.path.to_owned()).or_default().push((route, None));
-    }
-    let description = openapi::describe(&of_modes, &of_node);
-    let context = Arc::new(ApiContext::new(state, paths.keys().cloned().collect(), description));
+    let mode_routes = mode_routes();
+    let mut node_routes = node_routes();
+    let description = openapi::describe(&mode_routes, &node_routes);
 
-    let middleware = |counter, template: &str, route: Option<&Route>, mode| {
-        let endpoint = Endpoint {
-            context: context.clone(),
-            counter,
-            template: template.to_owned(),
-            params: route.map(|route| route.params.clone()).unwrap_or_default(),
-            takes_body: route.is_some_and(|route| route.operation.request_body.is_some()),
-            mode,
-        };
-        from_fn_with_state(Arc::new(endpoint), admit_and_count)
-    };
-    let mut router = Router::new();
-    for (counter, (path, routes)) in paths.iter().enumerate() {
-        let fallback = wrong_method.layer(middleware(Some(counter), path, None, None));
-        let mut methods = MethodRouter::new().fallback(fallback);
-        for (route, mode) in routes {
-            let layer = middleware(Some(counter), path, Some(route), *mode);
-            methods = methods.merge(route.handler.clone().route_layer(layer));
-        }
-        router = router.route(path, methods);
-    }
-    let router = router
-        .fallback(unknown_path.layer(middleware(None, "", None, None)))
-        .with_state(context.clone());
+    // These two routes are served, but are not part of the description.
+    node_routes.push(Route::get("/", page::show));
+    node_routes.push(Route::get("/openapi.json", openapi::show));
+
+    let paths = by_path(&mode_routes, &node_routes, state.default_mode);
+    let context = Arc::new(ApiContext::new(state, paths.keys().cloned().collect(), description));
+    let router = build_router(&context, &paths);
     HttpApi { context, router }
 }
 
+/// Returns the routes that exist once for each mode.
+fn mode_routes() -> Vec<Route> {
+    let resources = [
+        names::routes(),
+        groups::routes(),
+        leases::routes(),
+        batch::routes(),
+        watch::routes(),
+        messages::routes(),
+    ];
+    resources.into_iter().flatten().collect()
+}
+
+/// Returns the routes of the node as a whole.
+fn node_routes() -> Vec<Route> {
+    let resources = [cluster::routes(), nodes::routes(), relay::routes(), health::routes()];
+    resources.into_iter().flatten().collect()
+}
+
+/// The routes of each full path, one for each method, with the mode that they serve there.
+type RoutesByPath<'a> = BTreeMap<String, Vec<(&'a Route, Option<Mode>)>>;
+
+/// Groups the routes by their full paths. A route of a mode gets three paths: one for each mode,
+/// and one for the default mode.
+fn by_path<'a>(
+    mode_routes: &'a [Route],
+    node_routes: &'a [Route],
+    default_mode: Mode,
+) -> RoutesByPath<'a> {
+    let mut paths = RoutesByPath::new();
+    for (prefix, mode) in [("/v1/cp", Mode::Cp), ("/v1/ap", Mode::Ap), ("/v1", default_mode)] {
+        for route in mode_routes {
+            paths.entry(format!("{prefix}{}", route.path)).or_default().push((route, Some(mode)));
+        }
+    }
+
+    for route in node_routes {
+        paths.entry(route.path.to_owned()).or_default().push((route, None));
+    }
+    paths
+}
+
+/// Builds axum's router. Every handler is wrapped in the middleware, and so is every fallback.
+fn build_router(context: &Arc<ApiContext>, paths: &RoutesByPath) -> Router {
+    let middleware = |endpoint| from_fn_with_state(Arc::new(endpoint), admit_and_count);
+    let fallback_endpoint = |counter, template: &str| Endpoint {
+        context: context.clone(),
+        counter,
+        template: template.to_owned(),
+        params: Vec::new(),
+        takes_body: false,
+        mode: None,
+    };
+
+    // The context has one request counter for each path, in the order of `paths`.
+    let mut router = Router::new();
+    for (counter, (path, routes)) in paths.iter().enumerate() {
+        let fallback = wrong_method.layer(middleware(fallback_endpoint(Some(counter), path)));
+        let mut methods = MethodRouter::new().fallback(fallback);
+
+        for (route, mode) in routes {
+            let endpoint = Endpoint {
+                context: context.clone(),
+                counter: Some(counter),
+                template: path.clone(),
+                params: route.params.clone(),
+                takes_body: route.operation.request_body.is_some(),
+                mode: *mode,
+            };
+            methods = methods.merge(route.handler.clone().route_layer(middleware(endpoint)));
+        }
+        router = router.route(path, methods);
+    }
+
+    let fallback = unknown_path.layer(middleware(fallback_endpoint(None, "")));
+    router.fallback(fallback).with_state(context.clone())
+}
+
+/// Rejects a path that no route has.
 async fn unknown_path(uri: Uri) -> RequestError {
     let path = uri.path();
-    let mut keys = ["/names/", "/groups/"].into_iter().filter_map(|kind| path.split_once(kind));
     let mut detail = format!("{path} is not a path of this API; /openapi.json lists them");
+
+    // A key may contain slashes, which split it into several segments unless they are encoded.
+    let mut keys = ["/names/", "/groups/"].into_iter().filter_map(|kind| path.split_once(kind));
     if keys.any(|(_, key)| key.contains('/')) {
         detail += ". Write a / inside a name, group or member as %2F";
     }
@@ -138,8 +179,8 @@ impl HttpApi {
         let responding = self.respond(request);
         Some(async {
             let (head, body) = responding.await.into_parts();
-            let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-            let revision = head.headers.get(header::REVISION).and_then(|it| it.to_str().ok());
+            let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
+            let revision = head.headers.get(header::REVISION).and_then(|value| value.to_str().ok());
             RelayedBody {
                 status: head.status.as_u16(),
                 revision: revision.map(str::to_owned),
@@ -156,10 +197,9 @@ impl HttpApi {
         if response.status().is_success() {
             return Ok(());
         }
-        let body = axum::body::to_bytes(response.into_body(), usize::MAX)
-            .await
-            .map_err(|error| error.to_string())?;
-        let problem: quorate_api::ProblemBody =
+        let body =
+            to_bytes(response.into_body(), usize::MAX).await.map_err(|error| error.to_string())?;
+        let problem: ProblemBody =
             serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         Err(problem.detail.unwrap_or(problem.title).into_owned())
     }
@@ -191,9 +231,10 @@ impl HttpApi {
     /// Rejects a Host that is not a name of this server. With credentials any name is accepted,
     /// because an attacker's web page has no access token.
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), RequestError> {
-        match self.context.state.service.anybody() {
-            None => Ok(()),
-            Some(_) => origins::check_host(&self.context.state, uri, headers),
+        let needs_credential = self.context.state.service.anybody().is_none();
+        if needs_credential {
+            return Ok(());
         }
+        origins::check_host(&self.context.state, uri, headers)
     }
 }

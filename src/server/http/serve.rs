@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
+use axum::http::header::CONNECTION;
 use axum::http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -19,6 +20,7 @@ use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::buffers::ConnectionBuffers;
 use super::endpoint::RequestSource;
@@ -83,111 +85,150 @@ pub async fn serve_with(
 ) -> io::Result<()> {
     let mut listener = listener.into();
     let api = api.into();
-    let options = Arc::new(options);
     let (stop, stopping) = watch::channel(false);
     let mut connections = JoinSet::new();
     api.connections.set_limits(options.limits);
+
+    // The scheduler's task is in a set of its own, which aborts it when this function ends.
     let scheduler = CpuScheduler::new(api.connections.meter().cpu_waits.clone());
-    // Dropping the set ends the task.
     let mut rounds = JoinSet::new();
     rounds.spawn(scheduler.clone().run_rounds());
-    let accepting = async {
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                Some(_) = connections.join_next() => continue,
-                accepted = poll_fn(|cx| listener.poll_accept(cx)) => accepted,
-            };
-            match accepted {
-                Ok(stream) => {
-                    // Further clients wait in the listener's queue meanwhile.
-                    let ticket = api.connections.accept(stream.client_ip()).await;
-                    // Boxed, because each future that wraps another one doubles its size.
-                    let serving = Box::pin(serve_stream(
-                        stream,
-                        ticket,
-                        scheduler.clone(),
-                        api.clone(),
-                        options.clone(),
-                        stopping.clone(),
-                    ));
-                    connections.spawn(contained(serving));
-                }
-                Err(error) if ends_one_connection(&error) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
-    };
+
+    let server = ServerContext { scheduler, api, options: Arc::new(options), stopping };
     tokio::select! {
         biased;
         () = shutdown => {}
-        _ = accepting => {}
+        () = accept_forever(&mut listener, &server, &mut connections) => {}
     }
+
+    // A stream never ends by itself, so its connection could not be drained.
     drop(listener);
-    api.end_streams();
-    // Without connections there is no receiver, which is fine.
+    server.api.end_streams();
     let _ = stop.send(true);
-    let ended = async { while connections.join_next().await.is_some() {} };
-    if timeout(STOP_TIMEOUT, ended).await.is_err() {
+
+    let drained = async { while connections.join_next().await.is_some() {} };
+    if timeout(STOP_TIMEOUT, drained).await.is_err() {
         tracing::warn!("requests were still in flight when the server stopped");
     }
     Ok(())
 }
 
-/// Serves one connection, and closes it.
-async fn serve_stream(
-    stream: Box<dyn ClientStream>,
-    ticket: ConnectionTicket,
+/// The state that each connection gets from its server.
+#[derive(Clone)]
+struct ServerContext {
     scheduler: Arc<CpuScheduler>,
     api: ApiSlot,
     options: Arc<ServeOptions>,
-    mut stopping: watch::Receiver<bool>,
+    /// Becomes true when shutdown begins.
+    stopping: watch::Receiver<bool>,
+}
+
+/// Accepts connections, and spawns a task in `connections` for each one.
+async fn accept_forever(
+    listener: &mut Box<dyn ClientListener>,
+    server: &ServerContext,
+    connections: &mut JoinSet<()>,
 ) {
+    loop {
+        // A finished task stays in the set until it is joined.
+        let accepted = tokio::select! {
+            biased;
+            Some(_) = connections.join_next() => continue,
+            accepted = poll_fn(|cx| listener.poll_accept(cx)) => accepted,
+        };
+        let stream = match accepted {
+            Ok(stream) => stream,
+            Err(error) if ends_one_connection(&error) => continue,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+
+        // At the limit, this waits until an unauthenticated connection can be evicted
+        // (protocol M5). Further clients wait in the listener's queue meanwhile.
+        let ticket = server.api.connections.accept(stream.client_ip()).await;
+
+        // Boxed, because each future that wraps another one doubles its size.
+        let serving = Box::pin(serve_connection(stream, ticket, server.clone()));
+        connections.spawn(contained(serving));
+    }
+}
+
+/// Returns whether an error of `accept` concerns only that client, and not the listener.
+fn ends_one_connection(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
+    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
+}
+
+/// The ways to close a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Closing {
+    /// The client can still read everything that was written.
+    Graceful,
+    /// Unsent bytes are dropped, which frees their memory immediately.
+    Reset,
+}
+
+/// Serves one connection, and closes it.
+async fn serve_connection(
+    stream: Box<dyn ClientStream>,
+    ticket: ConnectionTicket,
+    server: ServerContext,
+) {
+    let ServerContext { scheduler, api, options, mut stopping } = server;
+
+    // Until a request is authenticated, the connection's turns are charged to its address.
     let address = stream.client_ip();
     let turns = ConnectionTurns::new(scheduler, Tenant::at(address));
-    let from = Arc::new(RequestSource { address, ticket, turns });
-    let ticket = &from.ticket;
+    let source = Arc::new(RequestSource { address, ticket, turns });
+    let ticket = &source.ticket;
     let buffers = ConnectionBuffers::new(Socket::new(stream));
     let connection = HttpConnection {
-        from: &from,
+        source: &source,
         api: &api,
         options: &options,
         buffers: &buffers,
         has_request: AtomicBool::new(false),
         is_distrusted: AtomicBool::new(false),
     };
-    let mut is_aborted = {
-        let serving = pin!(connection.serve(&buffers.socket, stopping.clone()));
-        let serving = pin!(from.turns.run(serving));
+
+    // Only the serving takes turns on the CPU, so an abort never waits for a turn.
+    let mut closing = {
+        let serving = pin!(connection.serve(stopping.clone()));
+        let serving = pin!(source.turns.run(serving));
         let aborted = pin!(async {
             tokio::select! {
                 biased;
                 () = ticket.evicted() => {}
-                () = until_aborted(&buffers.socket, &buffers.stream) => {}
+                () = until_stream_is_aborted(&buffers.socket, &buffers.stream) => {}
             }
         });
+
         tokio::select! {
             biased;
-            () = poll_when_woken(aborted) => true,
-            // After a write has timed out, only a reset frees the kernel's buffer.
+            () = poll_when_woken(aborted) => Closing::Reset,
             () = buffers.charge_during(serving, ticket, &api.connections) => {
-                buffers.socket.is_blocked()
+                // After a write has timed out, only a reset frees the kernel's buffer.
+                if buffers.socket.is_blocked() { Closing::Reset } else { Closing::Graceful }
             }
-            () = connection.until_first_request_is_late() => false,
+            () = connection.until_first_request_is_late() => Closing::Graceful,
         }
     };
-    if !is_aborted {
-        is_aborted = tokio::select! {
+
+    // A lingering connection still counts against the limits, so it can still be evicted. The
+    // timeout is for a client that never stops sending.
+    if closing == Closing::Graceful {
+        closing = tokio::select! {
             biased;
-            () = ticket.evicted() => true,
-            _ = timeout(options.head_timeout, buffers.socket.linger()) => false,
-            _ = stopping.wait_for(|stop| *stop) => false,
+            () = ticket.evicted() => Closing::Reset,
+            _ = timeout(options.head_timeout, buffers.socket.linger()) => Closing::Graceful,
+            _ = stopping.wait_for(|stop| *stop) => Closing::Graceful,
         };
     }
-    if is_aborted {
+
+    if closing == Closing::Reset {
         buffers.socket.reset();
     }
 }
@@ -196,100 +237,91 @@ async fn serve_stream(
 /// gone.
 ///
 /// The stream cannot check this itself, because hyper does not poll it while its reader is slow.
-async fn until_aborted(socket: &Socket, last_response: &SetOnce<StreamHandle>) {
+async fn until_stream_is_aborted(socket: &Socket, last_response: &SetOnce<StreamHandle>) {
     let stream = last_response.wait().await;
-    let broken = async {
+
+    // The end of the input does not prove that the reader is gone, because it may have closed only
+    // its write side. Only a write can show that, so the stream is asked to send something.
+    let read_failed = async {
         while socket.discard().await? {}
         stream.probe.notify_one();
         pending::<io::Result<()>>().await
     };
+
     tokio::select! {
         () = stream.revocation.wait() => {}
         () = stream.evicted.notified() => {}
-        _ = broken => {}
+        _ = read_failed => {}
     }
 }
 
 /// The state for serving the requests of one connection.
+///
+/// - Only the connection's task uses it. The flags are atomic because several futures of that task
+///   share them, so they need no ordering.
+/// - A flag is never cleared once it is set.
+/// - A stream is the last response, because [`until_stream_is_aborted`] discards all further input.
 struct HttpConnection<'a> {
-    from: &'a Arc<RequestSource>,
+    source: &'a Arc<RequestSource>,
     api: &'a ApiSlot,
     options: &'a ServeOptions,
     buffers: &'a ConnectionBuffers,
+    /// True once the head of the first request has arrived.
     has_request: AtomicBool,
     /// True once the CA of the client's certificate has been removed.
     is_distrusted: AtomicBool,
 }
 
 impl HttpConnection<'_> {
-    /// Returns only if the head of the first request does not arrive in time.
-    async fn until_first_request_is_late(&self) {
-        sleep(self.options.handshake_timeout).await;
-        if self.has_request.load(Ordering::Relaxed) {
-            pending().await
-        }
-    }
-
-    /// Notes the memory of a response, and decides whether the connection ends after it.
-    fn finish(&self, response: &mut Response<Body>) {
-        self.buffers
-            .response_len
-            .store(response.body().size_hint().lower() as usize, Ordering::Relaxed);
-        if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
-            let _ = self.buffers.stream.set(stream);
-            self.from.turns.begin_stream();
-        }
-
-        let may_stay =
-            self.from.ticket.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
-        // Closing frees grown buffers without harm, while an eviction might break a later request.
-        let is_costly =
-            self.buffers.socket.had_long_input() && self.api.connections.is_nearly_full();
-        if !may_stay || is_costly || self.is_distrusted.load(Ordering::Relaxed) {
-            close_after(response);
-        }
-    }
-
     /// Performs the TLS handshake if TLS is enabled, and serves requests.
-    async fn serve(&self, socket: &Socket, mut stopping: watch::Receiver<bool>) {
-        let plain = || WriteTimeout::new(socket, self.options.response_timeout);
+    async fn serve(&self, mut stopping: watch::Receiver<bool>) {
         let Some(tls) = &self.options.tls else {
-            return self.serve_http(plain(), Encryption::Plain, stopping).await;
+            return self.serve_http(self.timed_socket(), Encryption::Plain, stopping).await;
         };
-        let handshake = async {
-            match socket.speaks_tls().await? {
-                true => {
-                    let acceptor = TlsAcceptor::from(tls.load().config.clone());
-                    acceptor.accept(plain()).await.map(Box::new).map(Some)
-                }
-                false => Ok(None),
-            }
-        };
-        let done = tokio::select! {
-            done = handshake => done,
+
+        let accepted = tokio::select! {
+            accepted = self.accept_tls(tls) => accepted,
             _ = stopping.wait_for(|stop| *stop) => return,
         };
-        match done {
+        match accepted {
             Ok(Some(mut stream)) => {
                 stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_LEN));
+
+                // The handshake checks a certificate only once, but its CA can be removed later.
                 let client = stream.get_ref().1.peer_certificates().map(PeerCertificate::new);
-                let withdrawn = Box::pin(async move {
-                    let Some(client) = client else { return pending().await };
-                    tls.withdrawn(|current| current.trusts(&client)).await;
-                    // In a rotation, an honest client may have a request in progress.
-                    self.is_distrusted.store(true, Ordering::Relaxed);
-                    sleep(WITHDRAWAL_TIMEOUT).await;
-                });
+                let distrusted = Box::pin(self.until_distrusted(tls, client));
                 tokio::select! {
                     biased;
-                    () = withdrawn => {}
+                    () = distrusted => {}
                     () = self.serve_http(stream, Encryption::Tls, stopping) => {}
                 }
             }
-            Ok(None) => self.serve_http(plain(), Encryption::Missing, stopping).await,
+
+            // A client that sends plain text gets an HTTP error, which it can show to its user.
+            Ok(None) => self.serve_http(self.timed_socket(), Encryption::Missing, stopping).await,
+
             // A failed handshake is the client's fault, and a TLS alert has said why.
             Err(_) => {}
         }
+    }
+
+    /// Returns the socket, with the timeout for a client that reads too slowly.
+    fn timed_socket(&self) -> WriteTimeout<&Socket> {
+        WriteTimeout::new(&self.buffers.socket, self.options.response_timeout)
+    }
+
+    /// Performs the TLS handshake. Returns `None` if the client does not begin one.
+    async fn accept_tls(
+        &self,
+        tls: &Trusted<HttpTls>,
+    ) -> io::Result<Option<Box<TlsStream<WriteTimeout<&Socket>>>>> {
+        if !self.buffers.socket.speaks_tls().await? {
+            return Ok(None);
+        }
+
+        let acceptor = TlsAcceptor::from(tls.load().config.clone());
+        let stream = acceptor.accept(self.timed_socket()).await?;
+        Ok(Some(Box::new(stream)))
     }
 
     /// Handles requests until one side closes the connection.
@@ -304,11 +336,13 @@ impl HttpConnection<'_> {
         let service = service_fn(|request: Request<Incoming>| async move {
             self.has_request.store(true, Ordering::Relaxed);
             let mut request = request.map(Body::new);
-            request.extensions_mut().insert(self.from.clone());
+            request.extensions_mut().insert(self.source.clone());
+
             let mut response = self.api.respond(request, encryption).await;
             self.finish(&mut response);
             Ok::<_, Infallible>(response)
         });
+
         let mut server = http1::Builder::new();
         server
             .timer(IdleTimer::new(self.options.head_timeout))
@@ -316,6 +350,8 @@ impl HttpConnection<'_> {
             .max_buf_size(HEAD_LEN_MAX)
             // Tools like `nc` close their side after the request, and then read the response.
             .half_close(true);
+
+        // When the server stops, a request in progress still gets its response.
         let served = {
             let mut connection = pin!(server.serve_connection(TokioIo::new(&mut stream), service));
             let stopped = pin!(async { drop(stopping.wait_for(|stop| *stop).await) });
@@ -328,17 +364,57 @@ impl HttpConnection<'_> {
                 }
             }
         };
-        // Any other error is also the client's fault: it has disconnected, or hyper has responded
-        // with 400.
-        if served.is_err_and(|error| error.is_parse_version_h2())
-            && stream.write_all(NO_HTTP_2).await.is_ok()
-        {
+
+        // hyper sends nothing to a client that starts with HTTP/2. After any other error, the
+        // client is gone or too slow, or hyper has already responded.
+        let wants_http_2 = served.is_err_and(|error| error.is_parse_version_h2());
+        if wants_http_2 && stream.write_all(NO_HTTP_2).await.is_ok() {
             let _ = stream.shutdown().await;
         }
     }
-}
 
-fn ends_one_connection(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
+    /// Notes the memory of a response, and decides whether the connection ends after it.
+    fn finish(&self, response: &mut Response<Body>) {
+        let response_len = response.body().size_hint().lower() as usize;
+        self.buffers.response_len.store(response_len, Ordering::Relaxed);
+
+        if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
+            debug_assert!(
+                response.headers().contains_key(CONNECTION),
+                "a stream must close its connection, but has the headers {:?}",
+                response.headers()
+            );
+            let _ = self.buffers.stream.set(stream);
+            self.source.turns.begin_stream();
+        }
+
+        // Only a client that is authenticated and within its share may keep a connection open.
+        let may_stay =
+            self.source.ticket.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
+        // Closing frees grown buffers without harm, while an eviction might break a later request.
+        let is_costly =
+            self.buffers.socket.had_long_input() && self.api.connections.is_nearly_full();
+        if !may_stay || is_costly || self.is_distrusted.load(Ordering::Relaxed) {
+            close_after(response);
+        }
+    }
+
+    /// Returns only if the head of the first request does not arrive in time.
+    async fn until_first_request_is_late(&self) {
+        sleep(self.options.handshake_timeout).await;
+        if self.has_request.load(Ordering::Relaxed) {
+            pending().await
+        }
+    }
+
+    /// Returns shortly after the CA of the client's certificate has been removed. Never returns for
+    /// a client without a certificate.
+    async fn until_distrusted(&self, tls: &Trusted<HttpTls>, client: Option<PeerCertificate>) {
+        let Some(client) = client else { return pending().await };
+        tls.withdrawn(|current| current.trusts(&client)).await;
+
+        // In a rotation, an honest client may have a request in progress.
+        self.is_distrusted.store(true, Ordering::Relaxed);
+        sleep(WITHDRAWAL_TIMEOUT).await;
+    }
 }

@@ -74,6 +74,7 @@ impl ApiSlot {
         assert!(self.api.set(api).is_ok(), "there is one API");
     }
 
+    /// Passes a request to the API, or responds in its place.
     pub(super) async fn respond(
         &self,
         mut request: Request<Body>,
@@ -81,9 +82,12 @@ impl ApiSlot {
     ) -> Response<Body> {
         let mut response = match self.api_for(&request, encryption) {
             Ok(api) => api.respond(request).await,
+
+            // This request bypasses the middleware, which would check the cluster id and discard
+            // the body.
             Err(mut response) => {
-                if let Some(Err(error)) =
-                    self.cluster_id.get().map(|id| id.check(request.headers()))
+                if let Some(cluster_id) = self.cluster_id.get()
+                    && let Err(error) = cluster_id.check(request.headers())
                 {
                     *response = error.respond(request.method());
                 }
@@ -93,11 +97,13 @@ impl ApiSlot {
                 *response
             }
         };
+
         if let Some(cluster_id) = self.cluster_id.get() {
             cluster_id.add_to(response.headers_mut());
         }
+
         // A pooled connection to a stopping node would break in the middle of a later request.
-        if !self.waiting.borrow().is_empty() {
+        if self.is_waiting() {
             close_after(&mut response);
         }
         response
@@ -113,29 +119,39 @@ impl ApiSlot {
         if encryption == Encryption::Missing {
             return Err(reject(RequestError::malformed("this server requires TLS: use https://")));
         }
-        if let Some(api) = self.api.get() {
-            if encryption == Encryption::Plain {
-                api.check_host(request.uri(), request.headers()).map_err(reject)?;
-            }
-            // Fail the readiness check, so that load balancers drain a stopping node while it still
-            // serves requests.
-            if request.uri().path() == "/readyz" && !self.waiting.borrow().is_empty() {
-                return Err(Box::new(self.not_serving(request)));
-            }
-            return Ok(api);
+
+        let Some(api) = self.api.get() else {
+            return Err(Box::new(self.respond_while_starting(request)));
+        };
+
+        // Over TLS, the certificate already protects a browser from DNS rebinding.
+        if encryption == Encryption::Plain {
+            api.check_host(request.uri(), request.headers()).map_err(reject)?;
         }
-        if request.uri().path() == "/livez" {
-            return Err(Box::new(json(
-                200,
-                write::bytes(32, &ReadyBody { node: self.node, ready: true }),
-            )));
+
+        // Fail the readiness check, so that load balancers drain a stopping node while it still
+        // serves requests.
+        if request.uri().path() == "/readyz" && self.is_waiting() {
+            return Err(Box::new(self.not_serving(request)));
         }
-        if request.uri().path() == "/metrics" {
-            return Err(Box::new(waiting_metrics(&self.service, request.headers())));
-        }
-        Err(Box::new(self.not_serving(request)))
+        Ok(api)
     }
 
+    /// Responds to a request that arrives before the slot is filled.
+    fn respond_while_starting(&self, request: &Request<Body>) -> Response<Body> {
+        match request.uri().path() {
+            "/livez" => json(200, write::bytes(32, &ReadyBody { node: self.node, ready: true })),
+            "/metrics" => waiting_metrics(&self.service, request.headers()),
+            _ => self.not_serving(request),
+        }
+    }
+
+    /// Returns whether the node is starting or stopping.
+    fn is_waiting(&self) -> bool {
+        !self.waiting.borrow().is_empty()
+    }
+
+    /// Rejects a request with the reason why the node does not serve.
     fn not_serving(&self, request: &Request<Body>) -> Response<Body> {
         let detail = self.waiting.borrow().clone().into();
         RequestError { code: Code::Starting, detail }.respond(request.method())
@@ -150,12 +166,9 @@ impl ApiSlot {
 
 impl From<HttpApi> for ApiSlot {
     fn from(api: HttpApi) -> Self {
-        let slot = Self::new(
-            0,
-            watch::Sender::default().subscribe(),
-            WaitingService::default(),
-            api.connections(),
-        );
+        // The node id and the service are used only while a slot is empty.
+        let never_waiting = watch::Sender::default().subscribe();
+        let slot = Self::new(0, never_waiting, WaitingService::default(), api.connections());
         slot.set(api);
         slot
     }

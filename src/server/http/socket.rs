@@ -84,7 +84,13 @@ impl Socket {
     /// with unread input, the client gets a reset instead of its response (RFC 9112, 9.6).
     pub async fn linger(&self) {
         let _ = poll_fn(|cx| Pin::new(&mut *self.stream()).poll_shutdown(cx)).await;
-        while let Ok(Ok(true)) = timeout(LINGER_TIMEOUT, self.discard()).await {}
+
+        // A client that pauses, or whose connection fails, is not waited for.
+        while let Ok(Ok(has_more)) = timeout(LINGER_TIMEOUT, self.discard()).await {
+            if !has_more {
+                return;
+            }
+        }
     }
 
     /// Closes the socket, and drops what the kernel has not sent yet.
@@ -206,7 +212,11 @@ impl<S> WriteTimeout<S> {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         match (&result, &mut self.waiting) {
-            (Poll::Ready(_), None) | (Poll::Ready(Err(_)), Some(_)) => return result,
+            // A reader that keeps up costs no timer.
+            (Poll::Ready(_), None) => return result,
+            (Poll::Ready(Err(_)), Some(_)) => return result,
+
+            // A slow reader earns more time only with a whole portion.
             (Poll::Ready(Ok(written)), Some(waiting)) => {
                 waiting.written += written;
                 if waiting.written >= PORTION_LEN {
@@ -215,8 +225,12 @@ impl<S> WriteTimeout<S> {
                     return result;
                 }
             }
+
             (Poll::Pending, _) => {}
         }
+
+        // The first blocked write starts the clock. Polling the deadline also wakes this task if
+        // the reader never reads again.
         let timeout = self.timeout;
         let waiting = self
             .waiting

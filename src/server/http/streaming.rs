@@ -55,13 +55,16 @@ pub(super) struct StreamHandle {
 impl HttpRequest {
     /// Returns the handle for a stream that has no backlog and takes no permit.
     pub fn stream_handle(&self) -> StreamHandle {
-        let filter = self.head.uri.query().unwrap_or_default().split('&');
+        // Each query parameter is counted as an item of a watch's filter.
+        let items = self.head.uri.query().unwrap_or_default().split('&');
+        let filter_bytes = items.map(|item| FILTER_ITEM_BYTES + FILTER_COPIES * item.len()).sum();
+
         StreamHandle {
             revocation: self.service().revocation(self.caller()),
             probe: Arc::default(),
             evicted: Arc::default(),
             longest_chunk: Arc::default(),
-            filter_bytes: filter.map(|item| FILTER_ITEM_BYTES + FILTER_COPIES * item.len()).sum(),
+            filter_bytes,
             backlog: None,
         }
     }
@@ -97,28 +100,61 @@ impl HttpRequest {
             backlog,
             ..self.stream_handle()
         };
+
+        // The connection is charged for a chunk while it waits to be sent (protocol M5).
         let longest_chunk = handle.longest_chunk.clone();
         let events = gather(events).inspect(move |chunk| {
             longest_chunk.fetch_max(chunk.len(), Ordering::Relaxed);
         });
-        let events: Pin<Box<dyn Stream<Item = Bytes> + Send>> = Box::pin(events);
-        let state = (permit, events, handle.probe.clone(), HEARTBEAT);
-        let chunks = stream::unfold(state, |(mut permit, mut events, probe, silence)| async move {
-            let comment = Bytes::from_static(COMMENT);
-            let longer = HEARTBEAT.min(silence * 2);
-            let (chunk, silence) = tokio::select! {
-                biased;
-                () = permit.ended() => return None,
-                event = timeout(silence, events.next()) => match event {
-                    Ok(event) => (event?, silence),
-                    Err(_) => (comment, longer),
-                },
-                () = probe.notified() => (comment, PROBE_PAUSE),
-            };
-            Some((chunk, (permit, events, probe, silence)))
+
+        let source = ChunkSource {
+            permit,
+            events: Box::pin(events),
+            probe: handle.probe.clone(),
+            silence_max: HEARTBEAT,
+        };
+        let chunks = stream::unfold(source, |mut source| async move {
+            let chunk = source.next().await?;
+            Some((chunk, source))
         });
+
         let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
-        self.stream("text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)), handle)
+        let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
+        self.stream("text/event-stream", body, handle)
+    }
+}
+
+/// The chunks of an event stream: its events, and a comment whenever it has been silent too long.
+struct ChunkSource {
+    permit: StreamPermit,
+    events: Pin<Box<dyn Stream<Item = Bytes> + Send>>,
+    probe: Arc<Notify>,
+    /// The time without an event after which a comment is sent. At most [`HEARTBEAT`].
+    silence_max: Duration,
+}
+
+impl ChunkSource {
+    /// Waits for the next chunk. Returns `None` after the last event, or when the server stops.
+    async fn next(&mut self) -> Option<Bytes> {
+        tokio::select! {
+            biased;
+            () = self.permit.ended() => None,
+
+            event = timeout(self.silence_max, self.events.next()) => match event {
+                Ok(event) => event,
+                Err(_) => {
+                    self.silence_max = HEARTBEAT.min(self.silence_max * 2);
+                    Some(Bytes::from_static(COMMENT))
+                }
+            },
+
+            // The first write to a reader that is gone succeeds, and only causes a reset. A later
+            // write fails, so the next comments follow quickly.
+            () = self.probe.notified() => {
+                self.silence_max = PROBE_PAUSE;
+                Some(Bytes::from_static(COMMENT))
+            }
+        }
     }
 }
 

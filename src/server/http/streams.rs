@@ -44,12 +44,13 @@ impl Streams {
         caller: &Principal,
     ) -> Result<StreamPermit, RequestError> {
         let ticket = self.connections.open_stream(&caller.tenant(), caller.address(), self.max);
-        let ticket = ticket.ok_or_else(|| {
-            RequestError::overloaded(
+        let Some(ticket) = ticket else {
+            return Err(RequestError::overloaded(
                 "this server has reached its limit of open streams; open fewer watches, or raise \
                  the server's --memory or --max-streams",
-            )
-        })?;
+            ));
+        };
+
         Ok(StreamPermit {
             stop: self.stop.subscribe(),
             ticket,

@@ -51,12 +51,14 @@ impl UnreadBody {
             }
             Some(())
         };
-        let is_whole = match self.expects_continue {
+        let is_whole = if self.expects_continue {
             // Waiting for the body would send `100 Continue`, which asks the client to send it.
-            true => discard.now_or_never().flatten().is_some(),
+            discard.now_or_never().flatten().is_some()
+        } else {
             // Boxed, or every request would carry the space for a future that few need.
-            false => matches!(Box::pin(timeout(DISCARD_TIMEOUT, discard)).await, Ok(Some(()))),
+            matches!(Box::pin(timeout(DISCARD_TIMEOUT, discard)).await, Ok(Some(())))
         };
+
         if !is_whole {
             close_after(response);
         }

@@ -59,43 +59,44 @@ const TURN_LEN_MAX: usize = 64 * 1024;
 const SMALL_STATE_LEN: usize = 32 * 1024;
 
 pub fn routes() -> Vec<Route> {
-    vec![
-        Route::get("/watch", watch)
-            .named(
-                "watch",
-                "watch",
-                "Watches names and groups: a stream of server-sent events, until the client \
-                 disconnects.",
-            )
-            .description(
-                "Watches everything unless names, groups or prefixes are given. One `change` is \
-                 one revision with all its changes. You can resume from any `id` with \
-                 `Last-Event-ID` or `after=`: in `cp` at any server, in `ap` at the same process. \
-                 In `ap` a stream begins with `sure` or `unsure`, after `resync` if there is one, \
-                 and sends another when that changes. A reader gets `resync` if the history no \
-                 longer has its next change. A \
-                 reader that is too slow to read the state or the history that it requested gets \
-                 `overflow` and is disconnected. A reader that reads nothing for 30 s is \
-                 disconnected without an event.",
-            )
-            .params(&[
-                AFTER,
-                INITIAL,
-                TIMEOUT,
-                NAMES,
-                NAME_PREFIXES,
-                GROUPS,
-                GROUP_PREFIXES,
-                LAST_EVENT_ID,
-                HEARTBEATS,
-            ])
-            .events::<WatchEventSchema>(
-                "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, \
-                 `progress`, `stalled`, `sure`, `unsure`, `resync`, `overflow` (PositionBody), and \
-                 on request `heartbeat` (HeartbeatBody).",
-            )
-            .problems(&[FAILURES, &[Code::RevisionCompacted]]),
-    ]
+    vec![watch_route()]
+}
+
+fn watch_route() -> Route {
+    Route::get("/watch", watch)
+        .named(
+            "watch",
+            "watch",
+            "Watches names and groups: a stream of server-sent events, until the client \
+             disconnects.",
+        )
+        .description(
+            "Watches everything unless names, groups or prefixes are given. One `change` is one \
+             revision with all its changes. You can resume from any `id` with `Last-Event-ID` or \
+             `after=`: in `cp` at any server, in `ap` at the same process. In `ap` a stream begins \
+             with `sure` or `unsure`, after `resync` if there is one, and sends another when that \
+             changes. A reader gets `resync` if the history no longer has its next change. A \
+             reader that is too slow to read the state or the history that it requested gets \
+             `overflow` and is disconnected. A reader that reads nothing for 30 s is disconnected \
+             without an event.",
+        )
+        .params(&[
+            AFTER,
+            INITIAL,
+            TIMEOUT,
+            NAMES,
+            NAME_PREFIXES,
+            GROUPS,
+            GROUP_PREFIXES,
+            LAST_EVENT_ID,
+            HEARTBEATS,
+        ])
+        .events::<WatchEventSchema>(
+            "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, \
+             `progress`, `stalled`, `sure`, `unsure`, `resync`, `overflow` (PositionBody), and on \
+             request `heartbeat` (HeartbeatBody).",
+        )
+        .problems(&[FAILURES, &[Code::RevisionCompacted]])
 }
 
 async fn watch(request: HttpRequest) -> HandlerResult {
@@ -105,47 +106,40 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     if let WatchFrom::After(position) = &wanted.from {
         request.check_revision(&AFTER, &position.revision)?;
     }
+
     let permit = request.context().streams.acquire(StreamKind::Watch, request.caller())?;
     let wants_state = wanted.initial;
-    Ok(match request.service().watch(request.caller(), request.mode, wanted, deadline).await? {
-        Ok(messages) => {
-            let turns = if wants_state { request.turns() } else { None };
-            let loading = turns.map(|turns| StateJobs {
-                beginning: turns.job(WorkClass::Stream),
-                rest: turns.job(WorkClass::State),
-                sent_len: 0,
-            });
-            let backlog = messages.backlog();
-            let lag = messages.lag();
-            let events = events(messages, wants_state, loading);
-            if request.head.headers.get(HEARTBEATS.name).is_some_and(|value| value == "true") {
-                request.event_stream(permit, backlog, with_heartbeats(events, lag))
-            } else {
-                request.event_stream(permit, backlog, events)
-            }
-        }
-        Err(failure) => request.watch_failure(&failure),
-    })
+    let opened = request.service().watch(request.caller(), request.mode, wanted, deadline).await?;
+    let messages = match opened {
+        Ok(messages) => messages,
+        Err(failure) => return Ok(request.watch_failure(&failure)),
+    };
+
+    // Encoding a large state is expensive, so it takes turns in a class of its own (protocol M6).
+    let loading = match request.turns() {
+        Some(turns) if wants_state => Some(StateJobs {
+            beginning: turns.job(WorkClass::Stream),
+            rest: turns.job(WorkClass::State),
+            sent_len: 0,
+        }),
+        Some(_) | None => None,
+    };
+    let backlog = messages.backlog();
+    let lag = messages.lag();
+    let events = events(messages, wants_state, loading);
+
+    let heartbeats = request.head.headers.get(HEARTBEATS.name);
+    if heartbeats.is_some_and(|value| value == "true") {
+        return Ok(request.event_stream(permit, backlog, with_heartbeats(events, lag)));
+    }
+    Ok(request.event_stream(permit, backlog, events))
 }
 
+/// Reads what a watch selects, and where it begins.
 fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest, RequestError> {
     let after = params.position(&AFTER)?;
     let initial = params.flag(&INITIAL)?;
-    let filter = Filter {
-        names: readable(params.take_all(&NAMES), |it| request.caller().check_read(it))?,
-        name_prefixes: params.take_all(&NAME_PREFIXES),
-        groups: readable(params.take_all(&GROUPS), |it| request.caller().check_read_group(it))?,
-        group_prefixes: params.take_all(&GROUP_PREFIXES),
-    };
-    let len = filter.names.len()
-        + filter.name_prefixes.len()
-        + filter.groups.len()
-        + filter.group_prefixes.len();
-    if len > FILTER_LEN_MAX {
-        return Err(RequestError::malformed(format!(
-            "a watch may select at most {FILTER_LEN_MAX} names, groups and prefixes"
-        )));
-    }
+    let filter = read_filter(request, params)?;
     if after.is_some() && initial {
         return Err(RequestError::malformed("after and initial are mutually exclusive"));
     }
@@ -158,17 +152,41 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
     Ok(WatchRequest { filter, from, initial })
 }
 
+/// Reads the names, groups and prefixes that a watch selects.
+fn read_filter(request: &HttpRequest, params: &mut Params) -> Result<Filter, RequestError> {
+    let caller = request.caller();
+    let filter = Filter {
+        names: parse_readable(params.take_all(&NAMES), |name| caller.check_read(name))?,
+        name_prefixes: params.take_all(&NAME_PREFIXES),
+        groups: parse_readable(params.take_all(&GROUPS), |group| caller.check_read_group(group))?,
+        group_prefixes: params.take_all(&GROUP_PREFIXES),
+    };
+
+    let len = filter.names.len()
+        + filter.name_prefixes.len()
+        + filter.groups.len()
+        + filter.group_prefixes.len();
+    if len > FILTER_LEN_MAX {
+        return Err(RequestError::malformed(format!(
+            "a watch may select at most {FILTER_LEN_MAX} names, groups and prefixes"
+        )));
+    }
+    Ok(filter)
+}
+
 /// Parses names or groups, and checks the read permission before the watch takes a stream permit.
 /// The service checks it again.
-fn readable<T: FromStr<Err = IdentError>>(
+fn parse_readable<T: FromStr<Err = IdentError>>(
     texts: Vec<String>,
     check: impl Fn(&str) -> Result<(), Forbidden>,
 ) -> Result<Vec<T>, RequestError> {
-    let parse = |text: String| {
-        check(&text)?;
-        Ok(text.parse()?)
-    };
-    texts.into_iter().map(parse).collect()
+    texts
+        .into_iter()
+        .map(|text| {
+            check(&text)?;
+            Ok(text.parse()?)
+        })
+        .collect()
 }
 
 fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError> {
@@ -244,15 +262,26 @@ impl WatchWriter {
         }
     }
 
+    /// Encodes a message that was made for this watcher, and notes how far the watch has come.
     fn encode(&mut self, message: &WatchMessage) -> Bytes {
         let mut bytes = event::message(message);
-        if self.wants_state && message.event == WatchEvent::Synced {
-            let empty = WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
-            bytes = [event::message(&empty), bytes].concat();
+
+        match message.event {
+            WatchEvent::State(_) => self.wants_state = false,
+            WatchEvent::Synced => {
+                // The state was empty, but some clients wait for a `state` event.
+                if self.wants_state {
+                    let empty =
+                        WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
+                    bytes = [event::message(&empty), bytes].concat();
+                }
+                self.wants_state = false;
+                self.loading = None;
+            }
+            WatchEvent::Overflow => self.has_ended = true,
+            _ => {}
         }
-        self.wants_state &= !matches!(message.event, WatchEvent::State(_) | WatchEvent::Synced);
-        self.has_ended = message.event == WatchEvent::Overflow;
-        self.loading.take_if(|_| message.event == WatchEvent::Synced);
+
         if let Some(jobs) = &mut self.loading {
             jobs.sent_len += bytes.len();
         }
