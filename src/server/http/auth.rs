@@ -50,6 +50,7 @@ pub(super) enum AuthError {
 }
 
 impl AuthError {
+    /// Returns the 401 response, with the challenge that RFC 6750 prescribes.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let (challenge, detail) = match self {
             Self::Missing => ("Bearer", "send the header Authorization: Bearer TOKEN"),
@@ -57,6 +58,7 @@ impl AuthError {
                 ("Bearer error=\"invalid_token\"", "this server does not know that access token")
             }
         };
+
         let mut response =
             RequestError { code: Code::Unauthorized, detail: detail.into() }.respond(method);
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));

@@ -39,6 +39,8 @@ fn apply_route() -> Route {
 
 async fn apply(request: HttpRequest) -> HandlerResult {
     let (options, _, body) = request.read_command().await?;
+
+    // A large batch waits for a bulk turn before it is even parsed (protocol M6).
     if body.len() > SMALL_COMMAND_BYTES {
         request.begin_bulk_command(options.deadline).await?;
     }
@@ -46,9 +48,13 @@ async fn apply(request: HttpRequest) -> HandlerResult {
 
     let mut result =
         request.service().batch(request.caller(), request.mode, actions, options).await?;
+
+    // Each rejection may carry the metadata of another entry, so a short batch could otherwise
+    // cause a huge response.
     if let Ok(reply) = &mut result {
         limit_rejected_metas(&mut reply.value);
     }
+
     // A batch is never idempotent, because one command may have deleted what another registered.
     Ok(request
         .respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
@@ -114,12 +120,15 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         return Err(RequestError::malformed(reason));
     }
     request.caller().check_write_prefix(&deletion.prefix)?;
+
     request.begin_bulk_command(options.deadline).await?;
+
     // The request is short, but the node holds a whole page until the batch is applied.
     take_or_reject(request.permit(), Resource::ResponseBytes, PAGE_BYTES_MAX)?;
 
     let result =
         request.service().delete_prefix(request.caller(), request.mode, &deletion, options).await?;
+
     // A retry could delete entries that were registered in the meantime.
     Ok(request.respond(result, false, |page, _| json(200, write::bytes(128, page))))
 }

@@ -18,10 +18,13 @@ use crate::limits::{ConnectionTicket, OpenConnections};
 
 /// The read buffers of hyper, rustls and the kernel. The first never shrinks again.
 const LONG_INPUT_BYTES: usize = 128 * 1024;
+
 /// The write buffers of hyper, rustls and the kernel, and the events that a watch has taken.
 const BLOCKED_BYTES: usize = 192 * 1024;
+
 /// The unit of a charge. Smaller changes are not worth the lock that all connections share.
 const STEP_BYTES: usize = 4 * 1024;
+
 /// The interval at which a blocked stream is measured, because its backlog grows with other
 /// clients' writes.
 const BACKLOG_PERIOD: Duration = Duration::from_millis(100);
@@ -50,11 +53,13 @@ impl ConnectionBuffers {
         let mut charged = (0, false);
         let mut timer = None::<Pin<Box<Sleep>>>;
         poll_fn(|cx| {
-            // The evicted tasks are ready to run, so this lasts one round of the scheduler.
+            // Evicted connections have to release their memory before this one takes more. Their
+            // tasks are ready to run, so the pause lasts one round of the scheduler.
             if connections.awaits_evictions() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
+
             let served = serving.as_mut().poll(cx);
 
             // Only a changed charge takes the lock that all connections share.
@@ -64,6 +69,9 @@ impl ConnectionBuffers {
                 charged = (bytes, is_stalled_stream);
                 ticket.set_buffered(bytes, is_stalled_stream);
             }
+
+            // The backlog of a stalled stream grows without waking this task. The loop polls the
+            // timer again after a reset, which registers the waker.
             if is_stalled_stream {
                 let timer = timer.get_or_insert_with(|| Box::pin(sleep(BACKLOG_PERIOD)));
                 while timer.as_mut().poll(cx).is_ready() {
@@ -75,6 +83,7 @@ impl ConnectionBuffers {
         .await
     }
 
+    /// Estimates the bytes that the connection holds beyond those of an idle one.
     fn measure(&self, has_ended: bool) -> usize {
         let is_blocked = self.socket.is_blocked();
         // A connection that only lingers discards its input, and has no read buffers.
@@ -87,10 +96,13 @@ impl ConnectionBuffers {
         if is_blocked {
             bytes += BLOCKED_BYTES + self.response_len.load(Ordering::Relaxed);
         }
+
         if let Some(stream) = self.stream.get() {
+            // The socket has accepted all earlier chunks, so they hold no memory any more.
             if !is_blocked {
                 stream.longest_chunk.store(0, Ordering::Relaxed);
             }
+
             // A vector that has grown may have twice the capacity that it uses.
             bytes += 2 * stream.longest_chunk.load(Ordering::Relaxed);
 

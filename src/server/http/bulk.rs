@@ -16,6 +16,7 @@ use crate::registry::QueryOptions;
 
 /// A list with at most this many items costs about as much as any other request.
 const SHORT_LIST_LEN: usize = 32;
+
 /// The shortest timeout for a turn. A query that has used up its time on something else, such as
 /// an election, should report that cause.
 const WAIT_MIN: Duration = Duration::from_millis(200);
@@ -29,6 +30,7 @@ impl HttpRequest {
         deadline: Instant,
         work: impl Future<Output = T>,
     ) -> Result<T, RequestError> {
+        // A request from within the process takes no turns.
         let Some(turns) = self.turns() else { return Ok(work.await) };
         if turns.is_congested(WorkClass::Bulk) {
             return Err(RequestError::congested());
@@ -38,10 +40,12 @@ impl HttpRequest {
         let mut work = pin!(work);
         let mut timer = None;
         let steps = poll_fn(|cx| {
+            // The timeout covers only the wait for a turn, and starts anew for each turn.
             if job.poll_turn(cx).is_ready() {
                 timer = None;
                 return work.as_mut().poll(cx).map(Ok);
             }
+
             let timer = timer.get_or_insert_with(|| {
                 // Leave half of the time for the work, or for another server.
                 let half = deadline.saturating_duration_since(Instant::now()) / 2;
@@ -77,12 +81,15 @@ impl HttpRequest {
     async fn is_short(&self, mut list: Query, deadline: Instant) -> bool {
         let Some(page) = long_page(&mut list) else { return true };
         page.limit = SHORT_LIST_LEN;
+
         let consistency = match self.mode {
             Mode::Cp => Consistency::Stale,
             Mode::Ap => Consistency::Local,
         };
         let options = QueryOptions::new(deadline, consistency);
         let result = self.service().query(self.caller(), self.mode, list, &options).await;
+
+        // A list that cannot be read counts as long. The real query will report the error.
         let Ok(Ok(reply)) = result else { return false };
         matches!(
             reply.value,

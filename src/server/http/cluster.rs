@@ -14,6 +14,7 @@ use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, response};
 
 const RECORD: Param = Param::path("id", Kind::Text, "The record's id.");
 const FAULTS_OFF: &str = "fault injection is disabled; start the server with --enable-faults";
+
 /// The longest delay that a fault may add, in milliseconds.
 const DELAY_MS_MAX: u64 = 60_000;
 
@@ -108,6 +109,8 @@ fn usage_route() -> Route {
 
 async fn usage(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
+
+    // The scan reads both registries completely, so it queues as bulk work (protocol M6).
     let scan = request.service().usage(request.caller(), deadline);
     match request.read_in_bulk(deadline, scan).await?? {
         Ok(usage) => Ok(json(200, write::bytes(1_024, &usage))),
@@ -132,14 +135,17 @@ async fn conflicts(request: HttpRequest) -> HandlerResult {
     params.deadline()?;
     let limit = params.limit()?;
     let after = params.parsed(&AFTER, str::parse::<RecordId>)?;
-    // One more than the limit shows whether there is a next page.
+
+    // One record more than the limit shows whether there is a next page.
     let mut records = match request.service().conflicts(request.caller(), after, limit + 1)? {
         Ok(records) => records,
         Err(reason) => return Ok(node_failure(&reason)),
     };
+
     let has_more = records.len() > limit;
     records.truncate(limit);
     let next = if has_more { records.last().map(|record| record.id.to_string()) } else { None };
+
     let conflicts = records.iter().map(ConflictBody::of).collect();
     Ok(json(200, write::bytes(1_024, &ConflictsBody { conflicts, next })))
 }
@@ -193,9 +199,11 @@ fn set_faults_route() -> Route {
 }
 
 async fn set_faults(request: HttpRequest) -> HandlerResult {
+    // A server without fault injection rejects the request before it looks at the parameters.
     active_faults(&request)?;
     let deadline = request.deadline()?;
     request.caller().check_admin()?;
+
     let faults = parse_json(&request.read_body(deadline).await?)?;
     check_faults(&faults)?;
     activate_faults(&request, &faults)
@@ -247,10 +255,12 @@ fn activate_faults(request: &HttpRequest, faults: &Faults) -> HandlerResult {
     Ok(json(200, write::bytes(256, faults)))
 }
 
+/// Rejects a delay or a rate of loss that is out of range.
 fn check_faults(faults: &Faults) -> Result<(), RequestError> {
     if faults.disk.sync_delay_ms > DELAY_MS_MAX {
         return Err(RequestError::wrong_shape("sync_delay_ms must be at most 60,000"));
     }
+
     let links = faults.peers.values().flat_map(|faults| [&faults.outgoing, &faults.incoming]);
     for LinkFault { drop: _, delay_ms, loss } in links {
         if !(0.0..=1.0).contains(loss) {

@@ -28,6 +28,7 @@ pub(super) struct Endpoint {
     /// The path of the route, such as `/v1/cp/names/{name}`. Empty for an unknown path.
     pub template: String,
     pub params: Vec<Param>,
+    /// True if the route declares a request body.
     pub takes_body: bool,
     /// `None` for routes that do not belong to a mode.
     pub mode: Option<Mode>,
@@ -37,6 +38,7 @@ pub(super) struct Endpoint {
 pub(super) struct Admitted {
     pub endpoint: Arc<Endpoint>,
     pub caller: Principal,
+    /// The resources charged to the request, which are released when it ends.
     pub permit: Permit,
 }
 

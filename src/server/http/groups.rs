@@ -28,11 +28,13 @@ const NODE: Param = Param::query(
     "Only members that joined through this server: a node id, or self. Any page may then be short \
      or empty, even if more pages follow.",
 );
+
 const ALLOW_UNSURE: Param = Param::query(
     "allow_unsure",
     Kind::Flag,
     "`ap`: return the list even if this server is unsure and may be missing live members.",
 );
+
 const UNSURE_DETAIL: &str = "this server reaches at most half of the voters, or was partitioned, \
     paused or started in the last 10 s; keep your current list and retry later or on another \
     server, or pass allow_unsure=true to get a possibly incomplete list";
@@ -83,6 +85,7 @@ async fn members(request: HttpRequest) -> HandlerResult {
     request.query(Query::Members { group, page: params.page()?, node }, &options).await
 }
 
+/// Parses the value of `node=`, where `self` stands for the server that gets the request.
 fn parse_node(text: &str, this_node: NodeId) -> Result<NodeId, &'static str> {
     match text {
         "self" => Ok(this_node),
@@ -129,6 +132,7 @@ async fn join(request: HttpRequest) -> HandlerResult {
     let (options, _, body) = request.read_command().await?;
     let group = request.segment(&GROUP)?;
     let member = request.segment(&MEMBER)?;
+
     let join = parse_optional_json::<JoinBody>(&body)?;
     let ttl_ms = join.ttl_ms;
     request.put_entry(join.action(group, member)?, ttl_ms, options).await

@@ -57,6 +57,7 @@ fn readyz_route() -> Route {
         .problems(&[NODE_FAILURES])
 }
 
+/// Checks whether the node can serve the requested modes.
 async fn readyz(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
@@ -98,6 +99,7 @@ fn not_ready(reason: String) -> RequestError {
     RequestError { code: Code::Starting, detail: reason.into() }
 }
 
+/// Returns the response to a health check that has passed.
 fn ready(request: &HttpRequest) -> HandlerResult {
     let body = ReadyBody { node: request.context().state.node, ready: true };
     Ok(json(200, write::bytes(32, &body)))
@@ -128,6 +130,7 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
         inboxes: context.streams.open(StreamKind::Inbox),
         streams_max: context.state.max_streams,
     };
+
     let scrape = Scrape {
         status: request.service().status(request.caller())?,
         meter: request.service().meter().clone(),

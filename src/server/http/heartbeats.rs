@@ -22,6 +22,7 @@ pub(super) fn with_heartbeats(
     let mut events = Box::pin(events);
     let mut timer = Box::pin(sleep(HeartbeatBody::PERIOD));
     let mut reported_lag = None;
+
     stream::poll_fn(move |context| {
         // The watch is polled first, because only then does it see the changes that were made while
         // the socket was blocked.
@@ -37,6 +38,8 @@ pub(super) fn with_heartbeats(
             elapsed_ms: began.elapsed().as_millis() as u64,
             lag_ms: reported_lag.insert(lag()).as_millis() as u64,
         };
+
+        // An event that has already been taken from the watch follows in the same chunk.
         let mut bytes = sse::event(HeartbeatBody::EVENT, None, &heartbeat);
         if let Poll::Ready(Some(event)) = next {
             bytes.extend_from_slice(&event);

@@ -27,14 +27,18 @@ const LEASE: Param = Param::path(
     Kind::Ident { len_max: ID_LEN_MAX },
     "The lease's id: 1 to 128 visible ASCII characters, percent-encoded.",
 );
+
 const CREDENTIAL: Param =
     Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
+
 const HELD_TOKEN: Param = TOKEN.described(
     "Fail with 412 unless the lease still holds the entry with this fencing token. The lease is \
      renewed in either case.",
 );
+
 /// A keep-alive with at most this many ids never waits for larger ones.
 const FEW_IDS: usize = 16;
+
 /// The age of a backlog from which its tenant's large keep-alives are rejected. Other requests are
 /// rejected at half of this age, so that they give way first (protocol M6). A long request may wait
 /// for two turns, which must leave it a good part of the default timeout.
@@ -110,6 +114,7 @@ async fn create(request: HttpRequest) -> HandlerResult {
     }
 }
 
+/// Rejects a TTL that is out of range.
 pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {
     if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
         return Err(RequestError::malformed(format!(
@@ -241,6 +246,7 @@ fn keep_alive_each_route() -> Route {
 async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
     let (options, _, body) = request.read_unlogged().await?;
     reserve_ids(&request, &body, options).await?;
+
     let KeepAliveEachBody { leases, seen } = parse_json(&body)?;
     if leases.is_empty() {
         return Err(RequestError::malformed("leases must contain at least one id"));
@@ -251,6 +257,7 @@ async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
         seen: parse_list("seen", &seen, str::parse)?,
         ..KeepAlive::default()
     };
+
     let result =
         request.service().keep_alive(request.caller(), request.mode, keep, options).await?;
     Ok(request.respond(result, true, |results, _| {
@@ -264,11 +271,14 @@ async fn reserve_ids(
     body: &[u8],
     options: WriteOptions,
 ) -> Result<(), RequestError> {
-    // This is an upper bound. Parsing the body would make a rejection expensive.
+    // Counting commas gives an upper bound. Parsing the body would make a rejection expensive.
     let ids = 1 + body.iter().filter(|byte| **byte == b',').count();
     if ids <= FEW_IDS {
         return Ok(());
     }
+
+    // Admission control exempts keep-alives when their tenant is congested, so a flood of large
+    // ones has to be rejected here (protocol M6).
     if request.turns().is_some_and(|turns| turns.has_backlog(WorkClass::Request, BACKLOG_AGE_MAX)) {
         return Err(RequestError::congested());
     }

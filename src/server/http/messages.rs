@@ -22,6 +22,7 @@ const OWNER: Param = Param::path(
     IDENT,
     "The owner or member: 1 to 512 bytes without control characters, percent-encoded.",
 );
+
 const DELIVERY: &str =
     "The message is delivered at most once, to the inboxes that are currently open on any server.";
 
@@ -57,12 +58,15 @@ async fn publish(request: HttpRequest) -> HandlerResult {
     send_to(&request, || request.segment(&GROUP).map(Recipient::Group)).await
 }
 
+/// Sends the message in the body. The recipient is parsed only after the options and the body have
+/// been read, as in all other writes.
 async fn send_to(
     request: &HttpRequest,
     recipient: impl FnOnce() -> Result<Recipient, RequestError>,
 ) -> HandlerResult {
     let (options, _, body) = request.read_unlogged().await?;
     let to = recipient()?;
+
     let MessageBody { message } = parse_json(&body)?;
     if message.get().len() > MESSAGE_LEN_MAX {
         return Err(RequestError::too_large("a message must be at most 64 KiB"));
@@ -70,8 +74,11 @@ async fn send_to(
     let text = portable_json("a message", message.get())
         .map_err(|error| RequestError::wrong_shape(error.to_string()))?
         .into();
+
     let result =
         request.service().send(request.caller(), request.mode, to, text, options.deadline).await?;
+
+    // A retry is not safe, because it could deliver the message twice.
     Ok(request.respond(result, false, |receivers, _| match receivers {
         Some(receivers) => json(200, write::bytes(32, &SentBody { receivers: *receivers })),
         None => request.rejected(&Rejection::NotFound, Some(FailureOutcome::NotApplied)),
@@ -95,6 +102,7 @@ fn inbox_route() -> Route {
 async fn inbox(request: HttpRequest) -> HandlerResult {
     request.check_params()?;
     let owner = request.segment(&OWNER)?;
+
     let permit = request.context().streams.acquire(StreamKind::Inbox, request.caller())?;
     let inbox = request.service().open_inbox(request.caller(), request.mode, &owner)?;
 
@@ -102,6 +110,7 @@ async fn inbox(request: HttpRequest) -> HandlerResult {
     Ok(request.event_stream(permit, Some(backlog), events(inbox).map(Bytes::from)))
 }
 
+/// Writes the deliveries to an inbox as events. The stream never ends by itself.
 fn events(inbox: InboxReader) -> impl Stream<Item = Vec<u8>> + Send {
     stream::unfold(inbox, |mut inbox| async move {
         let event = match inbox.next().await {
@@ -118,6 +127,7 @@ pub fn message_body(message: &InboxMessage) -> InboxMessageBody<'_> {
         Recipient::Name(name) => (Some(name.as_str().into()), None),
         Recipient::Group(group) => (None, Some(group.as_str().into())),
     };
+
     let text: &RawValue =
         serde_json::from_str(&message.text).expect("the text was parsed when it was sent");
     InboxMessageBody { name, group, token: message.token.to_string(), message: text }

@@ -22,9 +22,11 @@ use crate::service::Principal;
 
 const MODE: HeaderName = HeaderName::from_static(header::MODE);
 const NODE: HeaderName = HeaderName::from_static(header::NODE);
+
 /// Responses up to this size are not charged, because their connection has a buffer of this size
 /// anyway.
 const SHORT_RESPONSE_LEN: u64 = 4 * 1024;
+
 /// A longer body, together with its head, may grow the buffers of its connection.
 const SHORT_BODY_LEN: u64 = 6 * 1024;
 
@@ -40,6 +42,8 @@ pub(super) async fn admit_and_count(
         Some(origin) if origins::is_known_origin(&context.state, origin) => Some(origin.clone()),
         Some(_) | None => None,
     };
+
+    // A rejected request, or its handler, may leave a part of the body unread.
     let unread = UnreadBody::of(&mut request);
 
     let mut response = match endpoint.admit(&request, known_origin.is_some()) {
@@ -63,6 +67,7 @@ pub(super) async fn admit_and_count(
         Err(rejected) => *rejected,
     };
 
+    // The remaining steps apply to rejected requests too.
     if let Some(unread) = unread {
         unread.discard(&mut response).await;
     }
@@ -180,6 +185,7 @@ impl Endpoint {
 
     /// Turns a handler's response into the one that the client gets.
     fn complete(&self, mut response: Response, method: &Method, caller: &Principal) -> Response {
+        // A handler's error is only a placeholder so far, because its body depends on the method.
         if let Some(error) = response.extensions().get::<RequestError>() {
             response = error.respond(method);
         }
@@ -188,6 +194,8 @@ impl Endpoint {
         }
 
         let response = self.limit_response(response, method, caller);
+
+        // Admission control has noted its own rejections, but not those of the handler.
         let service = &self.context.state.service;
         match response.extensions().get() {
             Some(Code::Forbidden) => service.rejected_clients().add(caller),
@@ -197,7 +205,7 @@ impl Endpoint {
         response
     }
 
-    /// Counts the bytes of a long response until it is sent. Rejects a query if there is no room.
+    /// Charges a long response to its client until it is sent. Rejects a query if there is no room.
     fn limit_response(&self, response: Response, method: &Method, caller: &Principal) -> Response {
         // A stream has no exact length, and is charged to its connection instead.
         let Some(len) = response.body().size_hint().exact() else { return response };

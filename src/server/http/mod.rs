@@ -21,6 +21,8 @@
 //! - [`heartbeats`]: the events from which a watcher measures its lag
 //! - [`cluster`], [`nodes`], [`relay`], [`health`], [`page`]: resources of the node
 //! - [`openapi`]: the description of the API
+//!
+//! Each resource lists its routes in `routes()`, and declares each one above its handler.
 
 mod auth;
 mod batch;
@@ -107,10 +109,12 @@ pub struct HttpState {
 /// The state that all routes share.
 struct ApiContext {
     state: HttpState,
+    /// The value of the header that names this node in every response.
     node: HeaderValue,
     cluster_id: ClusterIdHeader,
     streams: Streams,
     limits: Arc<RequestLimits>,
+    /// The work that each tenant has in progress (protocol M7).
     windows: TenantWindows,
     page: LivePage,
     requests: Arc<RequestCounts>,
@@ -119,7 +123,8 @@ struct ApiContext {
 }
 
 impl ApiContext {
-    /// `paths` lists the paths of all routes, which label the request counters.
+    /// Builds the shared state. `paths` lists the paths of all routes, which label the request
+    /// counters.
     fn new(state: HttpState, paths: Vec<String>, description: Bytes) -> Self {
         Self {
             node: HeaderValue::from(state.node),

@@ -17,18 +17,24 @@ use super::route::{ENTRY_REJECTIONS, FAILURES, HandlerResult, LEASE_REJECTIONS, 
 
 const TAKEOVER: Param =
     Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");
+
 const IF_TOKEN: Param = TOKEN.described(
     "Only if this is still the current fencing token. With a different owner or lease, the name is \
      handed over.",
 );
+
 const IF_MATCH: Param = Param::header(
     "if-match",
     "\"REVISION\": only if the entry is unchanged; *: only if there is one.",
 );
+
 const IF_NONE_MATCH: Param = Param::header("if-none-match", "*: only if there is no entry.");
+
 const ONE_NAME: Param =
     Param::query("name", Kind::Text, "Only this name. Cannot be combined with prefix.");
+
 const SINCE: Param = Param::query("since", Kind::Text, "The `position` of an earlier check.");
+
 /// The rejections of a registration whose condition does not hold.
 const CONDITION_REJECTIONS: &[Code] =
     &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
@@ -88,6 +94,7 @@ async fn register(request: HttpRequest) -> HandlerResult {
     let (options, mut params, body) = request.read_command().await?;
     let name = request.segment(&NAME)?;
     let condition = read_condition(&request, &mut params)?;
+
     let registration = parse_json::<RegisterBody>(&body)?;
     let ttl_ms = registration.ttl_ms;
     request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
@@ -166,6 +173,7 @@ fn changed_route() -> Route {
 
 async fn changed(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
+
     let names = match (params.parsed(&ONE_NAME, str::parse)?, params.take(&PREFIX)) {
         (Some(_), Some(_)) => {
             return Err(RequestError::malformed("name and prefix are mutually exclusive"));

@@ -22,10 +22,15 @@ use crate::registry::CommandFailure;
 
 pub(super) const NODE: Param =
     Param::path("id", Kind::Number { max: u64::MAX }, "The server's id.");
+
+/// The advice that ends an error about a server that may be unreachable.
 const SEE_LINKS: &str = "`quorate cluster` shows its state and its broken links";
+
 const BINARY: &str = "application/octet-stream";
+
 /// Reasons why the cluster cannot be changed right now, or not through this node.
 const CHANGE_REJECTIONS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
+
 /// Errors about the node that is to be changed.
 const NODE_REJECTIONS: &[Code] = &[Code::NodeUnknown, Code::NodeRemoved];
 
@@ -172,6 +177,7 @@ fn backup_route() -> Route {
         .problems(&[NODE_FAILURES])
 }
 
+/// Streams a backup of the `cp` table.
 async fn backup(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
     let Backup { revision, len, mut pieces } =

@@ -27,8 +27,10 @@ use super::route::{
     HandlerResult, JSON, Route, Schemas, add_schema, reference, response, text_header, text_schema,
 };
 
-/// The schemas of the two kinds of [`EntryBody`].
+/// The name of the schema of an [`EntryBody`] that is a name.
 pub const NAME_ENTRY: &str = "NameEntry";
+
+/// The name of the schema of an [`EntryBody`] that is a member of a group.
 pub const MEMBERSHIP: &str = "Membership";
 
 const INTRODUCTION: &str = "A replicated registry of names and groups in two modes: gossip (ap) \
@@ -36,9 +38,12 @@ const INTRODUCTION: &str = "A replicated registry of names and groups in two mod
     mode. Every response with a status of 400 or above is application/problem+json. Any request \
     may carry the header Quorate-Cluster-Id; a server of another cluster rejects it with 421. A \
     server that was started with --credentials requires a bearer token.";
+
 /// The name of the security scheme.
 const BEARER: &str = "bearer";
+
 const MODE: Param = Param::path("mode", Kind::OneOf(&["cp", "ap"]), "The registry to use.");
+
 /// The errors of admission control, which every route can return.
 const ADMISSION: &[Code] = &[
     Code::Malformed,
@@ -395,6 +400,7 @@ fn one_of(description: &str, events: &[Value]) -> RefOr<Schema> {
         .into()
 }
 
+/// Returns the schema of the events with one of these names, whose `data` is a `T` in JSON.
 fn event<T: ToSchema>(names: &[&str]) -> Value {
     let data = serde_json::to_value(reference::<T>()).expect("a reference is plain data");
     json!({

@@ -12,7 +12,10 @@ use quorate_api::host::{is_allowed, is_same_name, without_port};
 use super::HttpState;
 use super::request_error::RequestError;
 
+/// The names of the loopback address.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+
+/// The response headers that a page from another origin may read.
 const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, \
     Quorate-Revision, Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms, Quorate-Cluster-Id, \
     Quorate-Sure, Quorate-Reserved";
@@ -125,6 +128,7 @@ fn is_loopback(url: &str) -> bool {
     split_url(url).is_some_and(|(_, host, _)| LOOPBACK.contains(&host))
 }
 
+/// Returns the origin of a URL, with its host replaced.
 fn with_host(url: &str, host: &str) -> String {
     match split_url(url) {
         Some((scheme, _, "")) => format!("{scheme}://{host}"),

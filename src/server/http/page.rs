@@ -15,7 +15,7 @@ use super::request::HttpRequest;
 use super::route::HandlerResult;
 use crate::live_page;
 
-/// The text of the page, made once.
+/// The text of the page, which is built once and shared by all responses.
 pub struct LivePage {
     text: Bytes,
     /// The page's Content-Security-Policy, without the node addresses at its end.
@@ -63,6 +63,8 @@ fn security_policy(script: &str, style: &str, control: Option<SocketAddr>) -> St
 /// Serves the page without authentication, because it contains no secrets.
 pub async fn show(request: HttpRequest) -> HandlerResult {
     let page = &request.context().page;
+
+    // The page may connect to the other nodes, so the policy has to allow their addresses.
     let sources = if request.caller().is_admin() {
         request
             .service()
@@ -76,6 +78,7 @@ pub async fn show(request: HttpRequest) -> HandlerResult {
     };
     let policy =
         HeaderValue::try_from(page.policy.clone() + &sources).expect("addresses are visible ASCII");
+
     let mut response = Response::new(Body::from(page.text.clone()));
     response.headers_mut().extend([
         (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
@@ -88,11 +91,14 @@ pub async fn show(request: HttpRequest) -> HandlerResult {
     Ok(response)
 }
 
-/// Formats a node's address as a CSP source. CSP does not support IPv6 addresses.
+/// Formats a node's address as a source in a Content-Security-Policy.
 fn source(url: &str) -> Option<String> {
     let url = url.parse::<Uri>().ok()?;
     let scheme = url.scheme_str()?;
     let authority = url.authority()?;
+
+    // Any other character could add a directive to the policy, or belongs to an IPv6 address. Such
+    // a node is allowed by its scheme alone.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-.:".contains(c);
     if authority.as_str().chars().all(is_plain) {
         Some(format!("{scheme}://{authority}"))

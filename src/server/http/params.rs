@@ -24,6 +24,7 @@ pub(super) struct Param {
     pub description: &'static str,
 }
 
+/// The part of a request that carries a parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Path,
@@ -70,9 +71,12 @@ impl Param {
 
 /// The default request timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_millis(2_000);
+
 /// A number of nodes. The limit exceeds the size of any cluster.
 const NODE_COUNT: Kind = Kind::Number { max: 1_000 };
+
 pub const IDENT: Kind = Kind::Ident { len_max: IDENT_LEN_MAX };
+
 const KEY_RULES: &str =
     "1 to 512 bytes without control characters, percent-encoded; not `.` or `..`.";
 
@@ -82,51 +86,62 @@ pub const MEMBER: Param = Param::path("member", IDENT, KEY_RULES);
 
 pub const TOKEN: Param =
     Param::query("token", Kind::Text, "Fail with 412 unless this fencing token is current.");
+
 pub const PREFIX: Param =
     Param::query("prefix", Kind::Text, "Only items that begin with this prefix.");
+
 pub const LIMIT: Param = Param::query(
     "limit",
     Kind::Number { max: PAGE_LIMIT_MAX as u64 },
     "Entries per page, 100 by default. A page also ends after 1 MiB of metadata.",
 );
+
 pub const AFTER: Param =
     Param::query("after", Kind::Text, "The cursor: `next` from the previous page.");
+
 pub const TIMEOUT: Param = Param::query(
     "timeout_ms",
     Kind::Number { max: 30_000 },
     "The request's timeout in milliseconds, 2,000 by default.",
 );
+
 pub const FORWARD: Param = Param::query(
     "forward",
     Kind::OneOf(&["redirect"]),
     "`cp`: with `redirect`, respond with 307 and the leader's URL instead of forwarding the \
      request.",
 );
+
 pub const MIN_REVISION: Param =
     Param::query("min_revision", Kind::Text, "Wait until this server has applied that revision.");
+
 const ACKS: Param = Param::query(
     "w",
     NODE_COUNT,
     "`ap`: wait until this many servers have the write, 1 by default. `Quorate-Acks` reports how \
      many have it.",
 );
+
 pub const RESERVE: Param = Param::query(
     "reserve",
     Kind::Flag,
     "`ap`: `false` grants a free name without asking its arbiter, which saves a round trip. Use it \
      only for a name that no other client can want.",
 );
+
 const CONSISTENCY: Param = Param::query(
     "consistency",
     Kind::OneOf(&["linearizable", "stale", "local", "quorum"]),
     "`cp`: `linearizable` (the default), `stale`. `ap`: `local` (the default), `quorum`.",
 );
+
 const READ_NODES: Param = Param::query(
     "r",
     NODE_COUNT,
     "`ap`, with `consistency=quorum`: catch up first, so that the response includes all writes \
      known to this many servers.",
 );
+
 const INCLUDE: Param = Param::query(
     "include",
     Kind::OneOf(&["hidden"]),
@@ -136,14 +151,20 @@ const INCLUDE: Param = Param::query(
 
 /// The options of a command.
 pub const WRITE_OPTIONS: &[Param] = &[TIMEOUT, FORWARD, ACKS];
+
 /// The options of a query for entries.
 pub const ENTRY_OPTIONS: &[Param] =
     &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, INCLUDE, FORWARD];
+
 /// The options of a query for groups or leases, which are never hidden.
 pub const LIST_OPTIONS: &[Param] = &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, FORWARD];
 
-/// The query parameters of a request. Unknown and repeated parameters are rejected, so reading a
-/// parameter that the route has not declared always returns nothing.
+/// The query parameters of a request that its handler has not read yet.
+///
+/// - Each one is declared by the route, so reading an undeclared parameter always returns nothing.
+/// - Only a [`Kind::Repeated`] parameter occurs more than once, so no value silently overrides
+///   another.
+/// - Names and values are already percent-decoded.
 pub(super) struct Params<'q> {
     mode: Mode,
     given: Vec<(&'static str, Cow<'q, str>)>,
@@ -241,6 +262,7 @@ impl<'q> Params<'q> {
         Ok(self.optional_flag(param)?.unwrap_or(false))
     }
 
+    /// Removes and parses a boolean parameter whose absence differs from `false`.
     fn optional_flag(&mut self, param: &Param) -> Result<Option<bool>, RequestError> {
         match self.take(param).as_deref() {
             None => Ok(None),
@@ -252,11 +274,13 @@ impl<'q> Params<'q> {
         }
     }
 
+    /// Removes and parses a position in the history of the request's mode.
     pub fn position(&mut self, param: &Param) -> Result<Option<Position>, RequestError> {
         let mode = self.mode;
         self.parsed(param, |text| Position::parse(mode, text))
     }
 
+    /// Removes and parses the fencing token.
     pub fn token(&mut self) -> Result<Option<Token>, RequestError> {
         let mode = self.mode;
         self.parsed(&TOKEN, |text| Token::parse(mode, text))
@@ -326,15 +350,19 @@ impl<'q> Params<'q> {
         }
     }
 
+    /// Reads `consistency` and `r`, which are valid only in certain combinations.
     fn consistency(&mut self) -> Result<Consistency, RequestError> {
         let level = self.take(&CONSISTENCY);
         let nodes = self.number(&READ_NODES)?.map(|nodes| nodes as usize);
+
         match (self.mode, level.as_deref(), nodes) {
             (_, None, None) => Ok(Consistency::default_of(self.mode)),
             (Mode::Cp, Some("linearizable"), None) => Ok(Consistency::Linearizable),
             (Mode::Cp, Some("stale"), None) => Ok(Consistency::Stale),
             (Mode::Ap, Some("local"), None) => Ok(Consistency::Local),
             (Mode::Ap, Some("quorum"), Some(nodes)) => Ok(Consistency::Quorum(nodes)),
+
+            // Each invalid combination gets an error that says what to change.
             (Mode::Cp, _, Some(_)) => Err(RequestError::malformed("r= is only valid in ap")),
             (Mode::Ap, Some("quorum"), None) => Err(RequestError::malformed(
                 "consistency=quorum needs r=, the number of servers to ask",

@@ -17,6 +17,7 @@ use crate::service::WriteOptions;
 
 /// The bytes of a command in the log, beyond those that its client has sent.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
+
 /// The typical size of the commands that delete a whole page.
 const PAGE_COMMAND_BYTES: usize = 64 * 1024;
 
@@ -39,7 +40,8 @@ impl HttpRequest {
         self.read_write(None).await
     }
 
-    /// `logged_bytes` is what the request adds to the log besides its body (protocol M7).
+    /// Reads the options and the body of a write. `logged_bytes` is what the request adds to the
+    /// log besides its body, and is `None` if the request is not charged for that (protocol M7).
     async fn read_write(
         &self,
         logged_bytes: Option<usize>,
@@ -88,6 +90,7 @@ impl HttpRequest {
         options: WriteOptions,
     ) -> HandlerResult {
         let Some(ttl_ms) = ttl_ms else { return self.execute(action, options).await };
+
         if action.lease_bound_to().is_some() {
             return Err(RequestError::malformed(
                 "pass either ttl_ms for a new lease, or lease for an existing one",
@@ -114,6 +117,7 @@ impl HttpRequest {
     pub fn read_query(&self) -> Result<(QueryOptions, Params<'_>), RequestError> {
         let mut params = self.params()?;
         let options = params.query_options()?;
+
         if let Some(position) = &options.min_revision {
             self.check_revision(&MIN_REVISION, &position.revision)?;
         }
@@ -127,6 +131,7 @@ impl HttpRequest {
                 "r={nodes} is more than the cluster's size: use r={max} at most"
             )));
         }
+
         Ok((options, params))
     }
 
@@ -135,6 +140,7 @@ impl HttpRequest {
         if self.service().may_have_issued(self.caller(), self.mode, revision)? {
             return Ok(());
         }
+
         let reason =
             format!("not a revision of {}: use a revision from a response or an event", self.mode);
         Err(params::invalid(param, &revision.to_string(), reason))
@@ -157,6 +163,7 @@ impl HttpRequest {
             }
             None => read(query).await?,
         };
+
         Ok(self.query_response(group.as_ref(), result))
     }
 }

@@ -25,10 +25,13 @@ use crate::service::RelayedRequest;
 
 /// The least that a request is charged, which allows a tenant 32 of them for each member.
 const REQUEST_BYTES_MIN: usize = 4 * 1024;
+
 /// The time that a response may take beyond the other server's timeout.
 const TRAVEL_TIME: Duration = Duration::from_secs(1);
 
+/// The paths that may be relayed. The first one is the default.
 const PATHS: [&str; 4] = ["/v1/cluster", "/v1/cluster/self-check", "/readyz", "/v1/ap/groups"];
+
 const PATH: Param = Param::query(
     "path",
     Kind::Text,
@@ -59,12 +62,16 @@ async fn relay(request: HttpRequest) -> HandlerResult {
     };
     check_member(&request, node)?;
 
+    // The other server knows no tenants, so each one is limited here (protocol T14).
     let window = WindowKind::RelayedBytes { to: node };
     let bytes = path.len().max(REQUEST_BYTES_MIN);
     let windows = &request.context().windows;
     let room = windows.reserve(window, request.caller().tenant(), bytes, deadline).await;
     let room = room.ok_or_else(RequestError::congested)?;
 
+    // An overdue response can close the connection that all clients share. The response is
+    // therefore not due before the other server's own timeout, however short this request's
+    // deadline is.
     let due = deadline.max(Instant::now() + timeout_in(inner.uri().query()) + TRAVEL_TIME);
     let relayed = RelayedRequest { to: node, path: path.into_owned(), due, room };
     match request.service().relay(request.caller(), relayed, deadline).await? {

@@ -25,13 +25,21 @@ use crate::service::{Principal, Service};
 
 /// The longest body, in bytes.
 pub(super) const BODY_LEN_MAX: usize = 1 << 20;
-/// The longest body that is read on a route without a body, in case it stands for no body.
+
+/// The longest body that may stand for no body. A route without a body reads at most this much.
 const PLACEHOLDER_LEN_MAX: usize = "null\r\n".len();
 
 /// The extractor of an admitted request, with its client and its share of this node's resources.
 ///
 /// It stands in for axum's `Path`, `Query` and `Json`. Those accept invalid escapes and unknown
 /// parameters, and read a body without a deadline and without charging it to the client.
+///
+/// - The body is taken at most once: by [`Self::read_body`] if the route declares one, and
+///   otherwise only to reject it.
+/// - The bytes of the body stay charged until the request ends, because the handler holds them or
+///   what was parsed from them.
+/// - A request has room in at most one window. A second reservation would release the first one
+///   before its work is done (protocol M7).
 pub(super) struct HttpRequest {
     pub head: Parts,
     /// The mode in the path, or else the server's default one.
@@ -52,7 +60,9 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
             head.extensions.remove::<Arc<Admitted>>().expect("every route has the middleware");
         let endpoint = &admitted.endpoint;
         let mode = endpoint.mode.unwrap_or(endpoint.context.state.default_mode);
-        // A probe of the server must not fail because of a body, which cannot mislead it.
+
+        // A read that concerns no registry may be a health probe, which must not fail because of a
+        // body. Any other request with an undeclared body is rejected.
         let is_for_registry = endpoint.mode.is_some() || head.uri.path().starts_with("/v1/ap/");
         let is_probe = !is_for_registry && head.method.is_safe();
         let has_stray_body = !endpoint.takes_body && !is_probe && !body.is_end_stream();
@@ -81,14 +91,16 @@ impl Drop for HttpRequest {
     }
 }
 
-/// Input that the route has not declared. Ignoring it would apply a request that the client meant
-/// to be conditional.
+/// The checks for input that the route has not declared. Ignoring such input would apply a request
+/// that the client meant to be conditional.
 impl HttpRequest {
+    /// Rejects a write with a conditional header that its route does not evaluate.
     fn reject_undeclared_conditions(&self) -> Result<(), RequestError> {
         // Caches add conditions to reads, and accept a full response.
         if self.head.method.is_safe() {
             return Ok(());
         }
+
         let declared = &self.admitted.endpoint.params;
         for name in self.head.headers.keys() {
             let is_condition = matches!(*name, IF_MATCH | IF_NONE_MATCH | IF_UNMODIFIED_SINCE);
@@ -218,6 +230,7 @@ impl HttpRequest {
         let is_wanted = |part: &str| {
             part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name)
         };
+
         // Both paths have equally many segments, and the parameters are near the end.
         let template = &self.admitted.endpoint.template;
         let mut segments = template.rsplit('/').zip(self.head.uri.path().rsplit('/'));
@@ -254,12 +267,16 @@ impl HttpRequest {
         if !self.admitted.endpoint.takes_body {
             return Ok(Bytes::new());
         }
+
+        // A declared length that is too large is rejected before any of the body is read.
         let body = self.take_body();
         if body.size_hint().lower() > BODY_LEN_MAX as u64 {
             return Err(too_large());
         }
+
         let whole = timeout_at(deadline, collect_body(body, self.permit())).await;
         let whole = whole.map_err(|_| RequestError::body_late())??;
+
         // A client could delay its body until after its access token has been revoked.
         if self.service().is_revoked(self.caller()) {
             let detail = "the access token was revoked or changed before the body arrived; nothing \
@@ -270,16 +287,22 @@ impl HttpRequest {
     }
 }
 
+/// Reads a body to its end, and charges each piece to the permit as it arrives.
 async fn collect_body(mut body: Body, permit: &Permit) -> Result<Bytes, RequestError> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame
             .map_err(|error| RequestError::malformed(format!("the body is incomplete: {error}")))?;
+
+        // A frame without data holds trailers, which are ignored.
         let Ok(data) = frame.into_data() else { continue };
+
+        // A chunked body declares no length, so the limit is checked here too.
         if whole.len() + data.len() > BODY_LEN_MAX {
             return Err(too_large());
         }
         take_or_reject(permit, Resource::BodyBytes, data.len())?;
+
         // Most bodies arrive in one piece, which is not copied.
         if whole.is_empty() && body.is_end_stream() {
             return Ok(data);
@@ -298,6 +321,7 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
     if body.is_empty() {
         return Err(RequestError::malformed("the body is empty: expected a JSON object"));
     }
+
     // Serde would also read a struct from an array of its fields.
     let is_object = body.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{');
     let shape_error = match serde_json::from_slice(body) {
@@ -305,7 +329,9 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
         Err(error) if is_object => error.to_string(),
         Ok(_) | Err(_) => "expected a JSON object".to_owned(),
     };
-    // Serde stops at the first wrong field; what follows may not even be JSON.
+
+    // Valid JSON of the wrong shape has its own error code. Serde stops at the first wrong field,
+    // so the rest of the body may not even be JSON, and has to be checked.
     if std::str::from_utf8(body).is_err() {
         return Err(RequestError::malformed("the body is not UTF-8"));
     }

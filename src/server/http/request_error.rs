@@ -17,10 +17,12 @@ pub(super) struct RequestError {
 }
 
 impl RequestError {
+    /// Rejects a request that cannot be parsed, or whose parameters are invalid.
     pub fn malformed(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::Malformed, detail: detail.into() }
     }
 
+    /// Rejects a body that is valid JSON, but not what the route expects.
     pub fn wrong_shape(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::WrongShape, detail: detail.into() }
     }
@@ -41,6 +43,7 @@ impl RequestError {
         )
     }
 
+    /// Rejects a request whose body has not arrived by its deadline.
     pub fn body_late() -> Self {
         Self { code: Code::BodyLate, detail: "nothing was applied".into() }
     }

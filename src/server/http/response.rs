@@ -47,6 +47,7 @@ pub(super) fn is_command(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
 
+/// Returns a response with a JSON body.
 pub(super) fn json(status: u16, body: impl Into<Vec<u8>>) -> Response<Body> {
     typed(status, "application/json", with_newline(body.into()))
 }
@@ -57,11 +58,14 @@ fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
     body
 }
 
+/// Returns an error response in the format of RFC 9457.
 fn problem(problem: &Problem) -> Response<Body> {
     let mut response =
         typed(problem.status, "application/problem+json", with_newline(write::problem(problem)));
+
     // The metrics count responses by code.
     response.extensions_mut().insert(problem.code);
+
     if matches!(problem.status, 429 | 503) {
         // In seconds: about the time that an election takes.
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
@@ -77,6 +81,8 @@ pub(super) fn typed(
 ) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = StatusCode::from_u16(status).expect("the table holds HTTP statuses");
+
+    // Later steps add several headers, which then need no further allocation.
     let headers = response.headers_mut();
     headers.reserve(10);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -89,7 +95,8 @@ pub(super) fn close_after(response: &mut Response<Body>) {
 }
 
 impl HttpRequest {
-    /// Returns the response to a command.
+    /// Returns the response to a command. `retry_is_safe` says whether the client may repeat the
+    /// command even if it was applied.
     pub fn outcome(
         &self,
         result: Result<Reply<Outcome>, CommandFailure>,
@@ -128,6 +135,8 @@ impl HttpRequest {
         self.failure(&reason, Some(outcome), retry_is_safe)
     }
 
+    /// Returns the response to a request that the registry has rejected, for example because a name
+    /// is taken.
     pub fn rejected(
         &self,
         rejection: &Rejection,
@@ -147,7 +156,7 @@ impl HttpRequest {
         }
     }
 
-    /// Returns the response to a query. `group` is the one whose members were asked for.
+    /// Returns the response to a query. `group` is set if the query lists the members of a group.
     pub fn query_response(
         &self,
         group: Option<&Group>,
@@ -213,7 +222,7 @@ impl HttpRequest {
         response
     }
 
-    /// Returns the response to a request that failed. `certainty` is `None` for queries.
+    /// Returns the response to a request that failed. `outcome` is `None` for queries.
     pub fn failure(
         &self,
         reason: &FailureReason,
@@ -261,6 +270,7 @@ impl HttpRequest {
             applied,
             ..Problem::of(code, outcome)
         });
+
         let headers = response.headers_mut();
         if let Some(location) = location {
             headers.insert(LOCATION, location);
@@ -271,6 +281,7 @@ impl HttpRequest {
         response
     }
 
+    /// Returns the URL at which a node serves clients, if it is known.
     fn url_of(&self, node: NodeId) -> Option<String> {
         self.service().node_urls().find(|(id, _)| *id == node).map(|(_, url)| url)
     }
@@ -279,6 +290,7 @@ impl HttpRequest {
 /// Returns an entry with its revision as the ETag.
 fn entity(status: u16, entry: &Entry, body: Vec<u8>) -> Response<Body> {
     let mut response = json(status, body);
+
     let tag = match &entry.revision {
         Revision::Cp(revision) => ["\"", itoa::Buffer::new().format(*revision), "\""].concat(),
         Revision::Ap(text) => ["\"", text, "\""].concat(),
@@ -343,6 +355,7 @@ pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
     })
 }
 
+/// Returns an explanation for the reasons whose code alone does not say enough.
 fn detail(reason: &FailureReason) -> Option<&str> {
     match reason {
         FailureReason::Internal(message) => Some(message),

@@ -32,13 +32,17 @@ pub const JSON: &str = "application/json";
 
 /// Errors about the request body.
 const BODY: &[Code] = &[Code::BodyLate, Code::TooLarge, Code::WrongShape];
+
 /// Failures of a registry.
 pub const FAILURES: &[Code] =
     &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Behind, Code::NotLeader, Code::Timeout];
+
 /// Failures of a node as a whole.
 pub const NODE_FAILURES: &[Code] = &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Timeout];
+
 /// Rejections of a request that names a lease.
 pub const LEASE_REJECTIONS: &[Code] = &[Code::LeaseUnknown, Code::LeaseExpired, Code::LeaseForeign];
+
 /// Rejections of a request that names an entry.
 pub const ENTRY_REJECTIONS: &[Code] = &[Code::NotFound, Code::TokenStale];
 
@@ -49,6 +53,9 @@ pub(super) type HandlerResult = Result<Response, RequestError>;
 pub(super) type Schemas = Vec<(String, RefOr<Schema>)>;
 
 /// One method of one path.
+///
+/// The declaration is more than documentation: it also determines whether a request may have a
+/// body, and which conditions and query parameters are accepted.
 pub(super) struct Route {
     pub method: Method,
     /// The path, with parameters in braces. Per-mode routes omit the prefix `/v1/{mode}`.
@@ -106,6 +113,7 @@ impl Route {
         self
     }
 
+    /// Adds the text that follows the summary.
     pub fn description(mut self, text: &str) -> Self {
         self.operation.description = Some(text.to_owned());
         self
@@ -117,6 +125,7 @@ impl Route {
         self
     }
 
+    /// Describes a required JSON body, and allows the handler to read it.
     pub fn body<T: ToSchema>(self) -> Self {
         self.with_body::<T>(Required::True)
     }
@@ -134,7 +143,7 @@ impl Route {
         self.schema::<T>().reads_body()
     }
 
-    /// Adds the errors of reading a body.
+    /// Adds the errors of reading a body, without declaring one.
     pub fn reads_body(self) -> Self {
         self.problems(&[BODY])
     }
@@ -181,6 +190,7 @@ impl Route {
     }
 }
 
+/// Begins the description of a response with one content type.
 pub(super) fn response(
     description: &str,
     content_type: &str,
@@ -191,6 +201,7 @@ pub(super) fn response(
         .content(content_type, Content::new(Some(schema)))
 }
 
+/// Returns a reference to the schema of a type, which [`add_schema`] has to add to the document.
 pub(super) fn reference<T: ToSchema>() -> Ref {
     Ref::from_schema_name(T::name())
 }

@@ -149,7 +149,7 @@ pub struct HttpApi {
     router: Router,
 }
 
-/// What the clients of a server hold at the moment, for tests that look for leaks.
+/// The resources that the clients of a server hold at the moment, for tests that look for leaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientInsight {
     pub connections: u64,
@@ -157,6 +157,7 @@ pub struct ClientInsight {
     pub requests: usize,
     /// The bytes of request bodies and of unsent responses.
     pub bytes: usize,
+    /// The number of windows in which a request has room, or waits for it (protocol M7).
     pub windows: usize,
 }
 
@@ -175,8 +176,11 @@ impl HttpApi {
         caller: &Principal,
     ) -> Option<impl Future<Output = RelayedBody> + use<>> {
         let mut request = relay::relayed_request(path)?;
+
+        // The request has no access token, so it carries its principal directly.
         request.extensions_mut().insert(caller.clone());
         let responding = self.respond(request);
+
         Some(async {
             let (head, body) = responding.await.into_parts();
             let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
@@ -197,6 +201,7 @@ impl HttpApi {
         if response.status().is_success() {
             return Ok(());
         }
+
         let body =
             to_bytes(response.into_body(), usize::MAX).await.map_err(|error| error.to_string())?;
         let problem: ProblemBody =
@@ -204,6 +209,7 @@ impl HttpApi {
         Err(problem.detail.unwrap_or(problem.title).into_owned())
     }
 
+    /// Returns the resources that clients hold at the moment.
     pub fn insight(&self) -> ClientInsight {
         let taken = |resource| self.context.limits.usage(resource).0;
         let tenants = self.connections().usage();

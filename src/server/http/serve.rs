@@ -1,4 +1,8 @@
 //! Connections: accepted until shutdown begins, then drained.
+//!
+//! Each connection has one task, which performs the TLS handshake, lets hyper serve requests, and
+//! closes the socket. The task also watches for reasons to end the connection early: an eviction
+//! (protocol M5), a revoked access token, a removed CA, or a client that is too slow.
 
 use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
@@ -37,14 +41,19 @@ use crate::trust::Trusted;
 
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
+
 /// How long requests in flight may take after shutdown has begun.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The time for a connection's last response after the CA of its client has been removed.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after the process has run out of file descriptors.
+
+/// The pause after `accept` has failed, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// The encrypted bytes that wait for a slow client.
+
+/// Maximum encrypted bytes that are buffered for a slow client.
 const TLS_BUFFER_LEN: usize = 32 * 1024;
+
 /// The response to a client that starts with HTTP/2, because hyper sends none.
 const NO_HTTP_2: &[u8] =
     b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
@@ -101,7 +110,7 @@ pub async fn serve_with(
         () = accept_forever(&mut listener, &server, &mut connections) => {}
     }
 
-    // A stream never ends by itself, so its connection could not be drained.
+    // Watches and inboxes are ended, because they would keep their connections open forever.
     drop(listener);
     server.api.end_streams();
     let _ = stop.send(true);

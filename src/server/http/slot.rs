@@ -17,6 +17,7 @@ use super::unread_body::UnreadBody;
 use crate::limits::OpenConnections;
 use crate::service::WaitingService;
 
+/// The encryption of the connection over which a request has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encryption {
     Tls,
@@ -31,11 +32,15 @@ pub(super) enum Encryption {
 /// Until the slot is filled, the node serves `/livez` and `/metrics`, and rejects other requests
 /// with the reason why it is not ready. While the node drains before stopping, only `/readyz`
 /// fails.
+///
+/// - The API is set once and never removed, so a request can borrow it without a lock.
+/// - The cluster id is set before the API, so that every response of the API names its cluster.
 #[derive(Clone)]
 pub struct ApiSlot {
     node: NodeId,
     /// The reason why the node does not serve, in one line. Empty while the node serves.
     waiting: watch::Receiver<String>,
+    /// Serves `/metrics` until the slot is filled.
     service: Arc<WaitingService>,
     pub(super) connections: Arc<OpenConnections>,
     api: Arc<OnceLock<HttpApi>>,
@@ -44,6 +49,7 @@ pub struct ApiSlot {
 }
 
 impl ApiSlot {
+    /// Creates an empty slot.
     pub fn new(
         node: NodeId,
         waiting: watch::Receiver<String>,
@@ -157,6 +163,7 @@ impl ApiSlot {
         RequestError { code: Code::Starting, detail }.respond(request.method())
     }
 
+    /// Ends all watches and inboxes, including those that are opened later.
     pub(super) fn end_streams(&self) {
         if let Some(api) = self.api.get() {
             api.end_streams();
@@ -164,6 +171,7 @@ impl ApiSlot {
     }
 }
 
+/// A slot that is filled from the beginning.
 impl From<HttpApi> for ApiSlot {
     fn from(api: HttpApi) -> Self {
         // The node id and the service are used only while a slot is empty.

@@ -19,19 +19,27 @@ use crate::env::network::ClientStream;
 /// progress were enough, a client could keep a large response in memory by reading an occasional
 /// byte.
 const PORTION_LEN: usize = 64 * 1024;
+
 /// How long to wait for more input after the last response, before closing the connection.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum input between two writes that does not grow any buffer. hyper starts with 8 KiB.
 const SHORT_INPUT_LEN: usize = 8_000;
+
 /// The first byte that a TLS client sends.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// A socket that hyper uses by reference, so that the connection's task can watch and end it. Only
-/// that task takes the lock.
+/// A socket that hyper uses by reference, so that the connection's task can watch and end it.
+///
+/// - Only that task uses the socket. The lock and the atomics merely let its futures share it, and
+///   the lock is never held across an `await`.
+/// - Once `input_len` exceeds [`SHORT_INPUT_LEN`], it is never reset. hyper's read buffer does not
+///   shrink, so the connection has to stay charged for it (protocol M5).
 pub(super) struct Socket {
     stream: Mutex<Box<dyn ClientStream>>,
-    /// The bytes read since the last write. A length above [`SHORT_INPUT_LEN`] is never reset.
+    /// The bytes read since the last write.
     input_len: AtomicUsize,
+    /// True if the last write had to wait for the client to read.
     is_blocked: AtomicBool,
 }
 
@@ -44,7 +52,8 @@ impl Socket {
         }
     }
 
-    /// Returns whether the client has ever sent so much at once that read buffers have grown.
+    /// Returns whether the client has ever sent so much between two writes that the read buffers
+    /// may have grown.
     pub fn had_long_input(&self) -> bool {
         self.input_len.load(Ordering::Relaxed) > SHORT_INPUT_LEN
     }
@@ -54,8 +63,12 @@ impl Socket {
         self.is_blocked.load(Ordering::Relaxed)
     }
 
+    /// Records whether a write was blocked, and passes its result on.
     fn note_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.is_blocked.store(result.is_pending(), Ordering::Relaxed);
+
+        // A write ends the input of one request, so many short requests do not add up to a long
+        // one.
         if result.is_ready() && !self.had_long_input() {
             self.input_len.store(0, Ordering::Relaxed);
         }
@@ -72,6 +85,7 @@ impl Socket {
     /// Drops the next bytes that arrive. Returns false if the client sends no more.
     pub async fn discard(&self) -> io::Result<bool> {
         poll_fn(|cx| {
+            // The buffer is inside the closure, so that it is on the stack and not in the future.
             let mut bytes = [MaybeUninit::uninit(); 16 * 1024];
             let mut buffer = ReadBuf::uninit(&mut bytes);
             ready!(Pin::new(&mut *self.stream()).poll_read(cx, &mut buffer))?;
@@ -138,6 +152,7 @@ impl AsyncWrite for &Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // The socket has no buffer of its own.
         Poll::Ready(Ok(()))
     }
 
@@ -150,9 +165,12 @@ type SharedSleep = Arc<Mutex<Pin<Box<tokio::time::Sleep>>>>;
 
 /// A timer for hyper that is reused for all requests of a connection.
 ///
-/// hyper starts and drops a timer for every request. Resetting a running timer is much cheaper.
+/// hyper starts and drops a timer for every request. Resetting a running timer is much cheaper. All
+/// sleeps share one deadline, which is correct because hyper uses only one at a time: the timeout
+/// for the head of the next request.
 pub(super) struct IdleTimer(SharedSleep);
 
+/// A handle on the deadline of an [`IdleTimer`].
 struct IdleSleep(SharedSleep);
 
 impl IdleTimer {
@@ -188,6 +206,10 @@ impl Sleep for IdleSleep {}
 
 /// A stream whose writes fail with `TimedOut` if the other side reads too slowly. The timeouts of
 /// existing libraries do not enforce a minimum rate.
+///
+/// - A deadline exists from the first blocked write until the next completed flush, so a stream
+///   that is merely idle never times out.
+/// - Only a whole portion of [`PORTION_LEN`] bytes extends the deadline.
 pub(super) struct WriteTimeout<S> {
     stream: S,
     timeout: Duration,
@@ -195,8 +217,10 @@ pub(super) struct WriteTimeout<S> {
     waiting: Option<SlowWrite>,
 }
 
+/// The progress of a reader that does not keep up.
 struct SlowWrite {
     deadline: Pin<Box<tokio::time::Sleep>>,
+    /// The bytes written since the deadline was set.
     written: usize,
 }
 
@@ -277,7 +301,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_flush(cx);
-        // The kernel has everything: the other side has caught up.
+
+        // After a flush the kernel has everything, so the reader has caught up.
         if result.is_ready() {
             self.waiting = None;
         }

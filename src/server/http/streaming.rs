@@ -25,30 +25,43 @@ const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering")
 
 /// Events are coalesced into one write until it reaches this size.
 const GATHERED_LEN_MAX: usize = 16 * 1024;
-/// The copies that a watch keeps of each name or prefix in its filter, and their overhead in bytes.
+
+/// The number of copies that a watch keeps of each name or prefix in its filter.
 const FILTER_COPIES: usize = 4;
+
+/// The memory of each item of a filter, in addition to its text.
 const FILTER_ITEM_BYTES: usize = 400;
+
 /// The heartbeat interval of an idle stream, so that each side notices when the other is gone.
 const HEARTBEAT: Duration = Duration::from_secs(5);
+
 /// The first pause between two comments that probe a reader. It doubles up to [`HEARTBEAT`].
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
+
 /// The beginning of a stream: the time after which a browser reconnects, in milliseconds.
 const PREAMBLE: &[u8] = b"retry: 1000\n\n";
+
 /// A comment, which readers ignore.
 const COMMENT: &[u8] = b":\n\n";
 
 /// The handle with which a connection supervises its stream. It is stored as a response extension.
+///
+/// hyper does not poll a stream whose reader is slow, so the stream can neither end itself nor
+/// report its memory. The connection does both through this handle.
 #[derive(Clone)]
 pub(super) struct StreamHandle {
+    /// Fires when the client's access token is revoked.
     pub revocation: Revocation,
     /// Asks the stream to send something soon, because the reader has half-closed the connection.
     /// Only a write shows whether the reader is gone.
     pub probe: Arc<Notify>,
     /// Notified when the stream is evicted in favour of another client's stream.
     pub evicted: Arc<Notify>,
-    /// The length of the longest chunk since the connection had last sent everything.
+    /// The length of the longest chunk since the socket was last seen unblocked.
     pub longest_chunk: Arc<AtomicUsize>,
+    /// The estimated memory of a watch's filter.
     pub filter_bytes: usize,
+    /// Measures the bytes that the stream retains for its reader.
     pub backlog: Option<StreamBacklog>,
 }
 
@@ -79,6 +92,8 @@ impl HttpRequest {
         let mut response = typed(200, content_type, body);
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response.headers_mut().insert(PROXY_BUFFERING, HeaderValue::from_static("no"));
+
+        // The connection discards its input during a stream, so no request can follow.
         close_after(&mut response);
         response.extensions_mut().insert(handle);
         response
@@ -163,6 +178,9 @@ fn gather(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
     let mut events = Box::pin(events.fuse());
     stream::poll_fn(move |context| {
         let Some(first) = ready!(events.poll_next_unpin(context)) else { return Poll::Ready(None) };
+
+        // A single event is passed on without a copy, so `joined` stays empty until there is a
+        // second one.
         let mut joined = Vec::new();
         while first.len().max(joined.len()) < GATHERED_LEN_MAX
             && let Poll::Ready(Some(next)) = events.poll_next_unpin(context)
@@ -172,6 +190,7 @@ fn gather(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
             }
             joined.extend_from_slice(&next);
         }
+
         Poll::Ready(Some(if joined.is_empty() { first } else { joined.into() }))
     })
 }

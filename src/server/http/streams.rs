@@ -16,6 +16,10 @@ pub(super) enum StreamKind {
 }
 
 /// A server's open streams, which last until the server stops or the client disconnects.
+///
+/// - A stream is counted for exactly as long as its [`StreamPermit`] exists, so a connection that
+///   breaks at any point cannot leak a count.
+/// - `stop` never returns to false, so a stream that is opened during shutdown cannot delay it.
 pub(super) struct Streams {
     connections: Arc<OpenConnections>,
     max: usize,
@@ -28,6 +32,7 @@ pub(super) struct Streams {
 /// A permit for one open stream.
 pub(super) struct StreamPermit {
     stop: watch::Receiver<bool>,
+    /// The stream's share of its tenant's limit, through which it can be evicted (protocol M5).
     pub ticket: StreamTicket,
     _open: Arc<()>,
 }

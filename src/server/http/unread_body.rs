@@ -25,6 +25,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 /// connection without announcing it, and the client's next request would be lost.
 pub(super) struct UnreadBody {
     body: SharedBody,
+    /// True if the client may wait for `100 Continue` before it sends the body.
     expects_continue: bool,
 }
 
@@ -34,6 +35,7 @@ impl UnreadBody {
         if request.body().is_end_stream() {
             return None;
         }
+
         let body = SharedBody(Arc::new(Mutex::new(std::mem::take(request.body_mut()))));
         *request.body_mut() = Body::new(body.clone());
         Some(Self { body, expects_continue: request.headers().contains_key(EXPECT) })
@@ -41,9 +43,11 @@ impl UnreadBody {
 
     /// Discards the rest of the body. If that takes too long, the response closes the connection.
     pub async fn discard(self, response: &mut Response) {
+        // If the response already closes the connection, no request follows the body.
         if self.body.is_end_stream() || response.headers().contains_key(CONNECTION) {
             return;
         }
+
         let mut rest = Limited::new(self.body, BODY_LEN_MAX);
         let discard = async {
             while let Some(frame) = rest.frame().await {
@@ -51,6 +55,7 @@ impl UnreadBody {
             }
             Some(())
         };
+
         let is_whole = if self.expects_continue {
             // Waiting for the body would send `100 Continue`, which asks the client to send it.
             discard.now_or_never().flatten().is_some()
@@ -65,6 +70,7 @@ impl UnreadBody {
     }
 }
 
+/// A body that both the handler and the [`UnreadBody`] can read, one after the other.
 #[derive(Clone)]
 struct SharedBody(Arc<Mutex<Body>>);
 

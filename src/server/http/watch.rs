@@ -27,34 +27,42 @@ const AFTER: Param = Param::query(
     "Resume after this position. Fails with 410 revision_compacted if the position has been \
      compacted, comes from another cluster, or (in `ap`) comes from another server process.",
 );
+
 const INITIAL: Param = Param::query(
     "initial",
     Kind::Flag,
     "Send the current state first, as `state` events (an empty one if there is nothing) and then \
      `synced`. Cannot be combined with after.",
 );
+
 const NAMES: Param = Param::query(
     "name",
     Kind::Repeated,
     "Watch this name. All four filter parameters may be repeated.",
 );
+
 const NAME_PREFIXES: Param = Param::query("name_prefix", Kind::Repeated, "Names with this prefix.");
 const GROUPS: Param = Param::query("group", Kind::Repeated, "This group's members.");
+
 const GROUP_PREFIXES: Param =
     Param::query("group_prefix", Kind::Repeated, "Members of groups with this prefix.");
+
 const LAST_EVENT_ID: Param = Param::header(
     "last-event-id",
     "Resume after this position. Overrides after and initial. If the position is gone, the first \
      event is resync.",
 );
+
 const HEARTBEATS: Param = Param::header(
     header::HEARTBEATS,
     "With true, the stream has a `heartbeat` event every 2 s, which shows whether the reader is \
      behind.",
 );
+
 /// The bytes that a watch sends before other tasks get a turn. Without a limit, a request would
 /// wait until a thousand watchers have each sent their whole backlog.
 const TURN_LEN_MAX: usize = 64 * 1024;
+
 /// A state of up to this many bytes does not queue behind larger ones.
 const SMALL_STATE_LEN: usize = 32 * 1024;
 
@@ -99,6 +107,7 @@ fn watch_route() -> Route {
         .problems(&[FAILURES, &[Code::RevisionCompacted]])
 }
 
+/// Opens a watch, and responds with the stream of its events.
 async fn watch(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
@@ -143,6 +152,7 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
     if after.is_some() && initial {
         return Err(RequestError::malformed("after and initial are mutually exclusive"));
     }
+
     // A browser that reconnects sends its first URL again, so the position in the header wins.
     let (from, initial) = match (last_event_id(request)?, after) {
         (Some(last), _) => (WatchFrom::Resume(last), false),
@@ -189,15 +199,18 @@ fn parse_readable<T: FromStr<Err = IdentError>>(
         .collect()
 }
 
+/// Reads the position from which a reconnecting client resumes.
 fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError> {
     let Some(value) = request.head.headers.get(LAST_EVENT_ID.name) else { return Ok(None) };
     let text = value
         .to_str()
         .map_err(|_| RequestError::malformed("Last-Event-ID is not visible ASCII"))?;
-    // Browsers send an empty one if no event had an id.
+
+    // Browsers send an empty header if no event had an id.
     if text.is_empty() {
         return Ok(None);
     }
+
     Position::parse(request.mode, text)
         .map(Some)
         .map_err(|error| RequestError::malformed(format!("Last-Event-ID: {error}")))
@@ -215,13 +228,21 @@ fn events(
     stream::unfold(writer, |mut writer| async move { Some((writer.next().await?, writer)) })
 }
 
+/// The encoder of a watch's events.
+///
+/// - A client that has asked for the state gets a `state` event before `synced`, even if nothing is
+///   registered.
+/// - Nothing follows `overflow`. The reader has missed changes, and later events would hide that
+///   gap.
+/// - The writer yields once it has sent [`TURN_LEN_MAX`] bytes, so that a backlog does not delay
+///   other requests for long.
 struct WatchWriter {
     messages: VisibleWatch,
-    /// True until the first `state` event, if the client has asked for the state. There is such an
-    /// event even if nothing is registered, because some clients wait for it.
+    /// True until the first `state` event, if the client has asked for the state.
     wants_state: bool,
     /// Present until the whole state has been encoded.
     loading: Option<StateJobs>,
+    /// True once `overflow` has been sent.
     has_ended: bool,
     /// The bytes that were sent since the watch last yielded.
     turn_len: usize,
@@ -229,22 +250,29 @@ struct WatchWriter {
 
 /// The jobs that encode a watch's state, one page in each turn (protocol M6).
 struct StateJobs {
+    /// The job for the first [`SMALL_STATE_LEN`] bytes, which compete only with other streams.
     beginning: CpuJob,
+    /// The job for the further pages, which queue behind the states of older watches.
     rest: CpuJob,
+    /// The bytes of the state that have been encoded.
     sent_len: usize,
 }
 
 impl WatchWriter {
+    /// Waits for the next event. Returns `None` when the watch has ended.
     async fn next(&mut self) -> Option<Bytes> {
         if self.has_ended {
             return None;
         }
+
+        // A watch with a backlog always has its next event ready, so it has to yield by itself.
         if self.turn_len >= TURN_LEN_MAX {
             self.turn_len = 0;
             poll_when_woken(tokio::task::yield_now()).await;
         }
         self.wait_for_turn().await;
 
+        // Events of the history are encoded once for all watchers (protocol M4).
         let bytes = match self.messages.next().await? {
             WatchItem::Shared(shared) => shared.bytes.clone(),
             WatchItem::Own(message) => self.encode(&message),
