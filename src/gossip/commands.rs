@@ -13,8 +13,9 @@ use crate::crdt::entries::{self, GrantSlot, ShownEntry};
 use crate::crdt::operation::{
     CurrentGrant, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, UnseenGrant,
 };
-use crate::crdt::rank::Rank;
+use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::OpId;
+use crate::crdt::visibility::Visibility;
 use crate::effects::Executed;
 use crate::leases::{LeaseHandler, LeaseView, may_act};
 use crate::reservations::{Advice, Attempt, Claims, Inquiry};
@@ -31,12 +32,15 @@ struct CurrentHolder {
     entry: Entry,
     /// The grant that the client already has with this lease, if any.
     own_grant: Option<OpId>,
+    /// True if the request's fencing token is that of one of the holder's active grants.
     token_matches: bool,
+    /// True if one of those grants took over the grant with the request's fencing token.
     token_superseded: bool,
     /// The grants that a handover replaces: all active grants, and the holder's inactive ones.
     grants: Vec<OpId>,
 }
 
+/// The executor of client commands, for the duration of one call.
 pub struct CommandHandler<'a> {
     pub leases: LeaseHandler<'a>,
 }
@@ -52,11 +56,12 @@ impl CommandHandler<'_> {
     }
 
     fn dispatch(&mut self, by: Option<&CredentialName>, action: &Action) -> Executed {
-        let leases = self.leases.view();
-        let live = action.lease_bound_to().filter(|lease| leases.rejection(lease).is_none());
-        if live.and_then(|lease| leases.terms(lease)).is_some_and(|terms| !may_act(by, &terms)) {
+        if let Some(lease) = action.lease_bound_to()
+            && self.is_foreign(lease, by)
+        {
             return Rejection::LeaseForeign.into();
         }
+
         match action {
             Action::Register { name, owner, meta, lease, condition } => self
                 .register(name, owner, meta, lease.as_ref(), condition)
@@ -79,6 +84,14 @@ impl CommandHandler<'_> {
         }
     }
 
+    /// Returns whether a lease belongs to another credential. A lease that is not live never does,
+    /// because the client has to learn first that the lease is gone.
+    fn is_foreign(&self, lease: &LeaseId, by: Option<&CredentialName>) -> bool {
+        let leases = self.leases.view();
+        let is_live = leases.rejection(lease).is_none();
+        is_live && leases.terms(lease).is_some_and(|terms| !may_act(by, &terms))
+    }
+
     /// Executes a command, unless it would grant a free name for which the inquiry has no
     /// reservation yet (protocol A16).
     pub fn attempt(
@@ -88,6 +101,7 @@ impl CommandHandler<'_> {
         by: Option<&CredentialName>,
         action: &Action,
     ) -> Attempt {
+        // Only a registration that depends on its name being free asks an arbiter.
         let Action::Register { name, owner, lease, condition, .. } = action else {
             return self.conclude(claims, inquiry, by, action, false);
         };
@@ -107,6 +121,7 @@ impl CommandHandler<'_> {
                 Attempt::Pending { until_ms }
             }
             Advice::GiveUp => {
+                // Availability comes first, so the request goes ahead without a reservation.
                 let Some(competitor) = inquiry.unwatch(competitors) else {
                     return self.conclude(claims, inquiry, by, action, false);
                 };
@@ -135,6 +150,8 @@ impl CommandHandler<'_> {
             Outcome::Granted { .. } => inquiry.note_granted(),
             _ => claims.withdraw(inquiry),
         }
+
+        debug_assert!(!inquiry.is_open(), "an executed command has left {inquiry:?} open");
         Attempt::Executed { executed, is_reserved }
     }
 
@@ -149,21 +166,27 @@ impl CommandHandler<'_> {
         let LeaseHandler { replica, contacts, now, .. } = &self.leases;
         let grants = &replica.map.grants;
         let slot = grants.names().get(name);
+
+        // A command that will not grant the name needs no reservation.
         let is_taken = slot.is_some_and(|slot| slot.shown(&grants.visibility).is_some());
         if is_taken || self.check_lease(lease).is_err() {
             return Advice::Execute { is_reserved: false };
         }
 
+        // The name has only inactive grants, which a late keep-alive at a peer could bring back.
         if slot.is_some() {
             inquiry.await_peers(&replica.map, *now);
         }
+
         // The client may be unable to keep its lease alive until it has the response.
         if let Some(terms) = lease.and_then(|lease| self.leases.view().terms(lease)) {
             inquiry.limit(terms.ttl_ms * 3 / 4);
         }
+
         claims.advise(inquiry, name, &replica.reservations, &replica.map, contacts, *now)
     }
 
+    /// Grants a name, hands it over, or confirms a grant that the client already has.
     fn register(
         &mut self,
         name: &Name,
@@ -173,53 +196,28 @@ impl CommandHandler<'_> {
         condition: &Condition,
     ) -> Result<Executed, Rejected> {
         self.check_lease(lease)?;
+
         let holder = Holder::Owner(name.clone(), owner.clone());
         let current = self.current_holder(&holder, lease, condition);
-        if let (Condition::Absent, Some(current)) = (condition, &current) {
-            return Err(Box::new(Rejection::NameExists { current: current.entry.clone() }));
+        check_condition(condition, current.as_ref())?;
+
+        // A takeover removes every grant of the name that this node knows, including hidden ones.
+        if *condition == Condition::Takeover {
+            let takes = self.all_grants(&holder);
+            return Ok(self.grant(holder, lease, meta, takes));
         }
-        if let Some(current) = &current
-            && let Some(own_grant) = current.own_grant
-            && *condition != Condition::Takeover
-        {
-            // A retry after an unknown outcome has to find its own grant before any condition is
-            // checked.
-            let entry = current.entry.clone();
-            match condition {
-                Condition::Token(_) if !current.token_matches && !current.token_superseded => {
-                    return Err(Box::new(Rejection::TokenStale { current: Some(entry) }));
-                }
-                Condition::Unchanged(revision) if *revision != entry.revision => {
-                    return Err(Box::new(Rejection::RevisionStale { current: Some(entry) }));
-                }
-                _ => return Ok(self.keep(&holder, own_grant, meta)),
-            }
-        }
-        let entry = current.as_ref().map(|current| current.entry.clone());
-        match (condition, &current) {
-            (Condition::Token(_), Some(current)) if current.token_matches => {}
-            (Condition::Token(_), _) => {
-                return Err(Box::new(Rejection::TokenStale { current: entry }));
-            }
-            (Condition::Unchanged(revision), Some(current))
-                if *revision == current.entry.revision => {}
-            (Condition::Unchanged(_), _) | (Condition::Present, None) => {
-                return Err(Box::new(Rejection::RevisionStale { current: entry }));
-            }
-            (Condition::Free | Condition::Absent, Some(current)) => {
-                return Err(Box::new(Rejection::NameTaken { current: current.entry.clone() }));
-            }
-            (Condition::Present, Some(_)) | (Condition::Takeover, _) | (_, None) => {}
-        }
-        let takes = match condition {
-            // A takeover removes every grant of the name that this node knows, including hidden
-            // ones.
-            Condition::Takeover => self.all_grants(&holder),
-            _ => current.map(|current| current.grants).unwrap_or_default(),
+
+        let Some(current) = current else {
+            return Ok(self.grant(holder, lease, meta, Vec::new()));
         };
-        Ok(self.grant(holder, lease, meta, takes))
+        match current.own_grant {
+            // A retry after an unknown outcome must get the same fencing token again.
+            Some(own_grant) => Ok(self.keep(&holder, own_grant, meta)),
+            None => Ok(self.grant(holder, lease, meta, current.grants)),
+        }
     }
 
+    /// Adds a member to a group, or confirms a membership that the client already has.
     fn join(
         &mut self,
         holder: Holder,
@@ -227,32 +225,34 @@ impl CommandHandler<'_> {
         lease: Option<&LeaseId>,
     ) -> Result<Executed, Rejected> {
         self.check_lease(lease)?;
+
+        // A join without a lease would make a leased membership outlive its process.
         let siblings = self.shown(&holder).map(|shown| shown.siblings).unwrap_or_default();
         if lease.is_none()
             && let Some(leased) = siblings.iter().find(|held| held.grant.lease.is_some())
         {
             return Err(Box::new(Rejection::MemberLeased { current: entries::of_grant(leased) }));
         }
-        let own_grant = siblings
-            .iter()
-            .find(|held| held.grant.lease.as_ref() == lease)
-            .map(|held| held.grant.id);
+
+        if let Some(own) = siblings.iter().find(|held| held.grant.lease.as_ref() == lease) {
+            let own_grant = own.grant.id;
+            return Ok(self.keep(&holder, own_grant, meta));
+        }
+
         // Joining again with another lease moves the membership to that lease.
         let takes = siblings.iter().map(|held| held.grant.id).collect();
-        Ok(match own_grant {
-            Some(own_grant) => self.keep(&holder, own_grant, meta),
-            None => self.grant(holder, lease, meta, takes),
-        })
+        Ok(self.grant(holder, lease, meta, takes))
     }
 
+    /// Changes a grant's metadata, and returns the id of that operation.
     fn set_meta(&mut self, grant: OpId, meta: &Meta) -> OpId {
         let stamp = self.leases.replica.next_stamp(self.leases.now);
-        self.leases
-            .replica
-            .commit(Operation::SetMeta { grant, change: MetaChange { stamp, meta: meta.clone() } });
+        let change = MetaChange { stamp, meta: meta.clone() };
+        self.leases.replica.commit(Operation::SetMeta { grant, change });
         stamp.id
     }
 
+    /// Rejects a lease that is not live.
     fn check_lease(&self, lease: Option<&LeaseId>) -> Result<(), Rejected> {
         match lease.and_then(|lease| self.leases.view().rejection(lease)) {
             None => Ok(()),
@@ -260,6 +260,7 @@ impl CommandHandler<'_> {
         }
     }
 
+    /// Compares a registration with the name's visible entry. Returns `None` if the name is free.
     fn current_holder(
         &self,
         holder: &Holder,
@@ -269,20 +270,22 @@ impl CommandHandler<'_> {
         let grants = &self.leases.replica.map.grants;
         let slot = grants.slot(holder)?;
         let shown = ShownEntry::of(slot, &grants.visibility)?;
+
         let token = match condition {
             Condition::Token(Token::Ap(token)) => Some(token),
             _ => None,
         };
-        let mut own_grant = shown.siblings.iter().filter(|held| held.grant.holder == *holder);
-        let all = slot.all().iter().map(|held| &held.grant);
-        let replaced = all.filter(|grant| {
+        let own_grant = shown
+            .siblings
+            .iter()
+            .find(|held| held.grant.holder == *holder && held.grant.lease.as_ref() == lease);
+        let replaced = slot.all().iter().map(|held| &held.grant).filter(|grant| {
             grants.visibility.is_active(grant) || grant.holder == shown.best.grant.holder
         });
+
         Some(CurrentHolder {
             entry: shown.entry(),
-            own_grant: own_grant
-                .find(|held| held.grant.lease.as_ref() == lease)
-                .map(|held| held.grant.id),
+            own_grant: own_grant.map(|held| held.grant.id),
             token_matches: token.is_some_and(|token| shown.has(token)),
             token_superseded: token.is_some_and(|token| shown.has_taken(token)),
             grants: replaced.map(|grant| grant.id).collect(),
@@ -294,18 +297,21 @@ impl CommandHandler<'_> {
     fn keep(&mut self, holder: &Holder, own_grant: OpId, meta: &Meta) -> Executed {
         let shown = self.shown(holder).expect("the caller holds it");
         let newest = shown.newest();
+
         // Metadata that only a sibling grant has would disappear with that grant.
         let operation = if newest.grant.id == own_grant && newest.meta() == meta {
             newest.changed().id
         } else {
             self.set_meta(own_grant, meta)
         };
+
         // If a holder has several grants, each keeps its own fencing token.
         let held = self.leases.replica.map.grants.current(own_grant).expect("the caller holds it");
         let entry = entries::of_grant(held);
         Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
     }
 
+    /// Creates a grant, which replaces the grants `takes` in the same operation.
     fn grant(
         &mut self,
         holder: Holder,
@@ -317,17 +323,9 @@ impl CommandHandler<'_> {
         let now = self.leases.now;
         let visibility = &replica.map.grants.visibility;
         let slot = replica.map.grants.slot(&holder);
-        let hidden = slot.and_then(|slot| slot.hidden(visibility, &holder));
-        let hides = hidden.filter(|held| !takes.contains(&held.grant.id)).and_then(|held| {
-            match &held.grant.holder {
-                Holder::Owner(_, owner) => {
-                    Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(held.grant.token()) })
-                }
-                Holder::Member(..) => None,
-            }
-        });
-        let lineage =
-            slot.and_then(|slot| lineage(slot, &takes, |grant| Rank::of(visibility.policy, grant)));
+        let hides = slot.and_then(|slot| hidden_owner(slot, visibility, &holder, &takes));
+        let lineage = slot.and_then(|slot| lineage(slot, &takes, visibility.policy));
+
         let stamp = replica.next_stamp(now);
         let grant = Grant {
             id: stamp.id,
@@ -339,6 +337,7 @@ impl CommandHandler<'_> {
             since: UnixMillis(now.wall_ms),
             takes,
         };
+
         let held = CurrentGrant { grant: Arc::new(grant), change: None };
         let entry = entries::of_grant(&held);
         replica.commit(Operation::Add(held.grant));
@@ -363,30 +362,39 @@ impl CommandHandler<'_> {
             },
             Some(Token::Cp(_)) => return self.token_stale(&key),
         };
+
         // A holder can have several grants. Any of their fencing tokens removes all of them that
-        // this node knows.
-        let all = grants.slot(&holder).into_iter().flat_map(|slot| slot.all());
-        let ended =
-            all.filter(|held| held.grant.holder == holder).map(|held| held.grant.id).collect();
+        // this node knows (protocol A7).
+        let ended = grants
+            .slot(&holder)
+            .into_iter()
+            .flat_map(|slot| slot.all())
+            .filter(|held| held.grant.holder == holder)
+            .map(|held| held.grant.id)
+            .collect();
+
         let stamp = self.leases.replica.next_stamp(self.leases.now);
-        self.leases.replica.commit(Operation::Remove {
-            stamp,
-            grants: ended,
-            reason: RemoveReason::Given,
-        });
+        let removal = Operation::Remove { stamp, grants: ended, reason: RemoveReason::Given };
+        self.leases.replica.commit(removal);
         Executed { outcome: Outcome::Ended(DeleteOutcome::Now), operation: Some(stamp.id) }
     }
 
     /// Removes a grant that this node does not have, because it was already removed or has not
     /// arrived yet.
     fn end_absent(&mut self, key: GrantKey, token: &ApToken) -> Executed {
+        // An operation that was applied here, but has no grant now, counts as already removed.
         let id = OpId::of(token);
         if id.number > 0 && self.leases.replica.map.version.covers(id) {
             return Executed { outcome: Outcome::Ended(DeleteOutcome::Before), operation: None };
         }
+
+        // The fencing token may be forged, and each pending removal takes memory on every node.
         if !self.may_arrive(id) || self.leases.replica.map.unseen_len() >= UNSEEN_MAX {
             return self.token_stale(&key);
         }
+
+        // The removal carries the key and the full fencing token, so that a guessed id cannot
+        // remove another client's grant (protocol T5).
         let stamp = self.leases.replica.next_stamp(self.leases.now);
         let grant = UnseenGrant { id, hlc: token.hlc, key };
         self.leases.replica.commit(Operation::RemoveUnseen { stamp, grant });
@@ -396,6 +404,8 @@ impl CommandHandler<'_> {
     /// Returns whether a peer may have made a grant with this id that has not arrived here.
     fn may_arrive(&self, id: OpId) -> bool {
         let Some(peer) = self.leases.contacts.peers.get(&id.incarnation.node) else { return false };
+
+        // A peer that is down or catching up may have had incarnations that are unknown here.
         let is_known = peer.incarnation == Some(id.incarnation)
             || self.leases.replica.map.version.get(id.incarnation) > 0;
         id.number > 0 && (is_known || peer.liveness != Liveness::Alive)
@@ -414,10 +424,44 @@ impl CommandHandler<'_> {
         ShownEntry::of(grants.slot(holder)?, &grants.visibility)
     }
 
+    /// Returns all grants of the holder's key, including inactive ones and those of other holders.
     fn all_grants(&self, holder: &Holder) -> Vec<OpId> {
         let slot = self.leases.replica.map.grants.slot(holder);
         slot.into_iter().flat_map(|slot| slot.all()).map(|held| held.grant.id).collect()
     }
+}
+
+/// Checks a registration's condition against the name's current holder (protocol C6).
+fn check_condition(condition: &Condition, current: Option<&CurrentHolder>) -> Result<(), Rejected> {
+    let Some(current) = current else {
+        let rejection = match condition {
+            Condition::Free | Condition::Absent | Condition::Takeover => return Ok(()),
+            Condition::Token(_) => Rejection::TokenStale { current: None },
+            Condition::Unchanged(_) | Condition::Present => {
+                Rejection::RevisionStale { current: None }
+            }
+        };
+        return Err(Box::new(rejection));
+    };
+
+    let is_repeated = current.own_grant.is_some();
+    let entry = &current.entry;
+    let rejection = match condition {
+        Condition::Takeover | Condition::Present => return Ok(()),
+        Condition::Absent => Rejection::NameExists { current: entry.clone() },
+
+        Condition::Free if is_repeated => return Ok(()),
+        Condition::Free => Rejection::NameTaken { current: entry.clone() },
+
+        Condition::Token(_) if current.token_matches => return Ok(()),
+        // The retry of a handover that has succeeded still carries the previous fencing token.
+        Condition::Token(_) if is_repeated && current.token_superseded => return Ok(()),
+        Condition::Token(_) => Rejection::TokenStale { current: Some(entry.clone()) },
+
+        Condition::Unchanged(revision) if *revision == entry.revision => return Ok(()),
+        Condition::Unchanged(_) => Rejection::RevisionStale { current: Some(entry.clone()) },
+    };
+    Err(Box::new(rejection))
 }
 
 /// Returns the rejection that a registration would have got while this grant was visible.
@@ -444,14 +488,32 @@ pub fn finds_nothing(leases: LeaseView, action: &Action) -> bool {
         | Action::Join { .. }
         | Action::CreateLease { .. } => return false,
     };
+
     leases.replica.map.grants.shown_entry(&key).is_none()
+}
+
+/// Returns another owner whose grant is hidden, unless the new grant replaces that grant. The
+/// client is warned, because the two conflict if the hidden lease reappears (protocol A6).
+fn hidden_owner(
+    slot: &GrantSlot,
+    visibility: &Visibility,
+    holder: &Holder,
+    takes: &[OpId],
+) -> Option<HiddenOwner> {
+    let hidden = &slot.hidden(visibility, holder)?.grant;
+    if takes.contains(&hidden.id) {
+        return None;
+    }
+
+    let Holder::Owner(_, owner) = &hidden.holder else { return None };
+    Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(hidden.token()) })
 }
 
 /// Returns the lineage of a grant that takes over others. It extends the lineage of the best of
 /// them, so that the new grant outranks each of them on every node.
-fn lineage(slot: &GrantSlot, takes: &[OpId], rank: impl Fn(&Grant) -> Rank) -> Option<Lineage> {
+fn lineage(slot: &GrantSlot, takes: &[OpId], policy: RankPolicy) -> Option<Lineage> {
     let taken = slot.all().iter().filter(|held| takes.contains(&held.grant.id));
-    let victim = taken.min_by_key(|held| rank(&held.grant))?;
-    let Lineage { root, takeovers } = victim.grant.lineage();
+    let best = taken.min_by_key(|held| Rank::of(policy, &held.grant))?;
+    let Lineage { root, takeovers } = best.grant.lineage();
     Some(Lineage { root, takeovers: takeovers.saturating_add(1) })
 }

@@ -9,13 +9,14 @@ use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Rejection, Token, injected};
 
 use crate::conflicts::UndecidedNames;
-use crate::contacts::Liveness;
+use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::entries::GrantSlot;
 use crate::crdt::injected_bugs::RankBug;
+use crate::crdt::map::ReplicatedMap;
 use crate::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use crate::crdt::version_vector::VersionVector;
 use crate::crdt::visibility::Visibility;
-use crate::message::{Message, OperationsPage};
+use crate::message::{Heartbeat, Message, OperationsPage};
 use crate::sync::SyncHandler;
 
 /// The injected bugs of one process, with their state.
@@ -39,55 +40,59 @@ impl BugInjector {
         message: &mut Message,
         sync: SyncHandler,
     ) -> bool {
+        // Every page counts as the response to the running pull.
         if injected!(self.bugs, MixPages)
             && let Some(id) = sync.exchange.pull_id()
         {
-            match message {
-                Message::State(page) => {
-                    page.id = id;
-                    page.delta.receiver = VersionVector::default();
-                }
-                Message::Operations(page) => page.id = id,
-                _ => {}
-            }
+            readdress_page(message, id);
         }
+
+        // A deferred claim counts as a reservation.
         if injected!(self.bugs, IgnoreWait)
             && let Message::Reserved { granted, deferred, .. } = message
         {
             granted.append(deferred);
         }
+
         let is_catching_up = matches!(message, Message::Operations(_))
             || sync.contacts.liveness(from) != Liveness::Alive;
-        let keeps_removed = injected!(self.bugs, ForgetContext) && is_catching_up;
-        let ends_all = injected!(self.bugs, ExpiryEndsAll);
         if let Message::Push { operations }
         | Message::Operations(OperationsPage { operations, .. }) = message
         {
-            operations.iter_mut().for_each(|operation| match operation {
+            self.damage_operations(operations, is_catching_up);
+        }
+
+        if injected!(self.bugs, KeepFormerIncarnation)
+            && let Message::Pong { heartbeats, .. } = message
+        {
+            conceal_restarts(heartbeats, sync.contacts);
+        }
+
+        if injected!(self.bugs, DropRelayed) {
+            return via.is_none();
+        }
+        true
+    }
+
+    fn damage_operations(&self, operations: &mut [Operation], is_catching_up: bool) {
+        let keeps_removed = injected!(self.bugs, ForgetContext) && is_catching_up;
+        let ends_all = injected!(self.bugs, ExpiryEndsAll);
+
+        for operation in operations {
+            match operation {
+                // A delete that this node has missed never takes effect.
                 Operation::Remove { grants, reason: RemoveReason::Given, .. } if keeps_removed => {
                     grants.clear()
                 }
+                // One expired timer ends the lease, although other nodes keep it alive.
                 Operation::EndTimers { timers, reason: TimerEnd::Expired { others }, .. }
                     if ends_all =>
                 {
                     timers.extend(others.iter().map(|timer| timer.id));
                 }
                 _ => {}
-            });
-        }
-        if injected!(self.bugs, KeepFormerIncarnation)
-            && let Message::Pong { heartbeats, .. } = message
-        {
-            for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
-                let former = sync
-                    .contacts
-                    .peers
-                    .get(&heartbeat.incarnation.node)
-                    .and_then(|peer| peer.incarnation);
-                heartbeat.incarnation = former.unwrap_or(heartbeat.incarnation);
             }
         }
-        via.is_none() || !injected!(self.bugs, DropRelayed)
     }
 
     /// Damages the state of a node, before and after it resolves conflicts.
@@ -96,6 +101,7 @@ impl BugInjector {
         SyncHandler { replica, contacts, now, .. }: SyncHandler,
         names: &mut UndecidedNames,
     ) {
+        // The node forgets its conflicts at one of three stages: new, postponed or recorded.
         let map = &mut replica.map;
         if injected!(self.bugs, NeverResolve) {
             map.grants.take_contested(usize::MAX);
@@ -106,38 +112,35 @@ impl BugInjector {
         if injected!(self.bugs, ForgetRecords) {
             map.records = Default::default();
         }
+
+        // A fake restart from a sure peer's state skips the unsure period (protocol A15).
         if injected!(self.bugs, SureWithMajority) && contacts.has_majority() {
             contacts.certainty.note_sure_state();
             contacts.certainty.update(true, false, now);
             contacts.certainty.update(true, true, now);
         }
+
         if injected!(self.bugs, HideWithContact) {
-            let absent = map
-                .timers
-                .incarnations()
-                .filter(|incarnation| contacts.liveness_of(*incarnation) != Liveness::Alive);
-            for incarnation in absent.collect::<Vec<_>>() {
-                map.hide_timers(incarnation, u64::MAX);
-            }
+            hide_absent_timers(map, contacts);
         }
+
+        // A returning peer counts as alive before this node has caught up (protocol A5).
         if injected!(self.bugs, CountOnContact) {
             let returning =
                 contacts.peers.values_mut().filter(|peer| peer.liveness == Liveness::CatchingUp);
             returning.for_each(|peer| peer.liveness = Liveness::Alive);
         }
+
+        // The node waits for removed members as if they could come back.
         if injected!(self.bugs, KeepRemoved) {
             contacts.removed.clear();
         }
+
         if injected!(self.bugs, DoubtAbsentHome) {
-            map.grants.take_contested(usize::MAX);
-            let shown = |slot: &GrantSlot| {
-                slot.shown(&map.grants.visibility).map(|held| held.grant.id.incarnation.node)
-            };
-            let is_present = |home| contacts.liveness(home) != Liveness::Down;
-            let decidable =
-                map.grants.names().iter().filter(|(_, slot)| shown(slot).is_some_and(is_present));
-            names.names = decidable.map(|(name, _)| name.clone()).collect();
+            require_winners_home(map, contacts, names);
         }
+
+        // Garbage collection does not wait for timers that may be in flight (protocol A3).
         if injected!(self.bugs, CollectAtOnce) {
             let grants = map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
             let grants = grants.collect::<Vec<_>>();
@@ -145,6 +148,7 @@ impl BugInjector {
         }
     }
 
+    /// Removes what the responses to a keep-alive report about conflicts.
     pub fn damage_replies(
         &self,
         mut replies: Vec<Result<KeepAliveReply, Rejection>>,
@@ -160,6 +164,7 @@ impl BugInjector {
         replies
     }
 
+    /// Drops changes that watchers should receive.
     pub fn damage_events(&mut self, mut events: Vec<ChangeSet>) -> Vec<ChangeSet> {
         for event in &mut events {
             event.changes.retain(|change| match change {
@@ -172,6 +177,58 @@ impl BugInjector {
         }
         events
     }
+}
+
+/// Makes a page pass the checks that it belongs to the pull `id`, and was built for this node.
+fn readdress_page(message: &mut Message, id: u64) {
+    match message {
+        Message::State(page) => {
+            page.id = id;
+            page.delta.receiver = VersionVector::default();
+        }
+        Message::Operations(page) => page.id = id,
+        _ => {}
+    }
+}
+
+/// Attributes the heartbeats of third nodes to the incarnations that this node already knows, so
+/// that only a direct connection reveals a restart (protocol A1).
+fn conceal_restarts(heartbeats: &mut [Heartbeat], contacts: &PeerContacts) {
+    // The first heartbeat is the sender's own.
+    for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
+        if let Some(peer) = contacts.peers.get(&heartbeat.incarnation.node)
+            && let Some(former) = peer.incarnation
+        {
+            heartbeat.incarnation = former;
+        }
+    }
+}
+
+/// Hides the timers of every process that is not alive, without waiting for their TTL.
+fn hide_absent_timers(map: &mut ReplicatedMap, contacts: &PeerContacts) {
+    let absent = map
+        .timers
+        .incarnations()
+        .filter(|incarnation| contacts.liveness_of(*incarnation) != Liveness::Alive);
+    for incarnation in absent.collect::<Vec<_>>() {
+        map.hide_timers(incarnation, u64::MAX);
+    }
+}
+
+/// Leaves a conflict unresolved while the node that made the winning grant is down.
+fn require_winners_home(
+    map: &mut ReplicatedMap,
+    contacts: &PeerContacts,
+    undecided: &mut UndecidedNames,
+) {
+    map.grants.take_contested(usize::MAX);
+
+    let has_reachable_home = |slot: &GrantSlot| {
+        let Some(winner) = slot.shown(&map.grants.visibility) else { return false };
+        contacts.liveness(winner.grant.id.incarnation.node) != Liveness::Down
+    };
+    let decidable = map.grants.names().iter().filter(|(_, slot)| has_reachable_home(slot));
+    undecided.names = decidable.map(|(name, _)| name.clone()).collect();
 }
 
 /// Changes how this node picks one of several owners.

@@ -2,6 +2,9 @@
 //!
 //! Reservations are only advice. They are not replicated, and neither the CRDT nor the conflict
 //! rules depend on them.
+//!
+//! Each registration has an [`Inquiry`]. The node that executes the registration queues a claim in
+//! [`Claims`], and the arbiter decides the claim against its [`Reservations`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +22,10 @@ use crate::message::{CLAIMS_MAX, Claim, Message};
 use crate::round::Round;
 
 /// How long a reservation lasts if its grant never arrives. This is much longer than a request
-/// waits, so that a late grant makes a competitor admit that it has no reservation.
+/// waits, so that a late push does not let the arbiter reserve the name a second time.
 const RESERVATION_MS: u64 = 5_000;
-/// A request neither waits longer than this, nor trusts an older reservation. The other half is for
-/// the grant's way to the arbiter.
+/// A request neither waits longer than this, nor trusts an older reservation. The other half of
+/// the reservation's time is left for the grant to reach the arbiter.
 const INQUIRY_MS_MAX: u64 = RESERVATION_MS / 2;
 /// A request waits for three round trips, plus this allowance for scheduling delays.
 const WAIT_EXTRA_MS: u64 = 300;
@@ -32,17 +35,27 @@ const ARBITER_CHECK_MS: u64 = 50;
 const RESERVATIONS_MAX: usize = 10_000;
 
 /// The names that this node has reserved as their arbiter.
+///
+/// Invariants, regardless of what peers send:
+/// - A name is reserved for at most one inquiry. Another inquiry gets the name only after that
+///   reservation was withdrawn, has expired, or was replaced by a grant.
+/// - Only the inquiry that has a reservation can withdraw it. A deferred competitor also sends a
+///   withdrawal when it gives up, which must not free the name.
+/// - There are at most [`RESERVATIONS_MAX`] reservations, and each expires, so a peer that dies or
+///   floods the arbiter blocks no name permanently.
 #[derive(Debug, Default)]
 pub struct Reservations {
     by_name: BTreeMap<Name, Reservation>,
 }
 
+/// The reservation of one name for one inquiry of a peer.
 #[derive(Debug)]
 struct Reservation {
     node: NodeId,
     inquiry: u64,
+    /// When the reservation expires.
     due_ms: u64,
-    /// The grant of the name by that node that has arrived since.
+    /// The grant of the name that `node` has made, once it has arrived here.
     grant: Option<OpId>,
 }
 
@@ -50,8 +63,8 @@ impl Reservation {
     /// Returns whether the reservation has not been replaced by a grant yet. A grant that arrives
     /// before its lease does not count, because the name still looks free.
     fn is_needed(&self, map: &ReplicatedMap) -> bool {
-        let is_inactive = |grant: &Arc<Grant>| !map.grants.visibility.is_active(grant);
-        self.grant.is_none_or(|id| map.grants.get(id).is_some_and(is_inactive))
+        let Some(id) = self.grant else { return true };
+        map.grants.get(id).is_some_and(|grant| !map.grants.visibility.is_active(grant))
     }
 }
 
@@ -92,7 +105,13 @@ impl Reservations {
                 deferred.push(inquiry);
             }
         }
-        // These come last, because one message can contain both a claim and its withdrawal.
+        debug_assert!(
+            self.by_name.len() <= RESERVATIONS_MAX,
+            "{} reservations exceed the limit",
+            self.by_name.len()
+        );
+
+        // Withdrawals come last, because one message can contain both a claim and its withdrawal.
         for Claim { inquiry, name } in withdrawn {
             let is_own = |held: &Reservation| held.node == node && held.inquiry == inquiry;
             if self.by_name.get(&name).is_some_and(is_own) {
@@ -100,9 +119,14 @@ impl Reservations {
             }
         }
 
-        // Former incarnations are left out, so that the message does not grow with the history.
-        let removed = map.grants.removed_names.iter();
-        let removed = removed.filter(|(of, _)| contacts.liveness_of(*of) != Liveness::Down);
+        // A name may look free to the peer only because a grant that was removed here has not
+        // reached it yet. Incarnations that are down are left out of the vector, so that the
+        // message does not grow with the history.
+        let removed = map
+            .grants
+            .removed_names
+            .iter()
+            .filter(|(incarnation, _)| contacts.liveness_of(*incarnation) != Liveness::Down);
         Message::Reserved { granted, deferred, removed: removed.collect() }
     }
 
@@ -121,12 +145,20 @@ impl Reservations {
         }
     }
 
+    /// Drops the reservations that have timed out, or that a grant has replaced.
     pub fn expire(&mut self, map: &ReplicatedMap, now: Now) {
         self.by_name.retain(|_, held| now.ms < held.due_ms && held.is_needed(map));
     }
 }
 
 /// One registration's progress towards a reservation. See [`Core::attempt`](crate::Core::attempt).
+///
+/// Invariants:
+/// - The inquiry has a claim at one arbiter at most. It withdraws that claim before it turns to
+///   another arbiter, or the name would stay reserved until the reservation expires.
+/// - The deadline only moves closer, and the inquiry is never pending beyond it, so a failed
+///   arbiter cannot block a registration.
+/// - Once the command is executed or abandoned, the inquiry is not [open](Inquiry::is_open).
 #[derive(Debug)]
 pub struct Inquiry {
     id: u64,
@@ -186,8 +218,8 @@ impl Inquiry {
         (3 * contacts.round_trip_ms() + WAIT_EXTRA_MS).min(timeout_ms / 2).min(INQUIRY_MS_MAX)
     }
 
-    /// Begins an inquiry that takes at most [`Inquiry::wait_ms`]. `id` must
-    /// differ from the ids of this node's other inquiries, including those of earlier incarnations.
+    /// Begins an inquiry that takes at most [`Inquiry::wait_ms`]. `id` must differ from the ids of
+    /// this node's other inquiries, including those of earlier incarnations.
     pub fn new(id: u64, wait_ms: u64, now: Now) -> Self {
         Self {
             id,
@@ -246,24 +278,69 @@ impl Inquiry {
         self.claim = None;
     }
 
+    /// Returns whether the name's former grants, if it has any, can no longer come back.
+    fn is_round_complete(
+        &mut self,
+        map: &ReplicatedMap,
+        contacts: &PeerContacts,
+        now: Now,
+    ) -> bool {
+        self.round.as_mut().is_none_or(|round| round.is_complete(&map.version, contacts, now))
+    }
+
+    fn is_late(&self, now: Now) -> bool {
+        now.ms >= self.deadline_ms
+    }
+
+    /// Returns the next step while an arbiter has the claim, and no reservation can be used yet.
+    fn follow_claim(&mut self, now: Now) -> Advice {
+        if self.is_late(now) {
+            return Advice::GiveUp;
+        }
+
+        match self.response {
+            None => self.await_response(now),
+            // The round is incomplete, or a grant that the arbiter has already removed may still be
+            // on its way here. That grant would win the conflict with a new grant.
+            Some(ArbiterResponse::Yes { .. }) => self.pause(now),
+            // The arbiter keeps nothing for a deferred claim, so the next attempt claims again.
+            Some(ArbiterResponse::Wait) => {
+                self.claim = None;
+                self.pause(now)
+            }
+        }
+    }
+
     fn await_response(&self, now: Now) -> Advice {
-        Advice::Wait { until_ms: self.deadline_ms.min(now.ms + ARBITER_CHECK_MS) }
+        Advice::Wait { until_ms: self.next_attempt_ms(ARBITER_CHECK_MS, now) }
     }
 
     /// Returns a pause that grows with the time that has passed, so that a reservation whose grant
     /// is late does not cause a flood of claims.
     fn pause(&self, now: Now) -> Advice {
         let pause_ms = 1 + (now.ms - self.began_ms) / 8;
-        Advice::Defer { until_ms: self.deadline_ms.min(now.ms + pause_ms) }
+        Advice::Defer { until_ms: self.next_attempt_ms(pause_ms, now) }
+    }
+
+    /// Returns the time of the next attempt, which is no later than the deadline.
+    fn next_attempt_ms(&self, delay_ms: u64, now: Now) -> u64 {
+        // A time that has already come would make the server repeat the attempt in a busy loop.
+        debug_assert!(!self.is_late(now), "{self:?} still waits at {} ms", now.ms);
+        self.deadline_ms.min(now.ms + delay_ms)
     }
 }
 
 /// This node's claims at other arbiters.
+///
+/// Every step ends with [`Claims::send`]. A claim stays queued beyond its step only while its
+/// arbiter owes a response, and the queue has fewer than [`CLAIMS_MAX`] claims. The arbiter would
+/// drop a message with more claims than that as invalid.
 #[derive(Debug, Default)]
 pub struct Claims {
     by_arbiter: BTreeMap<NodeId, ArbiterQueue>,
     /// True if the round of some inquiry is incomplete. All rounds share the peers' reports.
     wants_reports: bool,
+    /// The earliest time at which the peers are asked for their reports again.
     next_reports_ms: u64,
 }
 
@@ -279,6 +356,33 @@ struct ArbiterQueue {
     silent_from_ms: Option<u64>,
 }
 
+impl ArbiterQueue {
+    fn len(&self) -> usize {
+        self.wanted.len() + self.withdrawn.len()
+    }
+
+    /// Returns whether the arbiter's response is overdue, and no later heartbeat proves that the
+    /// arbiter runs.
+    fn is_silent(&self, arbiter: NodeId, contacts: &PeerContacts, now: Now) -> bool {
+        let Some(from_ms) = self.silent_from_ms else { return false };
+        from_ms <= now.ms && !contacts.has_heard_since(arbiter, from_ms)
+    }
+
+    /// Empties the queue into a message, and begins to wait for the arbiter's response.
+    fn take_message(&mut self, arbiter: NodeId, contacts: &PeerContacts, now: Now) -> Message {
+        self.sent_ms = now.ms;
+
+        // A deadline that is still running stays, or a stream of claims would postpone it forever.
+        if self.silent_from_ms.is_none_or(|from_ms| contacts.has_heard_since(arbiter, from_ms)) {
+            self.silent_from_ms = Some(now.ms + Inquiry::wait_ms(contacts, u64::MAX));
+        }
+
+        let wanted = std::mem::take(&mut self.wanted);
+        let withdrawn = std::mem::take(&mut self.withdrawn);
+        Message::Reserve { wanted, withdrawn }
+    }
+}
+
 impl Claims {
     /// Advances the inquiry of a name that looks free in the map.
     pub fn advise(
@@ -290,10 +394,11 @@ impl Claims {
         contacts: &PeerContacts,
         now: Now,
     ) -> Advice {
+        // A reservation proves nothing if the nodes may disagree about the arbiter, or if it could
+        // expire before the grant reaches the arbiter.
         let is_trusted = contacts.is_stable(now) && now.ms < inquiry.began_ms + INQUIRY_MS_MAX;
-        let is_late = now.ms >= inquiry.deadline_ms;
-        let round = inquiry.round.as_mut();
-        let has_reports = round.is_none_or(|round| round.is_complete(&map.version, contacts, now));
+
+        let has_reports = inquiry.is_round_complete(map, contacts, now);
         self.wants_reports |= !has_reports;
 
         // An arbiter that has stopped will not respond, so the claim goes to its successor.
@@ -304,44 +409,54 @@ impl Claims {
             self.withdraw(inquiry);
         }
 
+        // A reservation can be used once this node has applied the grants that the arbiter has
+        // removed.
         if inquiry.claim.is_some() {
-            return match &inquiry.response {
-                Some(ArbiterResponse::Yes { after })
-                    if has_reports && map.version.covers_all(after) =>
-                {
-                    Advice::Execute { is_reserved: is_trusted }
-                }
-                _ if is_late => Advice::GiveUp,
-                None => inquiry.await_response(now),
-                // A grant that the arbiter has already removed may still be on its way here, and
-                // would win the conflict with a new grant.
-                Some(ArbiterResponse::Yes { .. }) => inquiry.pause(now),
-                Some(ArbiterResponse::Wait) => {
-                    inquiry.claim = None;
-                    inquiry.pause(now)
-                }
-            };
+            if let Some(ArbiterResponse::Yes { after }) = &inquiry.response
+                && has_reports
+                && map.version.covers_all(after)
+            {
+                return Advice::Execute { is_reserved: is_trusted };
+            }
+            return inquiry.follow_claim(now);
         }
 
-        match contacts.arbiter(name) {
-            // This node is the arbiter. It grants the name in this step, so it reserves nothing.
-            None if has_reports && !reservations.is_reserved(name, map) => {
-                Advice::Execute { is_reserved: is_trusted }
-            }
-            _ if is_late => Advice::GiveUp,
-            None => inquiry.pause(now),
-            Some(arbiter) => {
-                let queue = self.by_arbiter.entry(arbiter).or_default();
-                let is_silent = |from_ms| !contacts.has_heard_since(arbiter, from_ms);
-                if queue.silent_from_ms.is_some_and(|ms| ms <= now.ms && is_silent(ms)) {
-                    return Advice::GiveUp;
-                }
-                queue.wanted.push(Claim { inquiry: inquiry.id, name: name.clone() });
-                inquiry.claim = Some((arbiter, name.clone()));
-                inquiry.response = None;
-                inquiry.await_response(now)
-            }
+        // If this node is the arbiter, it grants the name in this step, so it reserves nothing.
+        let arbiter = contacts.arbiter(name);
+        if arbiter.is_none() && has_reports && !reservations.is_reserved(name, map) {
+            return Advice::Execute { is_reserved: is_trusted };
         }
+
+        if inquiry.is_late(now) {
+            return Advice::GiveUp;
+        }
+        match arbiter {
+            Some(arbiter) => self.claim(inquiry, name, arbiter, contacts, now),
+            None => inquiry.pause(now),
+        }
+    }
+
+    /// Queues a claim for the name's arbiter.
+    fn claim(
+        &mut self,
+        inquiry: &mut Inquiry,
+        name: &Name,
+        arbiter: NodeId,
+        contacts: &PeerContacts,
+        now: Now,
+    ) -> Advice {
+        debug_assert!(inquiry.claim.is_none(), "{inquiry:?} makes a second claim at {arbiter}");
+
+        // Each request would otherwise wait until its deadline for the same silent arbiter.
+        let queue = self.by_arbiter.entry(arbiter).or_default();
+        if queue.is_silent(arbiter, contacts, now) {
+            return Advice::GiveUp;
+        }
+
+        queue.wanted.push(Claim { inquiry: inquiry.id, name: name.clone() });
+        inquiry.claim = Some((arbiter, name.clone()));
+        inquiry.response = None;
+        inquiry.await_response(now)
     }
 
     /// Gives up an inquiry's claim, so that competitors need not wait for it to expire.
@@ -364,22 +479,19 @@ impl Claims {
 
         let mut has_more = false;
         for (arbiter, queue) in &mut self.by_arbiter {
-            let len = queue.wanted.len() + queue.withdrawn.len();
+            let len = queue.len();
             if len == 0 {
                 continue;
             }
-            if queue.silent_from_ms.is_some() && queue.sent_ms == now.ms && len < CLAIMS_MAX {
+
+            let awaits_response = queue.silent_from_ms.is_some();
+            if awaits_response && queue.sent_ms == now.ms && len < CLAIMS_MAX {
                 has_more = true;
                 continue;
             }
 
-            queue.sent_ms = now.ms;
-            if queue.silent_from_ms.is_none_or(|ms| contacts.has_heard_since(*arbiter, ms)) {
-                queue.silent_from_ms = Some(now.ms + Inquiry::wait_ms(contacts, u64::MAX));
-            }
-            let wanted = std::mem::take(&mut queue.wanted);
-            let withdrawn = std::mem::take(&mut queue.withdrawn);
-            effects.push(contacts.post(*arbiter, Message::Reserve { wanted, withdrawn }));
+            let message = queue.take_message(*arbiter, contacts, now);
+            effects.push(contacts.post(*arbiter, message));
         }
         has_more
     }
@@ -393,11 +505,16 @@ impl Claims {
         removed: &VersionVector,
         effects: &mut Effects,
     ) {
-        self.by_arbiter.entry(arbiter).and_modify(|queue| queue.silent_from_ms = None);
-        let yes = granted.iter().map(|id| (*id, ArbiterResponse::Yes { after: removed.clone() }));
-        let wait = deferred.iter().map(|id| (*id, ArbiterResponse::Wait));
-        effects.extend(
-            yes.chain(wait).map(|(inquiry, response)| Effect::Reserved { inquiry, response }),
-        );
+        if let Some(queue) = self.by_arbiter.get_mut(&arbiter) {
+            queue.silent_from_ms = None;
+        }
+
+        for &inquiry in granted {
+            let response = ArbiterResponse::Yes { after: removed.clone() };
+            effects.push(Effect::Reserved { inquiry, response });
+        }
+        for &inquiry in deferred {
+            effects.push(Effect::Reserved { inquiry, response: ArbiterResponse::Wait });
+        }
     }
 }

@@ -25,83 +25,111 @@ pub fn is_plausible(
 ) -> bool {
     // Keep nothing about unknown nodes, or made-up ids would pile up.
     let Some(peer) = contacts.peers.get_mut(&from) else { return false };
-    let is_possible = is_possible(message, replica.incarnation, replica.own_number());
-    if !is_possible && !std::mem::replace(&mut peer.has_sent_invalid, true) {
+    if is_possible(message, replica.incarnation, replica.own_number()) {
+        return true;
+    }
+
+    // A peer that keeps sending invalid messages must not flood the log.
+    if !peer.has_sent_invalid {
+        peer.has_sent_invalid = true;
         tracing::warn!(
             peer = from,
             "dropped an invalid gossip message; further ones from this peer will not be logged"
         );
     }
-    is_possible
+    false
 }
 
 /// Returns whether a correct peer could have sent this message to the incarnation `me`, which has
 /// created `last` operations. No peer can know of a later one.
 pub fn is_possible(message: &Message, me: Incarnation, last: u64) -> bool {
-    let vector = |version: &VersionVector| is_possible_vector(version, me, last);
-    let all = |operations: &[Operation]| {
-        operations.iter().all(|operation| is_possible_operation(operation, me, last))
-    };
+    let recipient = Recipient { incarnation: me, last };
     match message {
-        Message::Push { operations } => all(operations),
-        Message::Confirmed { last: id } => is_possible_id(*id, me, last),
-        Message::Applied { version, .. } | Message::Vector { version, .. } => vector(version),
-        Message::Pull { version, part: PullPart::Since(since), .. } => {
-            vector(version) && vector(since)
+        Message::Push { operations } => recipient.accepts_operations(operations),
+        Message::Confirmed { last: id } => recipient.accepts_id(*id),
+        Message::Applied { version, .. }
+        | Message::Vector { version, .. }
+        | Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => {
+            recipient.accepts_vector(version)
         }
-        Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => {
-            vector(version)
+        Message::Pull { version, part: PullPart::Since(since), .. } => {
+            recipient.accepts_vector(version) && recipient.accepts_vector(since)
         }
         Message::Operations(OperationsPage { version, operations, .. }) => {
-            vector(version) && all(operations)
+            recipient.accepts_vector(version) && recipient.accepts_operations(operations)
         }
-        Message::State(page) => is_consistent(&page.delta, me, last),
+        Message::State(page) => {
+            recipient.accepts_vector(&page.delta.version) && is_consistent(&page.delta)
+        }
         Message::Reserve { wanted, withdrawn } => wanted.len() + withdrawn.len() <= CLAIMS_MAX,
         Message::Reserved { granted, deferred, removed } => {
-            granted.len() + deferred.len() <= CLAIMS_MAX && vector(removed)
+            granted.len() + deferred.len() <= CLAIMS_MAX && recipient.accepts_vector(removed)
         }
-        Message::GreetingOfNextVersion => true,
-        Message::Ping(_)
+        Message::GreetingOfNextVersion
+        | Message::Ping(_)
         | Message::Pong { .. }
         | Message::AskApplied { .. }
         | Message::Compare { .. } => true,
     }
 }
 
-fn is_possible_id(id: OpId, me: Incarnation, last: u64) -> bool {
-    id.number <= if id.incarnation == me { last } else { NUMBER_MAX }
+/// The process that receives a message, and the number of its last operation.
+struct Recipient {
+    incarnation: Incarnation,
+    last: u64,
 }
 
-fn is_possible_vector(version: &VersionVector, me: Incarnation, last: u64) -> bool {
-    version
-        .iter()
-        .all(|(incarnation, number)| is_possible_id(OpId { incarnation, number }, me, last))
+impl Recipient {
+    /// Returns whether an operation with this id can exist. Only the recipient issues the numbers
+    /// of its own incarnation, so a number that it has not reached is forged.
+    fn accepts_id(&self, id: OpId) -> bool {
+        let number_max = if id.incarnation == self.incarnation { self.last } else { NUMBER_MAX };
+        id.number <= number_max
+    }
+
+    fn accepts_vector(&self, version: &VersionVector) -> bool {
+        version.iter().all(|(incarnation, number)| self.accepts_id(OpId { incarnation, number }))
+    }
+
+    fn accepts_operations(&self, operations: &[Operation]) -> bool {
+        operations.iter().all(|operation| self.accepts_id(operation.id()) && is_bounded(operation))
+    }
 }
 
-fn is_possible_operation(operation: &Operation, me: Incarnation, last: u64) -> bool {
-    is_possible_id(operation.id(), me, last)
-        && operation.weight() <= OPERATION_BYTES_MAX
-        && operation.timers().iter().all(|timer| is_possible_timer(timer))
-        && !matches!(operation, Operation::CloseRuns { incarnations, .. }
-            if incarnations.len() > CLOSED_INCARNATIONS_MAX)
+/// Returns whether an operation stays within the limits that every correct node observes.
+fn is_bounded(operation: &Operation) -> bool {
+    if let Operation::CloseRuns { incarnations, .. } = operation
+        && incarnations.len() > CLOSED_INCARNATIONS_MAX
+    {
+        return false;
+    }
+
+    operation.weight() <= OPERATION_BYTES_MAX
+        && operation.timers().iter().all(|timer| has_valid_ttl(timer))
 }
 
-fn is_possible_timer(timer: &LeaseTimer) -> bool {
+fn has_valid_ttl(timer: &LeaseTimer) -> bool {
     timer.ttl_ms <= TTL_MS_MAX
 }
 
-/// Returns whether a state's version vector covers its grants and timers, and none of its `early_*`
-/// items.
-fn is_consistent(delta: &MapDelta, me: Incarnation, last: u64) -> bool {
-    let MapDelta { version, fresh, timers, early_timers, .. } = delta;
-    is_possible_vector(version, me, last)
-        && fresh.iter().all(|(grant, _)| version.covers(grant.id))
-        && timers.iter().all(|timer| version.covers(timer.id) && is_possible_timer(timer))
-        && early_timers.iter().all(|timer| !version.covers(timer.id) && is_possible_timer(timer))
-        && delta
-            .closed
-            .iter()
-            .all(|(_, incarnations)| incarnations.len() <= CLOSED_INCARNATIONS_MAX)
-        && delta.early_removes.iter().all(|id| !version.covers(*id))
-        && delta.early_unseen.iter().all(|unseen| !version.covers(unseen.id))
+/// Returns whether a page of a state agrees with its own version vector, and stays within the
+/// limits.
+fn is_consistent(delta: &MapDelta) -> bool {
+    let MapDelta {
+        version, fresh, timers, early_timers, early_removes, early_unseen, closed, ..
+    } = delta;
+
+    // The sender has applied the operations that created its grants and timers.
+    let covers_applied = fresh.iter().all(|(grant, _)| version.covers(grant.id))
+        && timers.iter().all(|timer| version.covers(timer.id));
+
+    // An early item waits for an operation that the sender has not applied yet.
+    let covers_early = early_timers.iter().any(|timer| version.covers(timer.id))
+        || early_removes.iter().any(|id| version.covers(*id))
+        || early_unseen.iter().any(|unseen| version.covers(unseen.id));
+
+    let is_within_limits = timers.iter().chain(early_timers).all(|timer| has_valid_ttl(timer))
+        && closed.iter().all(|(_, incarnations)| incarnations.len() <= CLOSED_INCARNATIONS_MAX);
+
+    covers_applied && !covers_early && is_within_limits
 }
