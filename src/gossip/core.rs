@@ -17,7 +17,7 @@ use crate::clock::{HybridClock, Now};
 use crate::commands::{self, CommandHandler};
 use crate::config::CoreConfig;
 use crate::conflicts::{RecordRetention, UndecidedNames};
-use crate::contacts::{Liveness, Peer, PeerContacts, PeerReport};
+use crate::contacts::PeerContacts;
 use crate::crdt::lease_timers::VIEW_LEN_MAX;
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::queries;
@@ -28,11 +28,13 @@ use crate::garbage::GarbageCollector;
 use crate::leases::{LeaseHandler, LeaseView, OwnDeadlines};
 use crate::message::{Envelope, Message, Relay};
 use crate::operation_log::OperationLog;
+use crate::peers::PeerHandler;
+use crate::pushes::PushSender;
 use crate::replica::Replica;
 use crate::reservations::{Attempt, Claims, Inquiry};
 use crate::revision::{self, EventPosition};
-use crate::startup::{STARTUP_READ, Startup};
-use crate::sync::{Exchange, PullProgress, SyncHandler};
+use crate::startup::Startup;
+use crate::sync::Exchange;
 use crate::validate::is_plausible;
 
 /// After a gap this long, the process assumes that it or its machine was paused.
@@ -42,6 +44,13 @@ const PAUSE_THRESHOLD_MS: u64 = 1_000;
 ///
 /// Call the methods that change the registry inside [`Core::step`], and then carry out the
 /// effects. Methods that only read need no step.
+///
+/// After every step:
+/// - Each change of the registry has woken the waiting requests, and each new operation has been
+///   pushed to the peers that are ready for it. No handler has to remember either.
+/// - If work was left over to keep the step short, [`Effect::Unfinished`] asks for the next tick.
+/// - A change of the node's certainty has been announced with [`Effect::Certainty`], so that
+///   watchers learn that the node is unsure (protocol A15).
 pub struct Core {
     #[cfg(any(test, feature = "injected-bugs"))]
     bugs: crate::injected_bugs::BugInjector,
@@ -60,8 +69,9 @@ pub struct Core {
     first_sure_event: Option<u64>,
     /// True if work is left over. Steps are kept short so that other tasks can get the lock.
     is_unfinished: bool,
-    /// The change counter and this process's operation number after the last step.
+    /// The map's change counter after the last step.
     seen_changes: u64,
+    /// The number of this process's last operation after the last step.
     seen_own: u64,
 }
 
@@ -75,6 +85,7 @@ impl Core {
             crate::injected_bugs::damage_visibility(config.bugs, visibility, incarnation.node);
         let startup = Startup::new(!peers.is_empty(), is_joining, now);
         let log = OperationLog::new(config.kept_operations, config.kept_bytes);
+
         let core = Self {
             #[cfg(any(test, feature = "injected-bugs"))]
             bugs: crate::injected_bugs::BugInjector::new(config.bugs),
@@ -108,87 +119,144 @@ impl Core {
     ) -> T {
         observe!(self.replica, Stepping(now));
         self.replica.map.grants.limit_recounts(VIEW_LEN_MAX);
+
         // Input that queued up in the sockets during a pause must not be evaluated against the
         // state from before the pause.
         if now.ms > self.last_tick_ms + PAUSE_THRESHOLD_MS {
             self.tick(now, effects);
         }
+
         let result = work(self, now, effects);
+
+        // Resolving a conflict creates operations, so it precedes the events and the pushes.
+        self.resolve_conflicts(now);
+        self.notify_clients(now, effects);
+        self.send_to_peers(now, effects);
+
+        self.is_unfinished |= self.replica.map.grants.is_stale();
+        if std::mem::take(&mut self.is_unfinished) || self.exchange.is_merging() {
+            effects.push(Effect::Unfinished);
+        }
+
+        observe!(self.replica, tests::stepped(self, now, effects));
+        result
+    }
+
+    /// Removes the losing grants of the contested names that have changed.
+    fn resolve_conflicts(&mut self, now: Now) {
         #[cfg(any(test, feature = "injected-bugs"))]
         tests::damage_state(self, now);
+
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
             self.undecided.resolve_changed(&mut self.replica, &self.contacts, now);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
+
         #[cfg(any(test, feature = "injected-bugs"))]
         tests::damage_state(self, now);
+    }
+
+    /// Produces the last events of a step, and wakes the watchers and requests that it concerns.
+    fn notify_clients(&mut self, now: Now, effects: &mut Effects) {
         self.replica.events.finish_step(&mut self.replica.map);
         self.update_certainty(now, effects);
+
         let changes = self.replica.map.grants.changes;
-        let has_changed = std::mem::replace(&mut self.seen_changes, changes) != changes;
+        let has_changed = changes != self.seen_changes;
+        self.seen_changes = changes;
         if has_changed {
             effects.push(Effect::Changed);
         }
+
         if cfg!(debug_assertions) {
             self.replica.assert_invariants(has_changed);
         }
+    }
+
+    /// Sends the operations and claims that a step has created.
+    fn send_to_peers(&mut self, now: Now, effects: &mut Effects) {
+        // A number that went back would be issued again, for a different operation.
         let own = self.replica.own_number();
-        if std::mem::replace(&mut self.seen_own, own) != own {
-            self.sync(now).push_to_all(effects);
+        debug_assert!(
+            own >= self.seen_own,
+            "operation number fell from {} to {own}",
+            self.seen_own
+        );
+
+        if own != self.seen_own {
+            self.seen_own = own;
+            self.pushes(now).push_to_all(effects);
         }
+
         self.is_unfinished |= self.claims.send(&self.contacts, now, effects);
-        self.is_unfinished |= self.replica.map.grants.is_stale();
-        if std::mem::take(&mut self.is_unfinished) || self.exchange.is_merging() {
-            effects.push(Effect::Unfinished);
-        }
-        observe!(self.replica, tests::stepped(self, now, effects));
-        result
     }
 
     /// Runs the periodic tasks. Call it about every 50 ms.
     pub fn tick(&mut self, now: Now, effects: &mut Effects) {
         observe!(self.replica, Ticking);
         self.last_tick_ms = now.ms;
-        // This comes first, so that records added in this step still exist for its events.
+
+        // Old conflict records go first, so that a record added in this step still exists for its
+        // events.
         self.is_unfinished |= self.retention.forget_some(&mut self.replica.map.records, now);
+
+        // The decisions about leases, garbage and conflicts depend on which peers are alive.
         self.contacts.ping_all(now, effects);
-        self.update_liveness(now, effects);
-        let is_serving = self.is_serving();
-        let mut leases = self.lease_handler(now);
-        let has_more = leases.expire()
-            | leases.continue_revoking()
-            | (is_serving && leases.end_abandoned_timers());
-        self.is_unfinished |= has_more;
+        self.peer_handler(now).update_liveness(effects);
+
+        // Each of these tasks does a limited amount of work, and continues in a later tick.
+        self.end_leases(now);
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
         self.undecided.resolve_some(&mut self.replica, &self.contacts, now);
         self.replica.map.grants.recount_some();
         observe!(self.replica, Ticked { is_unfinished: self.is_unfinished });
-        let timers = &mut self.replica.map.timers;
-        let heartbeats = &mut self.contacts.heartbeats;
-        heartbeats.forget(|incarnation| timers.has_incarnation(incarnation), now);
-        timers.forget_idle(|incarnation| {
-            incarnation == self.replica.incarnation
-                || heartbeats.silence_ms(incarnation, now).is_some()
-        });
-        self.sync(now).tick(effects);
-        if let Some((from, progress)) = self.sync(now).merge_some(effects) {
-            self.after_pull(from, progress, now, effects);
-        }
+
+        self.forget_incarnations(now);
+        self.peer_handler(now).replicate(effects);
         self.replica.log.expire(now.ms);
         self.replica.reservations.expire(&self.replica.map, now);
+
         self.startup.ask_all(&self.contacts, now, effects);
-        self.update_startup(now.ms);
+        self.startup.update(&self.contacts, &self.replica, now.ms);
     }
 
-    fn sync(&mut self, now: Now) -> SyncHandler<'_> {
-        SyncHandler {
-            replica: &mut self.replica,
-            contacts: &mut self.contacts,
-            exchange: &mut self.exchange,
-            now,
+    /// Ends a batch of expired and abandoned timers, and continues to remove the entries of revoked
+    /// leases.
+    fn end_leases(&mut self, now: Now) {
+        let is_serving = self.is_serving();
+        let mut leases = self.lease_handler(now);
+
+        let mut has_more = leases.expire();
+        has_more |= leases.continue_revoking();
+        if is_serving {
+            has_more |= leases.end_abandoned_timers();
         }
+
+        self.is_unfinished |= has_more;
+    }
+
+    /// Forgets the processes that have no timers and that nobody hears any more. Each restart of a
+    /// peer would otherwise leave something behind.
+    fn forget_incarnations(&mut self, now: Now) {
+        let me = self.replica.incarnation;
+        let timers = &mut self.replica.map.timers;
+        let heartbeats = &mut self.contacts.heartbeats;
+
+        heartbeats.forget(|incarnation| timers.has_incarnation(incarnation), now);
+        timers.forget_idle(|incarnation| {
+            incarnation == me || heartbeats.silence_ms(incarnation, now).is_some()
+        });
+    }
+
+    fn peer_handler(&mut self, now: Now) -> PeerHandler<'_> {
+        let Self { replica, contacts, exchange, leases, claims, startup, is_unfinished, .. } = self;
+        PeerHandler { replica, contacts, exchange, leases, claims, startup, is_unfinished, now }
+    }
+
+    fn pushes(&mut self, now: Now) -> PushSender<'_> {
+        PushSender { replica: &self.replica, contacts: &mut self.contacts, now }
     }
 
     pub(crate) fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
@@ -275,18 +343,13 @@ impl Core {
     /// Pulls from the node named in a lease's id, which knows whether the lease was ever created.
     pub fn look_for(&mut self, lease: &LeaseId, now: Now, effects: &mut Effects) {
         if let Some(id) = OpId::parse(lease.as_str()) {
-            self.pull_from(id.incarnation.node, now, effects);
+            self.peer_handler(now).pull_from(id.incarnation.node, effects);
         }
     }
+}
 
-    fn pull_from(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
-        if self.contacts.peers_in_reach().contains(&node) {
-            let mut sync = self.sync(now);
-            sync.want(node);
-            sync.start_pull(effects);
-        }
-    }
-
+/// Queries, conflict records, and the state of this node.
+impl Core {
     /// Evaluates a query locally. `include_hidden` adds the entries whose lease is hidden.
     pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> QueryResult {
         let result = match query {
@@ -312,7 +375,8 @@ impl Core {
 
     /// Acknowledges a conflict record. Returns whether the record exists.
     pub fn acknowledge(&mut self, id: &RecordId, now: Now) -> bool {
-        OpId::parse(id.as_str()).is_some_and(|loser| self.replica.acknowledge(loser, now))
+        let Some(loser) = OpId::parse(id.as_str()) else { return false };
+        self.replica.acknowledge(loser, now)
     }
 
     /// Returns how current and complete this node's responses are.
@@ -392,9 +456,8 @@ impl Core {
 
     /// Returns whether the peer has yet to confirm some of this process's operations.
     pub fn is_behind(&self, node: NodeId) -> bool {
-        let applied =
-            self.contacts.peers.get(&node).map(|peer| peer.applied.get(self.replica.incarnation));
-        applied.is_some_and(|applied| applied < self.replica.own_number())
+        let Some(peer) = self.contacts.peers.get(&node) else { return false };
+        peer.applied.get(self.replica.incarnation) < self.replica.own_number()
     }
 }
 
@@ -430,10 +493,13 @@ impl Core {
             && self.contacts.certainty.is_sure(now)
     }
 
+    /// Decides whether this node is sure, and wakes the watchers if that has changed.
     fn update_certainty(&mut self, now: Now, effects: &mut Effects) {
         self.contacts.update_certainty(self.is_serving() && self.is_open_to_clients, now);
+
+        let was_sure = self.first_sure_event.is_some();
         let is_sure = self.contacts.certainty.is_sure(now);
-        if is_sure != self.first_sure_event.is_some() {
+        if is_sure != was_sure {
             self.first_sure_event = is_sure.then_some(self.position().next);
             effects.push(Effect::Certainty);
         }
@@ -445,24 +511,25 @@ impl Core {
     /// Handles or relays a message from a peer's connection.
     pub fn receive(&mut self, peer: NodeId, envelope: Envelope, now: Now, effects: &mut Effects) {
         let Envelope { relay, message } = envelope;
-        match relay {
-            None => self.handle(peer, None, message, now, effects),
-            Some(Relay { from, to }) if to == self.incarnation().node => {
-                self.handle(from, Some(peer), message, now, effects)
-            }
-            // Relay only one hop, and only the peer's own messages, so that it cannot impersonate
-            // another node. The recipient may be marked as down here, because a new process
-            // requests its state before it has been pinged.
-            Some(Relay { from, to })
-                if from == peer && self.contacts.members().any(|(node, _)| node == to) =>
-            {
-                effects.push(Effect::Send { to, relay, message });
-            }
-            Some(_) => {}
+        let Some(Relay { from, to }) = relay else {
+            self.handle(peer, None, message, now, effects);
+            return;
+        };
+
+        if to == self.incarnation().node {
+            self.handle(from, Some(peer), message, now, effects);
+            return;
+        }
+
+        // Relay only one hop, and only the peer's own messages, so that it cannot impersonate
+        // another node. The recipient may be marked as down here, because a new process requests
+        // its state before it has been pinged.
+        if from == peer && self.contacts.members().any(|(node, _)| node == to) {
+            effects.push(Effect::Send { to, relay, message });
         }
     }
 
-    /// Handles one message. `via` is the node that relayed it.
+    /// Validates and handles one message. `via` is the node that relayed it.
     pub(crate) fn handle(
         &mut self,
         from: NodeId,
@@ -474,149 +541,22 @@ impl Core {
         if !is_plausible(from, &message, &self.replica, &mut self.contacts) {
             return;
         }
+
         observe!(self.replica, Received(from, &message));
         #[cfg(any(test, feature = "injected-bugs"))]
         let Some(message) = tests::damage(self, from, via, message, now) else { return };
-        // Pings and pongs are also exchanged with peers that are down. They carry no operations, so
-        // they do not count as contact across a partition.
-        if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
-            self.contacts.note_contact(from);
-            self.contacts.set_route(from, via);
-        }
-        match message {
-            Message::Ping(ping) => {
-                self.startup.note_process(from);
-                effects.push(self.contacts.pong(from, ping, &self.replica.map, now))
-            }
-            Message::Pong { ping, is_sure, heartbeats } => {
-                self.contacts.on_pong(from, ping, is_sure, &heartbeats, now);
-                self.update_liveness(now, effects);
-            }
-            Message::Push { operations } => self.sync(now).on_push(from, operations, effects),
-            Message::Confirmed { last } => self.sync(now).on_confirmed(from, last, effects),
-            // A starting process may lack writes that its previous incarnation confirmed.
-            Message::AskApplied { read: Some(_) } if !self.is_serving() => {}
-            Message::AskApplied { read } => {
-                let version = self.version().clone();
-                let side = self.contacts.side();
-                effects.push(self.contacts.post(from, Message::Applied { read, version, side }));
-            }
-            Message::Applied { read: Some(STARTUP_READ), version, .. } => {
-                self.sync(now).on_vector(from, version.clone(), false, effects);
-                self.startup.note_serving(from, version, now);
-            }
-            Message::Applied { read: Some(read), version, .. } => {
-                // The read waits until this node has caught up with that version vector.
-                self.sync(now).on_vector(from, version.clone(), false, effects);
-                effects.push(Effect::Applied { from, read, version });
-            }
-            Message::Applied { read: None, version, side } => {
-                self.contacts.set_applied(from, &version, effects);
-                let report = PeerReport { version, side, at_ms: now.ms };
-                self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
-                self.startup.note_response(from);
-                self.update_startup(now.ms);
-            }
-            Message::Reserve { wanted, withdrawn } => {
-                let Replica { reservations, map, .. } = &mut self.replica;
-                let response =
-                    reservations.respond(from, wanted, withdrawn, map, &self.contacts, now);
-                effects.push(self.contacts.post(from, response));
-            }
-            Message::Reserved { granted, deferred, removed } => {
-                self.claims.on_reserved(from, &granted, &deferred, &removed, effects);
-                // The arbiter may know of a grant that this node lacks.
-                if !deferred.is_empty() {
-                    self.pull_from(from, now, effects);
-                }
-            }
-            Message::GreetingOfNextVersion => {
-                tracing::debug!(peer = from, "received a message of the next version")
-            }
-            Message::Compare { hash } => self.sync(now).on_compare(from, hash, effects),
-            Message::Vector { version, wants_reply } => {
-                self.sync(now).on_vector(from, version, wants_reply, effects)
-            }
-            Message::Pull { id, version, part } => {
-                self.sync(now).on_pull(from, id, version, part, effects)
-            }
-            Message::Operations(page) => {
-                let progress = self.sync(now).on_operations(from, page, effects);
-                self.after_pull(from, progress, now, effects);
-            }
-            Message::State(page) => {
-                let progress = self.sync(now).on_state(from, page, effects);
-                self.after_pull(from, progress, now, effects);
-            }
-        }
-    }
 
-    fn after_pull(
-        &mut self,
-        from: NodeId,
-        progress: PullProgress,
-        now: Now,
-        effects: &mut Effects,
-    ) {
-        match progress {
-            PullProgress::Stale => {}
-            PullProgress::Some => self.note_progress(from, now),
-            PullProgress::Ended | PullProgress::CaughtUp { .. } => {
-                self.note_progress(from, now);
-                self.note_asked(from, now.ms);
-                self.sync(now).start_pull(effects);
-            }
-        }
-        // The response may come from the peer's next incarnation, which this node has not heard of
-        // yet, and which lacks the operations of the previous one.
-        let is_ahead = |incarnation| {
-            self.contacts.heartbeats.is_ahead_of(incarnation, &self.replica.map.version)
-        };
-        if let (PullProgress::CaughtUp { is_sure }, Some(peer)) =
-            (progress, self.contacts.peers.get_mut(&from))
-            && peer.liveness == Liveness::CatchingUp
-            && !peer.incarnation.is_some_and(is_ahead)
-        {
-            peer.liveness = Liveness::Alive;
-            if is_sure {
-                self.contacts.certainty.note_sure_state();
-            }
-            self.update_leases(now);
-        }
+        self.peer_handler(now).handle(from, via, message, effects);
     }
 }
 
-/// Members and contacts.
+/// Connections and members.
 impl Core {
-    /// Updates peers and leases from the heartbeats. This is the only place where a peer goes down
-    /// or comes back (protocol A1).
-    fn update_liveness(&mut self, now: Now, effects: &mut Effects) {
-        for node in self.contacts.update_liveness(now) {
-            let mut sync = self.sync(now);
-            sync.drop_pull(node);
-            if sync.contacts.liveness(node) == Liveness::CatchingUp {
-                sync.want(node);
-                sync.resume_pushes(node, effects);
-                self.startup.note_process(node);
-                self.startup.ask(node, &self.contacts, effects);
-            }
-            effects.push(Effect::Confirmed);
-        }
-        self.sync(now).start_pull(effects);
-        self.update_leases(now);
-    }
-
-    fn update_leases(&mut self, now: Now) {
-        let is_serving = self.is_serving();
-        self.is_unfinished |= self.lease_handler(now).follow_heartbeats(is_serving);
-        observe!(self.replica, tests::updated(self));
-    }
-
     /// Handles a new connection to a peer by immediately resending what was lost without one.
     pub fn connected(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
         observe!(self.replica, Dialled(node, DialProgress::Connected));
         effects.push(self.contacts.ping(node, now));
-        self.sync(now).resume_pushes(node, effects);
+        self.pushes(now).resume(node, effects);
     }
 
     /// Handles the first refusal by a peer to which there was a connection (protocol A16).
@@ -633,37 +573,13 @@ impl Core {
         now: Now,
         effects: &mut Effects,
     ) {
-        self.contacts.removed.extend(removed);
-        let me = self.incarnation().node;
-        for node in members.iter().filter(|node| **node != me) {
-            self.contacts.peers.entry(*node).or_insert_with(|| Peer::new(now));
-        }
-        if members.contains(&me) && self.startup.admit(now) {
-            // Peers that rejected this node earlier may respond now.
-            self.contacts
-                .peers
-                .values_mut()
-                .for_each(|peer| peer.was_asked &= peer.liveness == Liveness::Alive);
-        }
-        self.contacts
-            .peers
-            .iter_mut()
-            .for_each(|(node, peer)| peer.is_member = members.contains(node));
-        self.update_liveness(now, effects);
-        self.update_startup(now.ms);
+        self.peer_handler(now).set_members(members, removed, effects);
     }
 
     /// Sets the members without a vote, and those among them that are waiting for one.
     pub fn set_learners(&mut self, learners: BTreeSet<NodeId>, joining: BTreeSet<NodeId>) {
         self.contacts.learners = learners;
         self.contacts.joining = joining;
-    }
-
-    /// Records that a peer has sent part of its state, which extends the startup timeout.
-    fn note_progress(&mut self, from: NodeId, now: Now) {
-        if self.contacts.peers.get(&from).is_some_and(|peer| !peer.was_asked) {
-            self.startup.note_progress(now);
-        }
     }
 
     /// Makes a new process wait for a peer that has accepted a connection but is still handshaking.
@@ -676,23 +592,6 @@ impl Core {
     pub fn stop_waiting_for(&mut self, node: NodeId) {
         observe!(self.replica, Dialled(node, DialProgress::Failed));
         self.startup.forget(node);
-        self.note_asked(node, self.last_tick_ms);
-    }
-
-    fn note_asked(&mut self, node: NodeId, now_ms: u64) {
-        if let Some(peer) = self.contacts.peers.get_mut(&node) {
-            peer.was_asked = true;
-        }
-        self.update_startup(now_ms);
-    }
-
-    fn update_startup(&mut self, now_ms: u64) {
-        if self.is_serving() {
-            return;
-        }
-        self.startup.update(&self.contacts, &self.replica.map.version, now_ms);
-        if self.is_serving() {
-            observe!(self.replica, Started);
-        }
+        self.startup.note_asked(node, &mut self.contacts, &self.replica, self.last_tick_ms);
     }
 }

@@ -11,7 +11,7 @@ macro_rules! observe {
         #[cfg(feature = "injected-bugs")]
         crate::insight::report(&$replica, || {
             #[allow(unused_imports, reason = "each call needs only some of these")]
-            use crate::insight::{DialProgress, Observation::*};
+            use crate::insight::{ContactsInsight, DialProgress, Observation::*};
             $observation
         });
     };
@@ -40,7 +40,10 @@ pub mod insight;
 mod leases;
 mod message;
 mod operation_log;
+mod pages;
+mod peers;
 mod progress;
+mod pushes;
 mod replica;
 mod reservations;
 mod revision;

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use quorate_api::NodeId;
 
 use crate::clock::Now;
-use crate::contacts::PeerContacts;
+use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::version_vector::VersionVector;
 use crate::effects::Effects;
 use crate::heartbeats::PING_PERIOD_MS;
 use crate::message::Message;
+use crate::replica::Replica;
 
 /// The id of the quorum read with which a new process asks whether a peer has finished starting.
 pub const STARTUP_READ: u64 = u64::MAX;
@@ -35,6 +36,7 @@ pub struct Startup {
     progress_ms: u64,
     /// The peers whose process is known to exist.
     peers: BTreeMap<NodeId, PeerPhase>,
+    /// When to ask the peers for their phase again.
     next_question_ms: u64,
     is_over: bool,
 }
@@ -44,15 +46,14 @@ pub struct Startup {
 enum PeerPhase {
     /// The peer has accepted a connection or has sent a ping, but has not reported its phase.
     Unknown,
+    /// The peer is starting too, so its state may be incomplete.
     Starting,
     /// The peer has finished starting. It had these operations when it first said so.
-    Serving {
-        version: VersionVector,
-        responded_ms: u64,
-    },
+    Serving { version: VersionVector, responded_ms: u64 },
 }
 
 impl Startup {
+    /// Begins the start. The only member of a cluster has nobody to wait for.
     pub fn new(has_peers: bool, is_joining: bool, now: Now) -> Self {
         Self {
             began_ms: (!is_joining).then_some(now.ms),
@@ -67,15 +68,41 @@ impl Startup {
         self.is_over
     }
 
-    /// Records that the peers know this node as a member. Returns false if they did before.
-    pub fn admit(&mut self, now: Now) -> bool {
-        let is_new = self.began_ms.is_none();
-        self.began_ms.get_or_insert(now.ms);
-        is_new
+    /// Records that the peers know this node as a member. The first call starts the timeouts.
+    pub fn admit(&mut self, contacts: &mut PeerContacts, now: Now) {
+        if self.began_ms.is_some() {
+            return;
+        }
+        self.began_ms = Some(now.ms);
+
+        // Peers that rejected this node earlier may respond now.
+        for peer in contacts.peers.values_mut() {
+            if peer.liveness != Liveness::Alive {
+                peer.was_asked = false;
+            }
+        }
     }
 
-    pub fn note_progress(&mut self, now: Now) {
-        self.progress_ms = now.ms;
+    /// Records that a peer has sent part of its state. Only a peer that the start still waits for
+    /// extends the timeout.
+    pub fn note_progress(&mut self, from: NodeId, contacts: &PeerContacts, now: Now) {
+        if contacts.peers.get(&from).is_some_and(|peer| !peer.was_asked) {
+            self.progress_ms = now.ms;
+        }
+    }
+
+    /// Records that a peer has sent all of its state or cannot be asked, which may end the start.
+    pub fn note_asked(
+        &mut self,
+        node: NodeId,
+        contacts: &mut PeerContacts,
+        replica: &Replica,
+        now_ms: u64,
+    ) {
+        if let Some(peer) = contacts.peers.get_mut(&node) {
+            peer.was_asked = true;
+        }
+        self.update(contacts, replica, now_ms);
     }
 
     /// Records that a peer's process exists.
@@ -110,8 +137,8 @@ impl Startup {
     /// Records the response of a peer that has finished starting.
     pub fn note_serving(&mut self, peer: NodeId, reported: VersionVector, now: Now) {
         let version = match self.peers.remove(&peer) {
-            // Keep the first vector, which a busy peer cannot outrun, unless the peer has lost
-            // those operations in a restart.
+            // Keep the first vector, because this node might never catch up with the latest vector
+            // of a busy peer. Replace it only if the peer has lost those operations in a restart.
             Some(PeerPhase::Serving { version, .. }) if reported.covers_all(&version) => version,
             Some(_) | None => reported,
         };
@@ -125,25 +152,43 @@ impl Startup {
         }
     }
 
-    /// Ends the start if this process, which has the operations `own`, need not wait any longer.
-    pub fn update(&mut self, contacts: &PeerContacts, own: &VersionVector, now_ms: u64) {
+    /// Ends the start if this process need not wait any longer.
+    pub fn update(&mut self, contacts: &PeerContacts, replica: &Replica, now_ms: u64) {
         if self.is_over {
             return;
         }
         let Some(began_ms) = self.began_ms else { return };
-        let has_state = self.peers.values().any(|phase| match phase {
-            PeerPhase::Serving { version, .. } => own.covers_all(version),
-            PeerPhase::Unknown | PeerPhase::Starting => false,
-        });
-        let expects_state = self.peers.values().any(|phase| match phase {
-            PeerPhase::Unknown => now_ms < began_ms + RESPONSE_TIMEOUT_MS,
-            PeerPhase::Starting => false,
-            PeerPhase::Serving { responded_ms, .. } => now_ms < responded_ms + RESPONSE_TIMEOUT_MS,
-        });
 
+        // A peer that serves may have the last copy of the entries, so only its silence ends the
+        // wait for the first state.
+        if !self.has_state(&replica.map.version) && self.expects_state(began_ms, now_ms) {
+            return;
+        }
+
+        // The other peers are awaited only while their states keep arriving.
         let has_asked_all = contacts.members().all(|(_, peer)| peer.was_asked);
         let has_timed_out = now_ms >= began_ms.max(self.progress_ms) + PROGRESS_TIMEOUT_MS
             || now_ms >= began_ms + PROGRESS_TIMEOUT_MS_MAX;
-        self.is_over = (has_state || !expects_state) && (has_asked_all || has_timed_out);
+        if has_asked_all || has_timed_out {
+            self.is_over = true;
+            observe!(replica, Started);
+        }
+    }
+
+    /// Returns whether `own` covers the state of some peer that has finished starting.
+    fn has_state(&self, own: &VersionVector) -> bool {
+        self.peers.values().any(|phase| match phase {
+            PeerPhase::Serving { version, .. } => own.covers_all(version),
+            PeerPhase::Unknown | PeerPhase::Starting => false,
+        })
+    }
+
+    /// Returns whether some peer may have finished starting, and has not been silent for too long.
+    fn expects_state(&self, began_ms: u64, now_ms: u64) -> bool {
+        self.peers.values().any(|phase| match phase {
+            PeerPhase::Unknown => now_ms < began_ms + RESPONSE_TIMEOUT_MS,
+            PeerPhase::Starting => false,
+            PeerPhase::Serving { responded_ms, .. } => now_ms < responded_ms + RESPONSE_TIMEOUT_MS,
+        })
     }
 }

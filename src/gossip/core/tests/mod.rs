@@ -36,12 +36,6 @@ pub(super) fn launched(core: &Core) -> Observation<'static> {
 }
 
 #[cfg(feature = "injected-bugs")]
-pub(super) fn updated(core: &Core) -> Observation<'static> {
-    let contacts = ContactsInsight::of(&core.contacts);
-    Observation::Updated { contacts, is_unfinished: core.is_unfinished }
-}
-
-#[cfg(feature = "injected-bugs")]
 pub(super) fn stepped<'a>(core: &'a Core, now: Now, effects: &'a [Effect]) -> Observation<'a> {
     Observation::Stepped(StepInsight {
         effects,

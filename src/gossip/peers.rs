@@ -1,0 +1,310 @@
+//! Reacts to the other nodes: to their messages, and to changes of their liveness and membership.
+
+use std::collections::BTreeSet;
+
+use quorate_api::NodeId;
+
+use crate::clock::Now;
+use crate::contacts::{Liveness, Peer, PeerContacts, PeerReport};
+use crate::crdt::version_vector::VersionVector;
+use crate::effects::{Effect, Effects};
+use crate::leases::{LeaseHandler, OwnDeadlines};
+use crate::message::{Message, SideId};
+use crate::pushes::PushSender;
+use crate::replica::Replica;
+use crate::reservations::Claims;
+use crate::startup::{STARTUP_READ, Startup};
+use crate::sync::{Exchange, PullProgress, SyncHandler};
+
+/// The parts of a node that its peers can affect, borrowed within one step.
+///
+/// A peer's liveness changes in two places only (protocol A1, A5):
+/// - [`Self::update_liveness`] follows the heartbeats, which make a peer down or catching up.
+/// - [`Self::finish_catch_up`] makes it alive. A heartbeat alone never does, because this node may
+///   still show grants that the peer removed while the two were apart.
+///
+/// Both then update the leases, whose timers are hidden or active depending on their process.
+pub struct PeerHandler<'a> {
+    pub replica: &'a mut Replica,
+    pub contacts: &'a mut PeerContacts,
+    pub exchange: &'a mut Exchange,
+    pub leases: &'a mut OwnDeadlines,
+    pub claims: &'a mut Claims,
+    pub startup: &'a mut Startup,
+    /// Set if work is left over for the next step.
+    pub is_unfinished: &'a mut bool,
+    pub now: Now,
+}
+
+/// Messages.
+impl PeerHandler<'_> {
+    /// Handles a message that has been validated. `via` is the node that relayed it.
+    pub fn handle(
+        &mut self,
+        from: NodeId,
+        via: Option<NodeId>,
+        message: Message,
+        effects: &mut Effects,
+    ) {
+        // Pings and pongs are also exchanged with peers that are down. They carry no operations, so
+        // they do not count as contact across a partition.
+        if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
+            self.contacts.note_contact(from);
+            self.contacts.set_route(from, via);
+        }
+
+        let now = self.now;
+        match message {
+            // Heartbeats (protocol A1).
+            Message::Ping(ping) => {
+                self.startup.note_process(from);
+                effects.push(self.contacts.pong(from, ping, &self.replica.map, now));
+            }
+            Message::Pong { ping, is_sure, heartbeats } => {
+                self.contacts.on_pong(from, ping, is_sure, &heartbeats, now);
+                self.update_liveness(effects);
+            }
+
+            // New operations.
+            Message::Push { operations } => self.sync().on_push(from, operations, effects),
+            Message::Confirmed { last } => self.pushes().on_confirmed(from, last, effects),
+
+            // Anti-entropy, and the pulls that repair what it finds.
+            Message::Compare { hash } => self.sync().on_compare(from, hash, effects),
+            Message::Vector { version, wants_reply } => {
+                self.sync().on_vector(from, version, wants_reply, effects);
+            }
+            Message::Pull { id, version, part } => {
+                self.sync().pages().on_pull(from, id, version, part, effects);
+            }
+            Message::Operations(page) => {
+                let progress = self.sync().on_operations(from, page, effects);
+                self.after_pull(from, progress, effects);
+            }
+            Message::State(page) => {
+                let progress = self.sync().on_state(from, page, effects);
+                self.after_pull(from, progress, effects);
+            }
+
+            // Quorum reads (protocol A8), and the reports for rounds and for the start.
+            Message::AskApplied { read } => self.on_ask_applied(from, read, effects),
+            Message::Applied { read: Some(read), version, .. } => {
+                self.on_read_response(from, read, version, effects);
+            }
+            Message::Applied { read: None, version, side } => {
+                self.on_report(from, version, side, effects);
+            }
+
+            // Reservations (protocol A16).
+            Message::Reserve { wanted, withdrawn } => {
+                let Replica { reservations, map, .. } = &mut *self.replica;
+                let response =
+                    reservations.respond(from, wanted, withdrawn, map, self.contacts, now);
+                effects.push(self.contacts.post(from, response));
+            }
+            Message::Reserved { granted, deferred, removed } => {
+                self.claims.on_reserved(from, &granted, &deferred, &removed, effects);
+                // The arbiter may know of a grant that this node lacks.
+                if !deferred.is_empty() {
+                    self.pull_from(from, effects);
+                }
+            }
+
+            Message::GreetingOfNextVersion => {
+                tracing::debug!(peer = from, "received a message of the next version");
+            }
+        }
+    }
+
+    /// Reports this node's version vector to a peer.
+    fn on_ask_applied(&self, from: NodeId, read: Option<u64>, effects: &mut Effects) {
+        // A starting process may lack writes that its previous incarnation confirmed, so it must
+        // not count towards a quorum.
+        if read.is_some() && !self.startup.is_over() {
+            return;
+        }
+
+        let version = self.replica.map.version.clone();
+        let side = self.contacts.side();
+        effects.push(self.contacts.post(from, Message::Applied { read, version, side }));
+    }
+
+    /// Handles a response to a quorum read, which only a peer that has finished starting sends.
+    fn on_read_response(
+        &mut self,
+        from: NodeId,
+        read: u64,
+        version: VersionVector,
+        effects: &mut Effects,
+    ) {
+        // The reader waits until this node covers the vector, which may take a pull.
+        self.sync().on_vector(from, version.clone(), false, effects);
+
+        if read == STARTUP_READ {
+            self.startup.note_serving(from, version, self.now);
+        } else {
+            effects.push(Effect::Applied { from, read, version });
+        }
+    }
+
+    /// Stores a peer's report, from which each [round](crate::round) learns of its progress.
+    fn on_report(
+        &mut self,
+        from: NodeId,
+        version: VersionVector,
+        side: SideId,
+        effects: &mut Effects,
+    ) {
+        self.contacts.set_applied(from, &version, effects);
+        if let Some(peer) = self.contacts.peers.get_mut(&from) {
+            peer.report = Some(PeerReport { version, side, at_ms: self.now.ms });
+        }
+
+        self.startup.note_response(from);
+        self.startup.update(self.contacts, self.replica, self.now.ms);
+    }
+}
+
+/// Catching up.
+impl PeerHandler<'_> {
+    /// Pulls from a peer as soon as possible, unless it is down.
+    pub fn pull_from(&mut self, node: NodeId, effects: &mut Effects) {
+        if self.contacts.peers_in_reach().contains(&node) {
+            self.sync().want(node);
+            self.sync().start_pull(effects);
+        }
+    }
+
+    /// Runs the periodic tasks of replication, and merges the next part of a pulled state.
+    pub fn replicate(&mut self, effects: &mut Effects) {
+        self.pushes().tick(effects);
+        self.sync().tick(effects);
+
+        if let Some((from, progress)) = self.sync().merge_some(effects) {
+            self.after_pull(from, progress, effects);
+        }
+    }
+
+    /// Passes the progress of a pull on to what waits for it: the start of this process, the next
+    /// pull, and the peer's liveness.
+    fn after_pull(&mut self, from: NodeId, progress: PullProgress, effects: &mut Effects) {
+        match progress {
+            PullProgress::Stale => {}
+            PullProgress::Partial => self.startup.note_progress(from, self.contacts, self.now),
+            PullProgress::Ended | PullProgress::CaughtUp { .. } => {
+                self.startup.note_progress(from, self.contacts, self.now);
+                self.startup.note_asked(from, self.contacts, self.replica, self.now.ms);
+                self.sync().start_pull(effects);
+            }
+        }
+
+        if let PullProgress::CaughtUp { is_sure } = progress {
+            self.finish_catch_up(from, is_sure);
+        }
+    }
+
+    /// Makes a returning peer alive after a complete pull (protocol A5). `is_sure` is true if the
+    /// peer was sure when it sent its last page.
+    fn finish_catch_up(&mut self, node: NodeId, is_sure: bool) {
+        let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
+        if peer.liveness != Liveness::CatchingUp {
+            return;
+        }
+
+        // The response may come from the peer's next incarnation, which this node has not heard of
+        // yet, and which lacks the operations of the previous one.
+        if let Some(incarnation) = peer.incarnation
+            && self.contacts.heartbeats.is_ahead_of(incarnation, &self.replica.map.version)
+        {
+            return;
+        }
+
+        peer.liveness = Liveness::Alive;
+        if is_sure {
+            self.contacts.certainty.note_sure_state();
+        }
+        self.update_leases();
+    }
+}
+
+/// Liveness and membership.
+impl PeerHandler<'_> {
+    /// Updates peers and leases from the heartbeats. This is the only place where a peer goes down
+    /// or comes back (protocol A1).
+    pub fn update_liveness(&mut self, effects: &mut Effects) {
+        for node in self.contacts.update_liveness(self.now) {
+            // The process that a pull was addressed to may be gone.
+            self.sync().drop_pull(node);
+
+            // A returning peer and this node may each have operations that the other lacks.
+            if self.contacts.liveness(node) == Liveness::CatchingUp {
+                self.sync().want(node);
+                self.pushes().resume(node, effects);
+                self.startup.note_process(node);
+                self.startup.ask(node, self.contacts, effects);
+            }
+
+            // A write that waits for copies must stop waiting for a peer that is down.
+            effects.push(Effect::Confirmed);
+        }
+
+        self.sync().start_pull(effects);
+        self.update_leases();
+    }
+
+    fn update_leases(&mut self) {
+        let mut leases = LeaseHandler {
+            replica: self.replica,
+            contacts: self.contacts,
+            own: self.leases,
+            now: self.now,
+        };
+        *self.is_unfinished |= leases.follow_heartbeats(self.startup.is_over());
+
+        observe!(
+            self.replica,
+            Updated {
+                contacts: ContactsInsight::of(self.contacts),
+                is_unfinished: *self.is_unfinished,
+            }
+        );
+    }
+
+    /// Sets the members of the cluster, and adds to the nodes that were permanently removed.
+    pub fn set_members(
+        &mut self,
+        members: &BTreeSet<NodeId>,
+        removed: &BTreeSet<NodeId>,
+        effects: &mut Effects,
+    ) {
+        let me = self.replica.incarnation.node;
+        self.contacts.removed.extend(removed);
+        for node in members.iter().filter(|node| **node != me) {
+            self.contacts.peers.entry(*node).or_insert_with(|| Peer::new(self.now));
+        }
+        for (node, peer) in &mut self.contacts.peers {
+            peer.is_member = members.contains(node);
+        }
+
+        if members.contains(&me) {
+            self.startup.admit(self.contacts, self.now);
+        }
+
+        // A former member counts as down immediately, and the start no longer waits to ask it.
+        self.update_liveness(effects);
+        self.startup.update(self.contacts, self.replica, self.now.ms);
+    }
+
+    fn sync(&mut self) -> SyncHandler<'_> {
+        SyncHandler {
+            replica: self.replica,
+            contacts: self.contacts,
+            exchange: self.exchange,
+            now: self.now,
+        }
+    }
+
+    fn pushes(&mut self) -> PushSender<'_> {
+        PushSender { replica: self.replica, contacts: self.contacts, now: self.now }
+    }
+}

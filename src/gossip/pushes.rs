@@ -1,0 +1,164 @@
+//! Pushes this process's new operations to every reachable peer, and tracks their confirmations.
+//!
+//! Pushes are only the fast path. A peer [pulls](crate::sync) whatever they fail to deliver.
+
+use quorate_api::NodeId;
+
+use crate::clock::Now;
+use crate::contacts::{Liveness, Peer, PeerContacts};
+use crate::crdt::operation::Operation;
+use crate::crdt::version_vector::{OpId, VersionVector};
+use crate::effects::{Effect, Effects};
+use crate::message::{BATCH_BYTES_MAX, Message};
+use crate::replica::Replica;
+
+/// Maximum number of unconfirmed operations that are pushed again. A peer pulls a longer backlog.
+const RESUME_MAX: u64 = 1_000;
+
+/// The sender of pushes. Its state is in each [`Peer`].
+///
+/// Invariants for each peer, regardless of what the peer sends:
+/// - `pushed` never exceeds this process's last operation, or later operations would be skipped.
+///   [`crate::validate`] drops a message that confirms more.
+/// - `push_due_ms` is set while pushes are in flight, and nothing more is pushed meanwhile. A slow
+///   peer thus gets one [window](crate::window) at a time.
+/// - `pushed` moves back only in [`PushSender::resume`], to the last confirmed operation.
+pub struct PushSender<'a> {
+    pub replica: &'a Replica,
+    pub contacts: &'a mut PeerContacts,
+    pub now: Now,
+}
+
+impl PushSender<'_> {
+    /// Pushes new operations to every peer that has no push in flight.
+    pub fn push_to_all(&mut self, effects: &mut Effects) {
+        let last = self.replica.own_number();
+        let ready = self.contacts.peers.iter().filter(|(_, peer)| is_ready(peer, last));
+        for node in ready.map(|(node, _)| *node).collect::<Vec<_>>() {
+            self.push_to(node, effects);
+        }
+    }
+
+    /// Sends a peer as many of this process's next operations as fit into its window, with one
+    /// push for each batch. Operations that are created meanwhile wait for the peer's responses.
+    fn push_to(&mut self, node: NodeId, effects: &mut Effects) {
+        let last = self.replica.own_number();
+        let due_ms = self.now.ms + self.contacts.response_timeout_ms(node);
+        let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
+        if !is_ready(peer, last) {
+            return;
+        }
+
+        let batches = fill_window(peer, self.replica, self.now);
+        peer.unconfirmed = batches.len();
+        if !batches.is_empty() {
+            peer.push_due_ms = Some(due_ms);
+            peer.progress.on_pushed(self.now);
+        }
+        let is_full = peer.pushed < last;
+        peer.window.on_pushed(is_full, self.now);
+
+        for operations in batches {
+            self.contacts.post_by_any_route(node, Message::Push { operations }, effects);
+        }
+    }
+
+    /// Handles a peer's response to one push. The last response of a window releases the next one.
+    pub fn on_confirmed(&mut self, from: NodeId, last: OpId, effects: &mut Effects) {
+        // The response may be to a push of this node's previous incarnation.
+        if last.incarnation != self.replica.incarnation {
+            return;
+        }
+        let Some(peer) = self.contacts.peers.get_mut(&from) else { return };
+
+        if last.number >= peer.pushed {
+            peer.window.on_confirmed(self.now);
+            peer.progress.on_confirmed();
+        } else if last.number > peer.applied.get(last.incarnation) {
+            peer.progress.on_advanced(self.now);
+        }
+        peer.applied.raise(last.incarnation, last.number);
+        effects.push(Effect::Confirmed);
+
+        // Count the responses, because a peer that lacks an earlier operation confirms nothing new.
+        peer.unconfirmed = peer.unconfirmed.saturating_sub(1);
+        if peer.unconfirmed == 0 {
+            peer.push_due_ms = None;
+        }
+
+        self.contacts.has_responded(from);
+        self.push_to(from, effects);
+    }
+
+    /// Treats the pushes in flight as lost, and continues after the last confirmed operation.
+    pub fn resume(&mut self, node: NodeId, effects: &mut Effects) {
+        let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
+
+        // A long backlog is skipped, because the peer pulls it anyway.
+        let last = self.replica.own_number();
+        let confirmed = peer.applied.get(self.replica.incarnation);
+        let backlog = last.saturating_sub(confirmed);
+        peer.pushed = if backlog > RESUME_MAX { last } else { confirmed };
+        peer.push_due_ms = None;
+
+        self.push_to(node, effects);
+    }
+
+    /// Updates each peer's progress, and repeats the pushes that were not confirmed in time.
+    pub fn tick(&mut self, effects: &mut Effects) {
+        self.update_progress();
+
+        let is_late = |peer: &Peer| peer.push_due_ms.is_some_and(|due_ms| due_ms <= self.now.ms);
+        let late = self.contacts.peers.iter().filter(|(_, peer)| is_late(peer));
+        for node in late.map(|(node, _)| *node).collect::<Vec<_>>() {
+            self.contacts.has_not_responded(node);
+            self.resume(node, effects);
+        }
+    }
+
+    /// Finds out which peers are catching up with this process's operations.
+    fn update_progress(&mut self) {
+        let last = self.replica.own_number();
+        for peer in self.contacts.peers.values_mut() {
+            // A peer that has pulled the pushes in flight may never confirm them.
+            let lacking = peer.applied.get(self.replica.incarnation)..last;
+            if lacking.is_empty() {
+                peer.progress.on_confirmed();
+            }
+
+            let is_alive = peer.liveness == Liveness::Alive;
+            peer.progress.update(lacking, is_alive, peer.window.round_trip_ms(), self.now);
+        }
+    }
+}
+
+/// Returns whether a peer can be sent a push now, if this process has made `last` operations.
+fn is_ready(peer: &Peer, last: u64) -> bool {
+    peer.pushed < last && peer.push_due_ms.is_none() && peer.liveness != Liveness::Down
+}
+
+/// Returns the next batches for a peer, up to its window, and advances `pushed` past them.
+fn fill_window(peer: &mut Peer, replica: &Replica, now: Now) -> Vec<Vec<Operation>> {
+    let last = replica.own_number();
+    let own = VersionVector::from_iter([(replica.incarnation, last)]);
+
+    let mut batches = Vec::new();
+    while peer.pushed < last && batches.len() < peer.window.batches(now) {
+        let pushed = VersionVector::from_iter([(replica.incarnation, peer.pushed)]);
+        let Some((batch, _)) = replica.log.missing(&own, &pushed, BATCH_BYTES_MAX) else {
+            // Skip operations that are no longer kept. The peer notices the gap and pulls.
+            peer.pushed = last;
+            break;
+        };
+
+        let newest = batch.last().map_or(last, |operation| operation.id().number);
+        debug_assert!(
+            peer.pushed < newest && newest <= last,
+            "the batch after {} ends at {newest} of {last} operations",
+            peer.pushed
+        );
+        peer.pushed = newest;
+        batches.push(batch);
+    }
+    batches
+}
