@@ -9,6 +9,7 @@ use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::Incarnation;
 use crate::message::BATCH_BYTES_MAX;
 
+/// The default for [`CoreConfig::kept_bytes`]: 32 MiB.
 const KEPT_BYTES_DEFAULT: usize = 32 << 20;
 
 /// The settings of a [`Core`](crate::Core). Start from [`CoreConfig::new`].
@@ -27,7 +28,8 @@ pub struct CoreConfig {
     pub is_open_to_clients: bool,
     /// The rule that resolves conflicts. It must be the same on all nodes.
     pub policy: RankPolicy,
-    /// Maximum number of operations retained for lagging peers.
+    /// Maximum number of operations retained for lagging peers. A peer that needs an older
+    /// operation gets a state transfer instead.
     pub kept_operations: usize,
     /// Maximum size of the retained operations in bytes. The same limit applies separately to
     /// conflict records.

@@ -1,7 +1,8 @@
 //! The `ap` protocol of one node: a command, message or timer comes in, effects come out.
 //!
 //! The core reads no clock and touches no socket or disk. [`Core::step`] does everything that must
-//! follow a change, regardless of its cause.
+//! follow a change, regardless of its cause. The work itself is done by handlers that borrow parts
+//! of the core: `commands.rs` and `leases.rs` for clients, and `peers.rs` for other nodes.
 
 #[cfg(any(test, feature = "injected-bugs"))]
 pub(crate) mod tests;
@@ -65,7 +66,7 @@ pub struct Core {
     startup: Startup,
     is_open_to_clients: bool,
     last_tick_ms: u64,
-    /// The event number since which this node has stayed sure. `None` if it is unsure.
+    /// The number of the first event since this node became sure. `None` while it is unsure.
     first_sure_event: Option<u64>,
     /// True if work is left over. Steps are kept short so that other tasks can get the lock.
     is_unfinished: bool,

@@ -24,7 +24,7 @@ impl From<Rejection> for Executed {
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum ArbiterResponse {
-    /// The name is reserved, and may be granted once these operations have been applied.
+    /// The name is reserved, and may be granted once this node has applied the operations `after`.
     Yes { after: VersionVector },
     /// The arbiter has deferred the claim, so the name is not reserved yet.
     Wait,
@@ -37,7 +37,8 @@ pub type Effects = Vec<Effect>;
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Effect {
-    /// Send a message to the node at the other end of a connection, which may have to relay it.
+    /// Send a message over the connection to the node `to`. If `relay` is set, it names the final
+    /// recipient, and belongs in the message's [`Envelope`](crate::Envelope).
     Send { to: NodeId, relay: Option<Relay>, message: Message },
     /// Tick again immediately. The step yielded to other tasks before its work was done.
     Unfinished,

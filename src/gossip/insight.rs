@@ -1,7 +1,7 @@
 //! Shows a test what each core of its thread decides, at the moment at which it does. Only test
 //! builds have this module.
 //!
-//! A node takes many steps within one millisecond, so its state afterwards does not tell what a
+//! A node takes many steps within one millisecond, so its state afterwards does not show what a
 //! decision was based on. Everything here is raw state or input: the test draws the conclusions.
 
 use std::cell::RefCell;
@@ -43,6 +43,7 @@ pub fn set_observer(observer: impl FnMut(ReplicaInsight<'_>, Observation<'_>) + 
     OBSERVER.set(Some(Box::new(observer)));
 }
 
+/// Passes an observation to this thread's observer. Without an observer, none is built.
 pub(crate) fn report<'a>(replica: &Replica, observation: impl FnOnce() -> Observation<'a>) {
     OBSERVER.with_borrow_mut(|observer| {
         if let Some(observer) = observer {
@@ -82,13 +83,13 @@ pub enum Observation<'a> {
     Discarding(OpId),
     /// A command is about to be executed for a client with this credential.
     Executing(Option<&'a CredentialName>, &'a Action),
-    /// That command has been executed.
+    /// A command has been executed, with this outcome.
     Executed(&'a Action, &'a Outcome),
     /// A command that may need a reservation has been attempted.
     Attempted(InquiryInsight, &'a Action, &'a Attempt),
     /// A keep-alive is about to be handled.
     KeepingAlive(&'a KeepAlive),
-    /// That keep-alive has been handled.
+    /// A keep-alive has been handled, with one result for each lease.
     KeptAlive(&'a KeepAlive, &'a [Result<KeepAliveReply, Rejection>]),
     /// A query has been evaluated.
     Queried { query: &'a Query, include_hidden: bool, result: &'a QueryResult },
@@ -109,7 +110,7 @@ pub enum DialProgress {
     Connected,
     /// The peer has refused or rejected the connection.
     Failed,
-    /// That failure was the first one after a working connection.
+    /// The peer has refused a connection for the first time since it had a working one.
     Lost(Now),
 }
 
@@ -155,12 +156,13 @@ impl ContactsInsight {
     }
 }
 
-/// What a node keeps only while it has work to do. Each item is named in the plural.
+/// The state that a node keeps only while it has work to do. A test checks that none of it remains
+/// in a quiet cluster. Each item is a plural noun, such as "pulls".
 #[derive(Debug, Default)]
 pub struct Leftovers {
-    /// These never wait for another node for long.
+    /// Items that disappear soon, even if other nodes are down.
     pub local: Vec<&'static str>,
-    /// These wait as long as a member is not alive.
+    /// Items that may remain for as long as some member is not alive.
     pub shared: Vec<&'static str>,
 }
 
@@ -172,6 +174,7 @@ impl Leftovers {
         undecided: &UndecidedNames,
     ) -> Self {
         let map = &replica.map;
+
         let awaits_confirmation =
             |(_, peer): (_, &Peer)| peer.liveness != Liveness::Down && peer.push_due_ms.is_some();
         let local = [
@@ -183,6 +186,7 @@ impl Leftovers {
             ("unreported changes", map.has_pending_events()),
             ("charges that differ from a recount", !map.has_right_charges()),
         ];
+
         // A forged fencing token may name a number that a running incarnation has yet to reach.
         let has_early = replica.awaited().any(|id| contacts.has_ended(id.incarnation))
             || replica.early.ids().next().is_some();
@@ -191,6 +195,7 @@ impl Leftovers {
             ("grants of ended leases", !map.grants.orphaned().is_empty()),
             ("early operations", has_early),
         ];
+
         let present = |(name, is_present): (_, bool)| is_present.then_some(name);
         Self {
             local: local.into_iter().filter_map(present).collect(),

@@ -1,5 +1,8 @@
 //! Messages between nodes, encoded with postcard. The protocol version is negotiated in the
 //! handshake.
+//!
+//! Postcard identifies variants and fields by position, so their order is part of the frozen
+//! format. Any message may be lost, duplicated or reordered. `peers.rs` handles them by subject.
 
 use quorate_api::{Name, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -38,6 +41,7 @@ pub struct Relay {
 pub enum Message {
     /// Asks whether the receiver is alive, and whom it hears.
     Ping(Ping),
+
     /// The response to a ping. The first heartbeat is the sender's own.
     Pong {
         ping: Ping,
@@ -46,33 +50,46 @@ pub enum Message {
         is_sure: bool,
         heartbeats: Vec<Heartbeat>,
     },
+
     /// New operations of the sender's own incarnation.
     Push { operations: Vec<Operation> },
+
     /// The response to a push: the last operation of that incarnation that has been applied.
     Confirmed { last: OpId },
+
     /// Asks what the receiver has applied. `read` is the id of the quorum read that waits for it.
+    /// A receiver that is still starting responds only if `read` is `None`.
     AskApplied { read: Option<u64> },
+
     /// The sender's version vector and side of a partition. `read` is copied from `AskApplied`.
     Applied { read: Option<u64>, version: VersionVector, side: SideId },
+
     /// Anti-entropy: the hash of the sender's version vector. The receiver responds with `Vector`
     /// only if its own hash differs.
     Compare { hash: u64 },
+
     /// The sender's version vector. If `wants_reply` is set and the receiver has operations that
     /// the sender lacks, the receiver responds with its own vector.
     Vector { version: VersionVector, wants_reply: bool },
+
     /// Requests everything that this version vector does not cover. `id` matches the response to
     /// the request.
     Pull { id: u64, version: VersionVector, part: PullPart },
+
     /// The response to a pull of operations that the sender still has.
     Operations(OperationsPage),
+
     /// The response to a pull that needs a state transfer.
     State(StatePage),
+
     /// Begins each connection of the next version, which only test builds have.
     #[serde(deserialize_with = "only_in_test_builds")]
     GreetingOfNextVersion,
-    /// Asks an arbiter to reserve some names, and returns reservations that are no longer needed
+
+    /// Asks an arbiter to reserve some names, and withdraws the claims that are no longer needed
     /// (protocol A16).
     Reserve { wanted: Vec<Claim>, withdrawn: Vec<Claim> },
+
     /// The arbiter's response: the inquiries whose names are now reserved, and those that have to
     /// wait.
     Reserved {
@@ -120,6 +137,7 @@ pub struct Ping {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub incarnation: Incarnation,
+    /// An age instead of a time, because the clocks of two nodes cannot be compared.
     pub age_ms: u64,
     /// True if the process responds directly to the sender's pings, so that the sender can relay to
     /// it.
@@ -131,7 +149,7 @@ pub struct Heartbeat {
 /// Operations that a pull asked for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OperationsPage {
-    /// The pull's id.
+    /// The id of the request. If the response has several pages, only the last one has that id.
     pub id: u64,
     /// The sender's version vector.
     pub version: VersionVector,
@@ -147,7 +165,7 @@ pub struct OperationsPage {
 /// A page of the sender's state, for a pull of operations that are no longer kept.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StatePage {
-    /// The pull's id.
+    /// The id of the request.
     pub id: u64,
     pub delta: Box<MapDelta>,
     /// The latest timestamp that the sender has issued or seen.
@@ -208,7 +226,7 @@ impl Envelope {
         postcard::to_stdvec(self).expect("a message always encodes")
     }
 
-    /// Decodes a message. Returns `None` if it is malformed.
+    /// Decodes a message. Returns `None` if it is malformed, or if further bytes follow it.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (envelope, rest) = postcard::take_from_bytes(bytes).ok()?;
         rest.is_empty().then_some(envelope)

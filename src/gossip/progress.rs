@@ -1,4 +1,4 @@
-//! Tells a peer whose link is merely full from one that is silent or catching up (protocol M7).
+//! Distinguishes a peer whose link is full from one that is silent or catching up (protocol M7).
 //!
 //! Large writes slow down to the pace of the first kind of peer. They must not wait for the second
 //! kind, or a fault at one node would make the others reject requests.
@@ -15,6 +15,11 @@ const STALLED_AFTER_MS: u64 = 300;
 const BEHIND_AFTER_MS: u64 = 2 * STALLED_AFTER_MS;
 
 /// One peer's progress through the operations of this process.
+///
+/// - Only the peer's progress restarts the wait for a confirmation. If further pushes did, a silent
+///   peer would look steady for as long as clients write.
+/// - A peer that was not alive, or has stalled for long, is not steady until it has caught up.
+///   Otherwise large writes would wait behind its whole backlog.
 #[derive(Clone, Debug, Default)]
 pub struct PushProgress {
     /// Since when pushes have been in flight without the confirmation of any new operation.
@@ -45,11 +50,13 @@ impl PushProgress {
     /// server in Raft (Ongaro 2014, section 4.2.1). It ends with the first round that is no shorter
     /// than the last one. The peer then either has everything, or needs the writers to slow down.
     pub fn update(&mut self, lacking: Range<u64>, is_alive: bool, round_trip_ms: u64, now: Now) {
+        // The catch-up begins anew for as long as the peer is absent or stalled.
         if !is_alive || self.has_waited(round_trip_ms + BEHIND_AFTER_MS, now) {
             self.round = Some(lacking);
             return;
         }
 
+        // A round ends when the peer has applied all of it. Another follows if the backlog shrank.
         let len = |range: &Range<u64>| range.end.saturating_sub(range.start);
         if let Some(finished) = self.round.take_if(|round| lacking.start >= round.end)
             && len(&lacking) < len(&finished)

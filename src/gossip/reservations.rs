@@ -39,7 +39,7 @@ const RESERVATIONS_MAX: usize = 10_000;
 /// Invariants, regardless of what peers send:
 /// - A name is reserved for at most one inquiry. Another inquiry gets the name only after that
 ///   reservation was withdrawn, has expired, or was replaced by a grant.
-/// - Only the inquiry that has a reservation can withdraw it. A deferred competitor also sends a
+/// - Only the inquiry that has a reservation can withdraw it. A deferred competitor may send a
 ///   withdrawal when it gives up, which must not free the name.
 /// - There are at most [`RESERVATIONS_MAX`] reservations, and each expires, so a peer that dies or
 ///   floods the arbiter blocks no name permanently.

@@ -17,9 +17,14 @@ const ROUND_TRIP_RISE_MS: u64 = 5;
 ///
 /// Only a full window is timed, because less data says nothing about the link's capacity. Pushes
 /// are acknowledged by confirmations, and a page by the request for the next part.
+///
+/// The window always has at least one batch, so that a transfer can continue after any timeout. It
+/// never has more than 16, however promptly a peer responds.
 #[derive(Clone, Debug, Default)]
 pub struct SendWindow {
+    /// The window has `1 << doublings` batches.
     doublings: u32,
+    /// When a full window was last timed.
     measured_ms: u64,
     /// The round trip of an idle link. `None` before the first pong.
     round_trip_ms: Option<u64>,
@@ -43,6 +48,7 @@ impl SendWindow {
         1 << self.doublings
     }
 
+    /// Returns the estimated round trip of an idle link, or 0 before the first pong.
     pub fn round_trip_ms(&self) -> u64 {
         self.round_trip_ms.unwrap_or(0)
     }
@@ -54,7 +60,7 @@ impl SendWindow {
         self.round_trip_ms = Some(round_trip_ms.min(highest_ms));
     }
 
-    /// Records that pushes were sent.
+    /// Records that pushes were sent. `is_full` is true if more operations wait behind them.
     pub fn on_pushed(&mut self, is_full: bool, now: Now) {
         self.full_push_ms = is_full.then_some(now.ms);
     }
@@ -76,12 +82,13 @@ impl SendWindow {
         if self.pull_id.replace(id) == Some(id) {
             self.on_timeout();
         }
+
         if let Some(sent_ms) = self.full_page_ms.take() {
             self.adjust(sent_ms, now);
         }
     }
 
-    /// Returns to one batch.
+    /// Shrinks the window to one batch, and discards the running measurements.
     pub fn on_timeout(&mut self) {
         self.doublings = 0;
         self.full_push_ms = None;
@@ -89,10 +96,13 @@ impl SendWindow {
         self.has_timed_out = true;
     }
 
+    /// Resizes the window after the response to a full window that was sent at `sent_ms`.
     fn adjust(&mut self, sent_ms: u64, now: Now) {
         if std::mem::take(&mut self.has_timed_out) {
             return;
         }
+
+        // Distance alone must not keep the window small, so the idle round trip does not count.
         let added_ms = now.ms.saturating_sub(sent_ms + self.round_trip_ms());
         if added_ms < PROMPT_MS {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
