@@ -1,5 +1,5 @@
-//! A sled database whose commits survive a power failure. Also tracks sync latencies and the owner
-//! of the data directory.
+//! A sled database whose commits survive a power failure. Also records the owner of the data
+//! directory.
 //!
 //! sled syncs its one data file by itself, on several threads (see [`crate::env::sled`]). This
 //! module has a second descriptor of that file, and syncs it again after every flush. The kernel
@@ -8,17 +8,12 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use std::time::Duration;
 
-use hdrhistogram::Histogram;
 use quorate_api::NodeId;
-use tokio::time::Instant;
 
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::env::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, advice, is_damage};
 use crate::env::sled::SEGMENT_LEN;
-use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
 
 /// The bytes that sled fills before it reuses purged segments.
@@ -232,162 +227,5 @@ impl DataOwner {
         let Self { cluster, node } = self;
         let text = format!("{OWNER_TITLE}\nformat {DATA_FORMAT}\ncluster {cluster}\nnode {node}\n");
         disk.replace(&data.join(OWNER_FILE), text.as_bytes())
-    }
-}
-
-/// The length of a measurement period. Latencies are kept for the current and the previous period.
-const PERIOD: Duration = Duration::from_secs(10);
-/// Upper bound of a recorded time, in microseconds.
-const MICROS_MAX: u64 = 600_000_000;
-
-/// How long the syncs of one log take. Every write to `cp` waits for a sync on a majority.
-pub struct SyncTimes {
-    /// The histogram of the node's metrics.
-    all: OnceLock<Arc<histogram::Histogram>>,
-    recent: Mutex<Recent>,
-    /// When the log writer started its current operation. Any of its reads or writes may hang.
-    busy_since: Mutex<Option<Instant>>,
-}
-
-struct Recent {
-    began: Instant,
-    present: Histogram<u32>,
-    former: Histogram<u32>,
-    /// When the sync in progress started.
-    in_progress: Option<Instant>,
-}
-
-/// Durations of the syncs of the last 10 to 20 seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SyncSummary {
-    pub median: Duration,
-    pub slowest: Duration,
-}
-
-impl Default for SyncTimes {
-    fn default() -> Self {
-        let empty = Histogram::new_with_max(MICROS_MAX, 2).expect("the bounds are in order");
-        let recent = Recent {
-            began: Instant::now(),
-            present: empty.clone(),
-            former: empty,
-            in_progress: None,
-        };
-        Self { all: OnceLock::new(), recent: Mutex::new(recent), busy_since: Mutex::default() }
-    }
-}
-
-impl SyncTimes {
-    /// Runs a sync and records how long it takes.
-    pub fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
-        let began = Instant::now();
-        self.recent(began).in_progress = Some(began);
-        let result = sync();
-        let ended = Instant::now();
-        let mut recent = self.recent(ended);
-        recent.in_progress = None;
-        recent.present.saturating_record(micros(ended - began));
-        if let Some(all) = self.all.get() {
-            all.record(ended - began);
-        }
-        result
-    }
-
-    /// Records that the log writer has started or finished an operation.
-    pub fn set_busy(&self, is_busy: bool) {
-        *self.busy_since.lock().expect("no panic while held") = is_busy.then(Instant::now);
-    }
-
-    /// Returns how long the log writer has been busy with its current operation.
-    pub fn stall(&self) -> Duration {
-        self.busy_since
-            .lock()
-            .expect("no panic while held")
-            .map_or(Duration::ZERO, |since| since.elapsed())
-    }
-
-    /// Records the times of all further syncs in this histogram, too.
-    pub fn record_in(&self, all: Arc<histogram::Histogram>) {
-        let _ = self.all.set(all);
-    }
-
-    /// Summarises recent syncs, or returns `None` if there were none. A hanging sync is included as
-    /// soon as it is the slowest.
-    pub fn summary(&self) -> Option<SyncSummary> {
-        let now = Instant::now();
-        let times = {
-            let recent = self.recent(now);
-            let mut times = recent.former.clone();
-            times.add(&recent.present).expect("both have the same bounds");
-            let in_progress = recent.in_progress.map_or(0, |began| micros(now - began));
-            if in_progress > times.max() {
-                times.saturating_record(in_progress);
-            }
-            times
-        };
-        let time = |micros| Duration::from_micros(micros);
-        let slowest = time(times.max());
-        (!times.is_empty()).then(|| SyncSummary {
-            median: time(times.value_at_quantile(0.5)).min(slowest),
-            slowest,
-        })
-    }
-
-    /// Returns the recent times, without those that are too old at `now`.
-    fn recent(&self, now: Instant) -> MutexGuard<'_, Recent> {
-        let mut recent = self.recent.lock().expect("no panic while held");
-        let age = now.saturating_duration_since(recent.began);
-        if age >= PERIOD {
-            let Recent { present, former, .. } = &mut *recent;
-            std::mem::swap(present, former);
-            present.reset();
-            if age >= 2 * PERIOD {
-                former.reset();
-            }
-            recent.began = now;
-        }
-        recent
-    }
-}
-
-fn micros(time: Duration) -> u64 {
-    // A histogram cannot hold 0.
-    (time.as_micros() as u64).max(1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_sync_that_hangs_is_seen_before_it_ends() {
-        let times = SyncTimes::default();
-        assert_eq!(times.summary(), None);
-        times.time(|| {
-            std::thread::sleep(Duration::from_millis(30));
-            let hanging = times.summary().unwrap();
-            assert!(
-                hanging.slowest >= Duration::from_millis(30) && hanging.median == hanging.slowest,
-                "{hanging:?}"
-            );
-        });
-        for _ in 0..10 {
-            times.time(|| {});
-        }
-        let summary = times.summary().unwrap();
-        assert!(
-            summary.slowest >= Duration::from_millis(30) && summary.median < summary.slowest,
-            "{summary:?}"
-        );
-    }
-
-    #[test]
-    fn old_times_are_forgotten() {
-        let times = SyncTimes::default();
-        times.time(|| {});
-        let later = |periods| Instant::now() + periods * PERIOD;
-        assert_eq!(times.recent(later(1)).former.len(), 1);
-        let recent = times.recent(later(3));
-        assert!(recent.former.is_empty() && recent.present.is_empty());
     }
 }

@@ -6,7 +6,9 @@
 //! - [`wal`]: the write-ahead log (WAL), in which entries become durable before sled has them
 //! - [`layout`]: keys and values in sled
 //! - [`durable`]: a sled database whose commits survive a power failure
+//! - [`startup`]: reads the log from disk, and verifies it
 //! - [`gap_check`]: detects at startup that the tail of the log is missing
+//! - [`sync_times`]: measures how long syncs take
 //! - [`fault`]: makes syncs hang or slows them down, for tests
 
 pub mod cache;
@@ -14,6 +16,8 @@ pub mod durable;
 pub mod fault;
 pub mod gap_check;
 pub mod layout;
+pub mod startup;
 pub mod store;
+pub mod sync_times;
 pub mod wal;
 pub mod writer;

@@ -18,9 +18,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::cache::{self, LogCache};
-use super::durable::{SledDatabase, SyncTimes};
+use super::durable::SledDatabase;
 use super::gap_check::{GapCheck, LogEnd};
 use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
+use super::sync_times::SyncTimes;
 use super::wal::Wal;
 use crate::env::Env;
 use crate::env::disk::DiskFile;
