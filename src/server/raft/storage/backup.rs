@@ -21,7 +21,7 @@ use super::snapshot::SnapshotStore;
 use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use crate::env::Env;
 use crate::feed::Feed;
-use crate::raft::state_machine::StateMachine;
+use crate::raft::state_machine::{StateMachine, StateView};
 use crate::raft::table::Table;
 use crate::raft::types::{
     ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote,
@@ -80,6 +80,19 @@ pub enum BackupDefect {
     Inconsistent(&'static str),
 }
 
+impl BackupDefect {
+    fn into_error(self, file: String) -> BackupError {
+        match self {
+            BackupDefect::NoBackup => BackupError::NoBackup { file },
+            BackupDefect::Short
+            | BackupDefect::Long
+            | BackupDefect::Checksum
+            | BackupDefect::Content
+            | BackupDefect::Inconsistent(_) => BackupError::Damaged { file, reason: self },
+        }
+    }
+}
+
 impl fmt::Display for BackupDefect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -127,24 +140,28 @@ impl BackupCheck {
     fn push_table(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
         self.len += bytes.len() as u64;
         self.crc = crc32c::crc32c_append(self.crc, bytes);
+
         if self.head.as_ref().is_some_and(|head| self.len > head.len) {
-            Err(BackupDefect::Long)
-        } else {
-            Ok(())
+            return Err(BackupDefect::Long);
         }
+        Ok(())
     }
 
     /// Finishes the check, and returns the header if the backup is complete.
     pub fn end(self) -> Result<BackupHead, BackupDefect> {
-        let head = self.head.ok_or(if self.begin.starts_with(MAGIC) {
-            BackupDefect::Short
-        } else {
-            BackupDefect::NoBackup
-        })?;
+        let head = match self.head {
+            Some(head) => head,
+            None if self.begin.starts_with(MAGIC) => return Err(BackupDefect::Short),
+            None => return Err(BackupDefect::NoBackup),
+        };
+
         if self.len < head.len {
             return Err(BackupDefect::Short);
         }
-        if self.crc != head.crc { Err(BackupDefect::Checksum) } else { Ok(head) }
+        if self.crc != head.crc {
+            return Err(BackupDefect::Checksum);
+        }
+        Ok(head)
     }
 }
 
@@ -230,28 +247,37 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
         .disk
         .read(path)
         .map_err(|source| BackupError::Unreadable { file: file(), source })?;
-    let unfit = |reason| match reason {
-        BackupDefect::NoBackup => BackupError::NoBackup { file: file() },
-        BackupDefect::Short
-        | BackupDefect::Long
-        | BackupDefect::Checksum
-        | BackupDefect::Content
-        | BackupDefect::Inconsistent(_) => BackupError::Damaged { file: file(), reason },
-    };
-    let mut check = BackupCheck::default();
-    let head = check.push(&bytes).and_then(|()| check.end()).map_err(unfit)?;
+
+    // Verify the checksums first, so that a damaged header is not mistaken for another layout.
+    let head = verify(&bytes).map_err(|defect| defect.into_error(file()))?;
     if head.layout != SNAPSHOT_VERSION {
         return Err(BackupError::OtherLayout { file: file(), release: head.release });
     }
+
     let content = &bytes[bytes.len() - head.len as usize..];
+    let table = decode_table(&head, content).map_err(|defect| defect.into_error(file()))?;
+    Ok((head, table))
+}
+
+/// Verifies the lengths and checksums of a whole file, and returns its header.
+fn verify(bytes: &[u8]) -> Result<BackupHead, BackupDefect> {
+    let mut check = BackupCheck::default();
+    check.push(bytes)?;
+    check.end()
+}
+
+/// Decodes the table that follows this header.
+fn decode_table(head: &BackupHead, content: &[u8]) -> Result<Table, BackupDefect> {
     let SnapshotContent { table, .. } =
         committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
-            .map_err(|_| unfit(BackupDefect::Content))?;
+            .map_err(|_| BackupDefect::Content)?;
+
+    // Anybody can compute valid checksums, so the content is still untrusted.
     if table.revision() != head.revision || head.term > TERM_MAX {
-        return Err(unfit(BackupDefect::Content));
+        return Err(BackupDefect::Content);
     }
-    table.check().map_err(|reason| unfit(BackupDefect::Inconsistent(reason)))?;
-    Ok((head, table))
+    table.check().map_err(BackupDefect::Inconsistent)?;
+    Ok(table)
 }
 
 /// The time to wait for the log store to close.
@@ -278,33 +304,45 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
     if !owner.check(&*env.disk, data)? {
         return Err(unreadable(io::Error::other("it has no table")));
     }
-    // This locks the directory, so that a running node is not read.
+
+    // Opening the log locks the directory, so that a running node is not read.
     let (mut log, closed) =
         LogStore::open(env, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
     let snapshots = SnapshotStore::open(env, &data.join("snap"), true, Box::new(Fdatasync))?;
     snapshots.check_log(&log)?;
+
     let (mut machine, view) =
         StateMachine::new(snapshots.clone(), None, Feed::new(1, 1), Arc::default());
-    let read = async {
-        if let Some(snapshot) = snapshots.current() {
-            machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
-        }
-        let entries = log.try_get_log_entries(view.now().next_index()..).await?;
-        machine
-            .apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None)))))
-            .await?;
-        if let Some(reason) = view.failure() {
-            return Err(io::Error::other(reason));
-        }
-        let vote = log.read_vote().await?.map_or(0, |vote| vote.leader_id().term);
-        let table = view.now().table.clone();
-        let last = view.now().leadership();
-        Ok(Survivor { table, term: vote.max(last) })
-    };
-    let survivor = read.await.map_err(unreadable);
+    let survivor = replay(&snapshots, &mut log, &mut machine, &view).await.map_err(unreadable);
+
+    // The directory stays locked until the writer's thread has closed the log.
     drop(log);
     closed.wait(CLOSE_TIMEOUT);
     survivor
+}
+
+/// Applies the snapshot and all later log entries to a new state machine.
+async fn replay(
+    snapshots: &Arc<SnapshotStore>,
+    log: &mut LogStore,
+    machine: &mut StateMachine,
+    view: &StateView,
+) -> io::Result<Survivor> {
+    if let Some(snapshot) = snapshots.current() {
+        machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
+    }
+
+    let entries = log.try_get_log_entries(view.now().next_index()..).await?;
+    let without_responders = entries.into_iter().map(|entry| Ok((entry, None)));
+    machine.apply(futures_util::stream::iter(without_responders)).await?;
+    if let Some(reason) = view.failure() {
+        return Err(io::Error::other(reason));
+    }
+
+    let vote_term = log.read_vote().await?.map_or(0, |vote| vote.leader_id().term);
+    let table = view.now().table.clone();
+    let applied_term = view.now().leadership();
+    Ok(Survivor { table, term: vote_term.max(applied_term) })
 }
 
 /// Writes a table to an empty data directory, for a node that will first lead in a term after

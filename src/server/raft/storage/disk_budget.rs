@@ -95,7 +95,7 @@ pub struct DataSizes {
 
 impl DiskUsage {
     /// Queries the file system. Blocks the thread.
-    fn of(disk: &dyn Disk, data_dir: &Path) -> Self {
+    fn measure(disk: &dyn Disk, data_dir: &Path) -> Self {
         let len = |file| disk.len(&data_dir.join(file)).unwrap_or(0);
         Self {
             log_file: len("raft/db"),
@@ -123,44 +123,64 @@ impl DiskUsage {
     /// Returns the size to which the log file may grow.
     fn log_share(&self) -> u64 {
         let budget = self.free() + self.log_file + self.snapshot_file;
-        (budget / LOG_PARTS).max(LOG_FACTOR * (LOG_LIMIT_MIN + OVERSHOOT) + SLACK_LEN)
+        let smallest_log_file = LOG_FACTOR * (LOG_LIMIT_MIN + OVERSHOOT) + SLACK_LEN;
+        (budget / LOG_PARTS).max(smallest_log_file)
     }
 
     /// Returns the log size at which the node stops accepting entries until it has purged the log.
     pub fn log_limit(&self, data: DataSizes) -> u64 {
-        let spare = self
-            .free()
-            .saturating_sub(FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, data.table));
-        let file = self.log_share().min(self.log_file + spare);
-        (file.saturating_sub(SLACK_LEN) / LOG_FACTOR).saturating_sub(OVERSHOOT).max(LOG_LIMIT_MIN)
+        // Even within its share, the log must not take the space of the snapshot that lets it be
+        // purged.
+        let reserved = FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, data.table);
+        let spare = self.free().saturating_sub(reserved);
+        let file_max = self.log_share().min(self.log_file + spare);
+
+        let entry_bytes_max = file_max.saturating_sub(SLACK_LEN) / LOG_FACTOR;
+        entry_bytes_max.saturating_sub(OVERSHOOT).max(LOG_LIMIT_MIN)
     }
 
     /// Returns the commands for which this disk has room.
     pub fn capacity(&self, data: DataSizes) -> DiskCapacity {
         let fits_snapshot = self.fits_snapshot(data.snapshot, data.table);
-        // A log that cannot be purged must leave the reserve free. If it has exceeded its share, it
-        // must also leave space for sled's slack. The node needs both to install a smaller snapshot
-        // from the leader.
-        let slack = if self.log_file > self.log_share() {
-            self.snapshot_growth(data.snapshot, 0)
-        } else {
-            0
-        };
-        let needs_free =
-            if !fits_snapshot && data.has_long_log { FREE_FOR_DELETES + slack } else { FREE_MIN };
-        if self.free() < needs_free {
+
+        // Without a snapshot the log cannot be purged, so a long log has to stop growing earlier.
+        let is_log_stuck = !fits_snapshot && data.has_long_log;
+        let free_min = if is_log_stuck { self.reserve_of_stuck_log(data) } else { FREE_MIN };
+        if self.free() < free_min {
             return DiskCapacity::Full;
         }
+
+        // Only deletes can shrink the table until its snapshot fits again.
         if !fits_snapshot {
             return DiskCapacity::Deletes;
         }
+
+        // The last free space is reserved for commands that add no data.
         if self.free() < FREE_FOR_DELETES {
             return DiskCapacity::Table(0);
         }
-        let kept_free = FREE_FOR_DELETES + self.log_share().saturating_sub(self.log_file);
-        let for_snapshots =
-            (self.snapshot_file + self.free()).saturating_sub(kept_free + SNAPSHOT_SLACK);
-        DiskCapacity::Table((for_snapshots / (2 * SNAPSHOT_FACTOR)).saturating_sub(OVERSHOOT))
+
+        DiskCapacity::Table(self.table_limit())
+    }
+
+    /// Returns the space that a log must leave free while it cannot be purged. The node needs this
+    /// space to install a smaller snapshot from the leader.
+    fn reserve_of_stuck_log(&self, data: DataSizes) -> u64 {
+        // A log that has exceeded its share must also leave space for the snapshot file's slack.
+        if self.log_file > self.log_share() {
+            FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, 0)
+        } else {
+            FREE_FOR_DELETES
+        }
+    }
+
+    /// Returns the size of the largest table whose old and new snapshots fit beside the log's whole
+    /// share.
+    fn table_limit(&self) -> u64 {
+        let log_growth = self.log_share().saturating_sub(self.log_file);
+        let reserved = FREE_FOR_DELETES + log_growth + SNAPSHOT_SLACK;
+        let for_snapshots = (self.snapshot_file + self.free()).saturating_sub(reserved);
+        (for_snapshots / (2 * SNAPSHOT_FACTOR)).saturating_sub(OVERSHOOT)
     }
 }
 
@@ -200,7 +220,10 @@ impl DiskBudget {
     pub async fn measure(&self) -> DiskUsage {
         let disk = self.env.disk.clone();
         let data_dir = self.data_dir.clone();
-        self.env.spawn_blocking(move || DiskUsage::of(&*disk, &data_dir)).await.unwrap_or_default()
+        self.env
+            .spawn_blocking(move || DiskUsage::measure(&*disk, &data_dir))
+            .await
+            .unwrap_or_default()
     }
 
     pub fn state(&self) -> BudgetState {

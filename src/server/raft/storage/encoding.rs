@@ -165,11 +165,11 @@ impl Encodable for SnapshotMeta {
     }
 
     fn from_record(record: SnapshotMetaRecord) -> Result<Self, Damage> {
-        let at = Option::from_record(record.membership_at)?;
+        let membership_at = Option::from_record(record.membership_at)?;
         let membership = Encodable::from_record(record.membership)?;
         Ok(Self {
             last_log_id: Option::from_record(record.last)?,
-            last_membership: StoredMembership::new(at, membership),
+            last_membership: StoredMembership::new(membership_at, membership),
         })
     }
 }

@@ -137,12 +137,12 @@ impl SnapshotData {
         match self {
             SnapshotData::Stored(StoredSnapshot { store, record }) => {
                 let piece = store.piece(record.id, at);
+
                 // Check after the read, because a concurrent deletion may have truncated the piece.
-                if store.keeps(record) {
-                    piece.map_err(|error| store.stop_node("read its snapshot", error))
-                } else {
-                    Err(io::Error::other("the snapshot has been deleted"))
+                if !store.is_intact(record) {
+                    return Err(io::Error::other("the snapshot has been deleted"));
                 }
+                piece.map_err(|error| store.stop_node("read its snapshot", error))
             }
             SnapshotData::Received(received) => received.draft.store.piece(received.draft.id, at),
         }
@@ -158,16 +158,20 @@ impl SnapshotDraft {
                 piece.len()
             )));
         }
+
+        // Insert the placeholders of a later piece. A short piece is the last one, and needs none.
         let disk = self.store.disk();
-        // A shorter piece is the last one.
         if piece.len() == PIECE_LEN_MAX {
             let ahead = self.pieces + PLACEHOLDER_PIECES;
-            row_keys(self.id, ahead..ahead + 1)
-                .try_for_each(|key| disk.insert(&key, Vec::new()))?;
+            for key in row_keys(self.id, ahead..ahead + 1) {
+                disk.insert(&key, Vec::new())?;
+            }
         }
+
         for (row, bytes) in (0..).zip(piece.chunks(ROW_LEN)) {
             disk.insert(&key(self.id, self.pieces, row), bytes.to_vec())?;
         }
+
         self.crc = crc32c::crc32c_append(self.crc, piece);
         self.pieces += 1;
         Ok(())
@@ -175,9 +179,8 @@ impl SnapshotDraft {
 
     /// Removes the placeholders that the last piece has left empty, and those after it.
     fn remove_placeholders(&self, disk: &SledDatabase) -> io::Result<()> {
-        for key in
-            row_keys(self.id, self.pieces.saturating_sub(1)..self.pieces + PLACEHOLDER_PIECES)
-        {
+        let last_piece = self.pieces.saturating_sub(1);
+        for key in row_keys(self.id, last_piece..self.pieces + PLACEHOLDER_PIECES) {
             if disk.get(&key)?.is_some_and(|row| row.is_empty()) {
                 disk.remove(&key)?;
             }
@@ -199,8 +202,8 @@ impl Drop for SnapshotDraft {
             // Leave the deletion to the next writer, because this thread may not be allowed to
             // block.
             let pieces = self.pieces + PLACEHOLDER_PIECES;
-            let given_up = SnapshotRecord { id: self.id, pieces, ..SnapshotRecord::default() };
-            self.store.garbage().push(Arc::new(given_up));
+            let abandoned = SnapshotRecord { id: self.id, pieces, ..SnapshotRecord::default() };
+            self.store.garbage().push(Arc::new(abandoned));
         }
     }
 }
@@ -214,32 +217,31 @@ impl SnapshotStore {
         barrier: Box<dyn Barrier>,
     ) -> Result<Arc<Self>, RaftStartError> {
         let unreadable = |source| RaftStartError::of_read(path, source);
+
+        // sled would silently create an empty database in place of a lost one.
         if required && !env.disk.exists(&path.join("db")).map_err(unreadable)? {
             return Err(unreadable(io::Error::other("the snapshots are missing")));
         }
-        let (_open, closed) = CloseSignal::new(env);
-        let when_closed = Mutex::new(Some(closed));
+
+        let (open, closed) = CloseSignal::new(env);
         let disk = SledDatabase::open(&*env.disk, path, barrier)?;
         let current = read_record(&disk).map_err(unreadable)?;
-        let id = current.as_ref().map_or(0, |record| record.id);
-        delete_all_but(&disk, id).map_err(unreadable)?;
-        let next_id = AtomicU64::new(id + 1);
-        let garbage = Mutex::default();
-        let draft_permit = Arc::default();
-        let current = Mutex::new(current.map(Arc::new));
-        let env = env.clone();
-        let disk = disk.into();
-        let path = path.to_owned();
+
+        // The list of garbage does not survive a restart, so delete the other snapshots now. Ids
+        // begin at 1, so 0 keeps none.
+        let current_id = current.as_ref().map_or(0, |record| record.id);
+        delete_all_but(&disk, current_id).map_err(unreadable)?;
+
         Ok(Arc::new(Self {
-            env,
-            disk,
-            path,
-            current,
-            next_id,
-            garbage,
-            draft_permit,
-            _open,
-            when_closed,
+            env: env.clone(),
+            disk: disk.into(),
+            path: path.to_owned(),
+            current: Mutex::new(current.map(Arc::new)),
+            next_id: AtomicU64::new(current_id + 1),
+            garbage: Mutex::default(),
+            draft_permit: Arc::default(),
+            _open: open,
+            when_closed: Mutex::new(Some(closed)),
         }))
     }
 
@@ -264,12 +266,14 @@ impl SnapshotStore {
         T: Send + 'static,
         F: FnOnce(&Arc<Self>) -> io::Result<T> + Send + 'static,
     {
-        self.on_disk(step).await.map_err(|error| match is_damage(&error) || is_disk_full(&error) {
-            true => error,
-            false => self.stop_node("store the leader's snapshot", error),
-        })
+        match self.on_disk(step).await {
+            Ok(value) => Ok(value),
+            Err(error) if is_damage(&error) || is_disk_full(&error) => Err(error),
+            Err(error) => Err(self.stop_node("store the leader's snapshot", error)),
+        }
     }
 
+    /// Reports a fatal error, and returns an error for the caller to pass on.
     fn stop_node(&self, task: &str, cause: io::Error) -> io::Error {
         let error = RaftStartError::of_read(&self.path, cause);
         (self.env.fatal)(&format!("this server stops, because it cannot {task}: {error}"));
@@ -279,10 +283,9 @@ impl SnapshotStore {
     /// Checks that the log has all entries after the snapshot. openraft would start without the
     /// missing ones (openraft #2222).
     pub fn check_log(&self, log: &LogStore) -> Result<(), RaftStartError> {
-        let next = self
-            .record()
-            .and_then(|record| record.meta.last_log_id)
-            .map_or(0, |last| last.index() + 1);
+        let last_covered = self.record().and_then(|record| record.meta.last_log_id);
+        let next = last_covered.map_or(0, |last| last.index() + 1);
+
         if log.is_purged(next) {
             let reason =
                 format!("the snapshot ends before entry {next}, and the log begins after it");
@@ -298,18 +301,20 @@ impl SnapshotStore {
 
     /// Returns the current snapshot.
     pub fn current(self: &Arc<Self>) -> Option<Snapshot> {
-        self.record().map(|record| Snapshot {
+        self.record().map(|record| self.snapshot_of(record))
+    }
+
+    fn snapshot_of(self: &Arc<Self>, record: Arc<SnapshotRecord>) -> Snapshot {
+        Snapshot {
             meta: record.meta.clone(),
             snapshot: SnapshotData::Stored(StoredSnapshot { store: self.clone(), record }),
-        })
+        }
     }
 
     /// Returns whether a snapshot is being read, for example to send it to a peer.
     pub fn is_read(&self) -> bool {
-        let is_read = |record: &Arc<SnapshotRecord>| Arc::strong_count(record) > 1;
-        let current =
-            self.current.lock().expect("no panic while held").as_ref().is_some_and(is_read);
-        current || self.garbage().iter().any(is_read)
+        let is_current_read = self.lock_current().as_ref().is_some_and(has_readers);
+        is_current_read || self.garbage().iter().any(has_readers)
     }
 
     /// Returns the size of the current snapshot in bytes, rounded up to whole pieces.
@@ -340,11 +345,17 @@ impl SnapshotStore {
 
     /// Deletes replaced and abandoned snapshots that nobody reads.
     pub fn delete_garbage(&self) -> io::Result<()> {
-        self.delete_garbage_if(|record| Arc::strong_count(record) == 1)
+        self.delete_garbage_if(|record| !has_readers(record))
     }
 
-    fn delete_garbage_if(&self, may_go: impl Fn(&Arc<SnapshotRecord>) -> bool) -> io::Result<()> {
-        let deleted = Vec::from_iter(self.garbage().extract_if(.., |record| may_go(record)));
+    fn delete_garbage_if(
+        &self,
+        may_delete: impl Fn(&Arc<SnapshotRecord>) -> bool,
+    ) -> io::Result<()> {
+        // Take the records off the list first, so that readers notice the deletion.
+        let deleted = Vec::from_iter(self.garbage().extract_if(.., |record| may_delete(record)));
+
+        // The database is locked for one row at a time, so that others can use it meanwhile.
         for record in deleted {
             row_keys(record.id, 0..record.pieces).try_for_each(|key| self.disk().remove(&key))?;
         }
@@ -352,8 +363,8 @@ impl SnapshotStore {
     }
 
     /// Returns whether a snapshot is still intact, meaning that its deletion has not started.
-    fn keeps(&self, record: &SnapshotRecord) -> bool {
-        let current = self.current.lock().expect("no panic while held");
+    fn is_intact(&self, record: &SnapshotRecord) -> bool {
+        let current = self.lock_current();
         current.iter().chain(self.garbage().iter()).any(|kept| kept.id == record.id)
     }
 
@@ -378,13 +389,10 @@ impl SnapshotStore {
     ) -> io::Result<Snapshot> {
         let mut draft = self.draft()?;
         snapshot_format::encode(content, &mut |piece| draft.push(&piece))?;
+
         let record = self.publish(meta, &draft)?;
         self.delete_garbage()?;
-        let meta = record.meta.clone();
-        Ok(Snapshot {
-            meta,
-            snapshot: SnapshotData::Stored(StoredSnapshot { store: self.clone(), record }),
-        })
+        Ok(self.snapshot_of(record))
     }
 
     /// Makes this snapshot the current one, and returns its content.
@@ -414,36 +422,61 @@ impl SnapshotStore {
         meta: &SnapshotMeta,
         draft: &SnapshotDraft,
     ) -> io::Result<Arc<SnapshotRecord>> {
+        debug_assert!(std::ptr::eq(self, &*draft.store), "draft {} is of another store", draft.id);
+
+        // This lock is held to the end, so that no other snapshot is published after the check.
         let mut disk = self.disk();
-        if let Some(current) =
-            self.record().filter(|current| current.meta.last_log_id > meta.last_log_id)
+        if let Some(current) = self.record()
+            && current.meta.last_log_id > meta.last_log_id
         {
             return Ok(current);
         }
+
+        // The pieces become durable before the record that refers to them. After a crash, either
+        // the old or the new snapshot is current, and it is complete.
         draft.remove_placeholders(&disk)?;
         disk.commit()?;
+
         let record = SnapshotRecord {
             id: draft.id,
             meta: meta.clone(),
             pieces: draft.pieces,
             crc: draft.crc,
         };
-        let mut bytes =
-            postcard::to_extend(&record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
-        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        disk.insert(CURRENT, bytes)?;
+        write_record(&disk, &record)?;
         disk.commit()?;
         draft.published.store(true, Ordering::Relaxed);
+
         let record = Arc::new(record);
-        // Hold both locks, so that a reader always finds the old snapshot in `current` or
-        // `garbage`.
-        let mut current = self.current.lock().expect("no panic while held");
-        self.garbage().extend(current.replace(record.clone()).filter(|old| old.id != draft.id));
+        self.replace_current(&record);
         Ok(record)
     }
 
+    /// Makes this record the current one in memory, and moves the old one to the garbage.
+    fn replace_current(&self, record: &Arc<SnapshotRecord>) {
+        // Hold both locks, so that a reader always finds the old snapshot in `current` or
+        // `garbage`.
+        let mut current = self.lock_current();
+        let mut garbage = self.garbage();
+        let Some(old) = current.replace(record.clone()) else { return };
+
+        let old_end = old.meta.last_log_id;
+        let new_end = record.meta.last_log_id;
+        debug_assert!(old_end <= new_end, "the snapshot goes back from {old_end:?} to {new_end:?}");
+
+        // If the same draft is published again, the old record describes the current pieces.
+        if old.id != record.id {
+            garbage.push(old);
+        }
+    }
+
+    /// Returns the record of the current snapshot. The caller counts as a reader while it holds it.
     fn record(&self) -> Option<Arc<SnapshotRecord>> {
-        self.current.lock().expect("no panic while held").clone()
+        self.lock_current().clone()
+    }
+
+    fn lock_current(&self) -> MutexGuard<'_, Option<Arc<SnapshotRecord>>> {
+        self.current.lock().expect("no panic while held")
     }
 
     fn garbage(&self) -> MutexGuard<'_, Vec<Arc<SnapshotRecord>>> {
@@ -467,24 +500,32 @@ impl SnapshotStore {
         Ok(piece.into())
     }
 
-    fn load(&self, id: u64, pieces: u32, expected: u32) -> io::Result<SnapshotContent> {
+    /// Decodes a snapshot piece by piece, and verifies its checksum.
+    fn load(&self, id: u64, count: u32, expected_crc: u32) -> io::Result<SnapshotContent> {
         let mut crc = 0;
-        let mut pieces = (0..pieces).map(|at| {
+        let mut pieces = (0..count).map(|at| {
             let piece = self.piece(id, at)?;
             crc = crc32c::crc32c_append(crc, &piece);
             Ok::<_, io::Error>(piece)
         });
         let content = committed::decode(|| snapshot_format::decode(pieces.by_ref()));
+
         // Keep reading after a decoding error, because a checksum mismatch is the more useful
         // report.
         pieces.try_for_each(|piece| piece.map(drop))?;
-        if crc != expected {
+        if crc != expected_crc {
             return Err(io::Error::other(format!("snapshot {id} does not match its checksum")));
         }
         content
     }
 }
 
+/// Returns whether anybody but the store holds this record.
+fn has_readers(record: &Arc<SnapshotRecord>) -> bool {
+    Arc::strong_count(record) > 1
+}
+
+/// Returns the key of one row. Keys sort by snapshot id, then by piece, and then by row.
 fn key(id: u64, piece: u32, row: u8) -> [u8; 14] {
     let mut key = [PIECE[0]; 14];
     key[1..9].copy_from_slice(&id.to_be_bytes());
@@ -498,8 +539,18 @@ fn row_keys(id: u64, pieces: Range<u32>) -> impl Iterator<Item = [u8; 14]> {
     pieces.flat_map(move |piece| (0..ROWS_MAX).map(move |row| key(id, piece, row)))
 }
 
+/// Writes the record of the current snapshot: the version, the record, and a checksum of both.
+fn write_record(disk: &SledDatabase, record: &SnapshotRecord) -> io::Result<()> {
+    let mut bytes =
+        postcard::to_extend(record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
+    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+    disk.insert(CURRENT, bytes)
+}
+
+/// Reads what [`write_record`] wrote. Returns `None` if no snapshot has been published yet.
 fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
     let Some(bytes) = disk.get(CURRENT)? else { return Ok(None) };
+
     let damaged = || io::Error::other("the record of the current snapshot is damaged");
     let (content, crc) = bytes.split_last_chunk::<4>().ok_or_else(damaged)?;
     if crc32c::crc32c(content).to_le_bytes() != *crc {
@@ -515,12 +566,14 @@ fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
 
 /// Deletes all snapshots except this one, such as incomplete ones from before a restart.
 fn delete_all_but(disk: &SledDatabase, id: u64) -> io::Result<()> {
+    let kept_prefix = [PIECE, &id.to_be_bytes()].concat();
+
     for found in disk.keys(PIECE) {
         let found = found?;
         if !found.starts_with(PIECE) {
             break;
         }
-        if !found.starts_with(&key(id, 0, 0)[..9]) {
+        if !found.starts_with(&kept_prefix) {
             disk.remove(&found)?;
         }
     }

@@ -22,15 +22,17 @@ pub struct SnapshotContent {
     pub removed: RemovedNodes,
 }
 
-/// Encodes the content in pieces of at most [`PIECE_LEN_MAX`].
+/// Encodes the content in pieces of [`PIECE_LEN_MAX`]. Only the last piece may be shorter.
 pub fn encode(
     content: &SnapshotContent,
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut failed = None;
-    let pieces = PieceWriter { sink, failed: &mut failed, current: vec![SNAPSHOT_VERSION] };
-    let done = postcard::serialize_with_flavor(content, pieces);
-    done.map_err(|e| failed.unwrap_or_else(|| io::Error::other(e)))
+    let mut sink_error = None;
+    let writer = PieceWriter { sink, failed: &mut sink_error, current: vec![SNAPSHOT_VERSION] };
+    let result = postcard::serialize_with_flavor(content, writer);
+
+    // If the sink has failed, postcard's error is only a stand-in for the real one.
+    result.map_err(|e| sink_error.unwrap_or_else(|| io::Error::other(e)))
 }
 
 /// Decodes what [`encode`] wrote, regardless of how it is split into pieces.
@@ -44,30 +46,40 @@ pub fn decode<P: AsRef<[u8]>>(
         Ok(_) => return Err(io::Error::other("the snapshot has another version")),
         Err(e) => return Err(reader.failed.unwrap_or_else(|| io::Error::other(e))),
     }
+
     let mut deserializer = postcard::Deserializer::from_flavor(reader);
     let content = SnapshotContent::deserialize(&mut deserializer);
-    match (content, deserializer.finalize().map_err(io::Error::other)?) {
-        (_, Err(failed)) => Err(failed),
-        (Err(e), Ok(_)) => Err(io::Error::other(e)),
-        (Ok(_), Ok(true)) => Err(io::Error::other("the snapshot has trailing bytes")),
-        (Ok(content), Ok(false)) => Ok(content),
+
+    // Report a failed read first, because postcard sees it only as truncated content.
+    let remainder = deserializer.finalize().map_err(io::Error::other)?;
+    let has_trailing_bytes = remainder?;
+    let content = content.map_err(io::Error::other)?;
+    if has_trailing_bytes {
+        return Err(io::Error::other("the snapshot has trailing bytes"));
     }
+    Ok(content)
 }
 
+/// An output for postcard that passes each piece to a sink as soon as the piece is full.
 struct PieceWriter<'s> {
     sink: &'s mut dyn FnMut(Bytes) -> io::Result<()>,
     /// The sink's error, which postcard's error cannot hold.
     failed: &'s mut Option<io::Error>,
+    /// The unfinished piece, which is shorter than [`PIECE_LEN_MAX`] between two calls.
     current: Vec<u8>,
 }
 
 impl PieceWriter<'_> {
     fn finish_piece(&mut self) -> postcard::Result<()> {
+        // The store would read an empty piece back as missing, and it rejects an overlong one.
         let piece = std::mem::take(&mut self.current);
-        (self.sink)(piece.into()).map_err(|e| {
-            *self.failed = Some(e);
-            postcard::Error::SerializeBufferFull
-        })
+        debug_assert!((1..=PIECE_LEN_MAX).contains(&piece.len()), "{} bytes", piece.len());
+
+        if let Err(error) = (self.sink)(piece.into()) {
+            *self.failed = Some(error);
+            return Err(postcard::Error::SerializeBufferFull);
+        }
+        Ok(())
     }
 }
 
@@ -80,13 +92,14 @@ impl ser_flavors::Flavor for PieceWriter<'_> {
 
     fn try_extend(&mut self, mut bytes: &[u8]) -> postcard::Result<()> {
         while !bytes.is_empty() {
-            let capacity = PIECE_LEN_MAX - self.current.len();
-            let (now, later) = bytes.split_at(capacity.min(bytes.len()));
-            self.current.extend_from_slice(now);
+            let room = PIECE_LEN_MAX - self.current.len();
+            let (fitting, rest) = bytes.split_at(room.min(bytes.len()));
+            self.current.extend_from_slice(fitting);
+            bytes = rest;
+
             if self.current.len() == PIECE_LEN_MAX {
                 self.finish_piece()?;
             }
-            bytes = later;
         }
         Ok(())
     }
@@ -151,34 +164,41 @@ impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flav
     where
         'de: 'a,
     {
+        // Most values lie within one piece, and need no copy.
         if self.rest().len() >= len {
             let from = self.at;
             self.at += len;
-            return Ok(self
-                .current
-                .as_ref()
-                .map_or(&[], |piece| &piece.as_ref()[from..from + len]));
+            return match &self.current {
+                Some(piece) => Ok(&piece.as_ref()[from..from + len]),
+                None => Ok(&[]),
+            };
         }
+
         // Grow the buffer only as bytes arrive, because `len` is untrusted.
-        self.gathered.clear();
-        while self.gathered.len() < len {
-            let missing = len - self.gathered.len();
-            let mut gathered = std::mem::take(&mut self.gathered);
+        let mut gathered = std::mem::take(&mut self.gathered);
+        gathered.clear();
+        while gathered.len() < len {
             let rest = self.rest();
-            let taken = rest.len().min(missing);
-            gathered.extend_from_slice(&rest[..taken]);
-            self.gathered = gathered;
-            self.at += taken;
-            if taken == 0 {
+            if rest.is_empty() {
                 return Err(postcard::Error::DeserializeUnexpectedEnd);
             }
+
+            let taken = rest.len().min(len - gathered.len());
+            gathered.extend_from_slice(&rest[..taken]);
+            self.at += taken;
         }
+
+        self.gathered = gathered;
         Ok(&self.gathered)
     }
 
     fn finalize(mut self) -> postcard::Result<io::Result<bool>> {
-        let more = self.failed.is_none() && !self.rest().is_empty();
-        Ok(self.failed.map_or(Ok(more), Err))
+        // The search for trailing bytes may read another piece, so it can fail too.
+        let has_trailing_bytes = self.failed.is_none() && !self.rest().is_empty();
+        match self.failed {
+            Some(error) => Ok(Err(error)),
+            None => Ok(Ok(has_trailing_bytes)),
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 //! counts only entries, although one entry may have megabytes. This task also measures the disk,
 //! and drops old watch events.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -47,7 +48,7 @@ pub struct SlowFollowers {
 impl SlowFollowers {
     /// Returns whether a follower whose log ends at `last` is too far behind to be sent entries.
     pub fn includes(&self, last: Option<LogId>) -> bool {
-        last.map_or(0, |last| last.index() + 1) < *self.send_from.borrow()
+        next_index(last) < *self.send_from.borrow()
     }
 
     /// Waits until a follower whose log ends at `last` is too far behind to be sent entries. The
@@ -68,7 +69,32 @@ impl SlowFollowers {
     }
 }
 
-/// Takes snapshots and purges the log.
+/// The time that slow followers get to fetch entries, after a purge of those entries was requested.
+#[derive(Default)]
+struct GracePeriod {
+    /// The purge that began the period. Later requests do not restart the period.
+    purge: Option<PendingPurge>,
+    /// The value of [`SlowFollowers::snapshots`] at the last check.
+    snapshots_received: u64,
+}
+
+/// A purge that was requested because the log is too large, and that has not happened yet.
+#[derive(Clone, Copy)]
+struct PendingPurge {
+    upto: u64,
+    /// The value of [`LogStore::written`] at the request.
+    written: u64,
+    requested_at: Instant,
+}
+
+/// The error that ends the [`Trimmer`].
+struct RaftStopped;
+
+/// The task that takes snapshots and purges the log.
+///
+/// A purge never goes beyond the current snapshot, so a log that is too large needs a snapshot
+/// first. The disk limits the log in two stages (protocol S4). At half of the limit, the log is
+/// purged while writes continue. At the limit, writes wait for the purge.
 pub struct Trimmer {
     pub raft: Raft,
     pub log: LogStore,
@@ -89,14 +115,16 @@ pub struct Trimmer {
 impl Trimmer {
     /// Runs as long as Raft does.
     pub async fn run(self) {
+        let Err(RaftStopped) = self.trim_forever().await;
+    }
+
+    async fn trim_forever(&self) -> Result<Infallible, RaftStopped> {
         let began = Instant::now();
         let mut ticks = interval(CHECK_PERIOD);
-        // A pending purge: (index, total bytes written at its request, time of its request). Slow
-        // followers have a grace period, until another `bytes_max` bytes are written.
-        let mut overdue: Option<(u64, u64, Instant)> = None;
-        let mut snapshots = 0;
+        let mut grace = GracePeriod::default();
         let mut next_snapshot = began;
         let mut last_in_snapshot = self.raft.watch_snapshot_progress();
+
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
@@ -105,53 +133,96 @@ impl Trimmer {
                 () = sleep(PURGE_POLL_PERIOD), if self.disk.state().awaits_purge => {}
                 Ok(()) = last_in_snapshot.changed() => {}
             }
+
             self.view.events().expire(began.elapsed().as_millis() as u64);
             let log_limit = self.measure_disk().await;
-            if Instant::now() >= next_snapshot && self.lacks_snapshot() {
+
+            // Routine snapshots limit how much of the log a restart has to replay.
+            if Instant::now() >= next_snapshot && self.is_snapshot_due() {
                 next_snapshot = Instant::now() + SNAPSHOT_PERIOD_MIN;
-                if self.raft.trigger().snapshot().await.is_err() {
-                    return;
-                }
+                self.request_snapshot().await?;
             }
+
+            // A routine purge keeps some entries that the snapshot covers, so that a follower that
+            // lags only a little does not need the snapshot.
             let covered = last_in_snapshot.get().map(|last| last.index());
-            if let Some(upto) = covered.and_then(|covered| covered.checked_sub(self.entries_kept))
+            if let Some(covered) = covered
+                && let Some(upto) = covered.checked_sub(self.entries_kept)
                 && !self.log.is_purged(upto)
-                && self.raft.trigger().purge_log(upto).await.is_err()
             {
-                return;
+                self.request_purge(upto).await?;
             }
-            // Restart the grace period when a follower has received a snapshot. Otherwise it might
-            // need another snapshot immediately, and never catch up.
-            let got = self.slow_followers.snapshots();
-            let is_new = std::mem::replace(&mut snapshots, got) != got;
-            overdue = overdue.filter(|(entry, ..)| !is_new && !self.log.is_purged(*entry));
-            // The other half of the limit is for the writes that arrive during a snapshot.
-            let bytes_max = self.bytes_max.max(self.snapshots.size()).min(log_limit / 2);
-            let Some(excess) = self.log.purge_point(bytes_max) else { continue };
-            // Writes must not wait for a slow follower, whether it is receiving a snapshot or
-            // entries.
-            let is_urgent = self.disk.state().awaits_purge;
-            if is_urgent && covered < Some(excess) {
+
+            self.update_grace_period(&mut grace);
+            self.limit_log_size(log_limit, covered, &mut grace).await?;
+        }
+    }
+
+    /// Ends the grace period if its purge has happened, or if a follower has received a snapshot.
+    fn update_grace_period(&self, grace: &mut GracePeriod) {
+        // A follower that has just received a snapshot gets a new period. Otherwise it might need
+        // another snapshot immediately, and never catch up.
+        let snapshots_received = self.slow_followers.snapshots();
+        if snapshots_received != grace.snapshots_received {
+            grace.snapshots_received = snapshots_received;
+            grace.purge = None;
+        }
+
+        if grace.purge.is_some_and(|purge| self.log.is_purged(purge.upto)) {
+            grace.purge = None;
+        }
+    }
+
+    /// Shortens a log that has too many bytes. `covered` is the last index in the current snapshot.
+    async fn limit_log_size(
+        &self,
+        log_limit: u64,
+        covered: Option<u64>,
+        grace: &mut GracePeriod,
+    ) -> Result<(), RaftStopped> {
+        // The other half of the limit is for the writes that arrive during a snapshot.
+        let bytes_max = self.bytes_max.max(self.snapshots.size()).min(log_limit / 2);
+        let Some(purge_point) = self.log.purge_point(bytes_max) else { return Ok(()) };
+        let are_writes_blocked = self.disk.state().awaits_purge;
+
+        // The entries to purge need a snapshot first. A new snapshot normally waits while the
+        // current one is being sent, but writes must not wait for a slow follower.
+        if covered < Some(purge_point) {
+            if are_writes_blocked {
                 self.view.want_snapshot(true);
             }
-            if covered < Some(excess) && self.raft.trigger().snapshot().await.is_err() {
-                return;
-            }
-            let Some(upto) = covered.map(|covered| covered.min(excess)) else { continue };
-            if self.raft.trigger().purge_log(upto).await.is_err() {
-                return;
-            }
-            let written = self.log.written();
-            let (_, since, requested_at) = *overdue.get_or_insert((upto, written, Instant::now()));
-            if requested_at.elapsed() > CHECK_PERIOD
-                && let Some(covered) = covered
-            {
-                self.resume_purge(covered).await;
-            }
-            if is_urgent || written.saturating_sub(since) > bytes_max {
-                self.slow_followers.send_from.send_replace(upto + 1);
-            }
+            self.request_snapshot().await?;
         }
+
+        // Meanwhile, purge as much as the current snapshot allows.
+        let Some(covered) = covered else { return Ok(()) };
+        let upto = covered.min(purge_point);
+        self.request_purge(upto).await?;
+
+        // The purge may be stuck, because this node has stepped down since the request.
+        let written = self.log.written();
+        let request = PendingPurge { upto, written, requested_at: Instant::now() };
+        let pending = *grace.purge.get_or_insert(request);
+        if pending.requested_at.elapsed() > CHECK_PERIOD {
+            self.resume_purge(covered).await;
+        }
+
+        // openraft postpones the purge while it sends these entries. Stop sending them when the log
+        // has grown by another `bytes_max`, or immediately if writes are waiting.
+        if are_writes_blocked || written.saturating_sub(pending.written) > bytes_max {
+            self.slow_followers.send_from.send_replace(upto + 1);
+        }
+        Ok(())
+    }
+
+    /// Asks openraft for a snapshot, without waiting until it is built.
+    async fn request_snapshot(&self) -> Result<(), RaftStopped> {
+        self.raft.trigger().snapshot().await.map_err(|_| RaftStopped)
+    }
+
+    /// Asks openraft to purge the log up to this index, without waiting until it is purged.
+    async fn request_purge(&self, upto: u64) -> Result<(), RaftStopped> {
+        self.raft.trigger().purge_log(upto).await.map_err(|_| RaftStopped)
     }
 
     /// Restarts a stuck purge on a node that is no longer the leader, up to the snapshot's index.
@@ -161,10 +232,10 @@ impl Trimmer {
     /// stay full. As a workaround, request an index beyond the snapshot, which openraft accepts and
     /// clamps.
     async fn resume_purge(&self, covered: u64) {
-        let leads = self.raft.server_metrics().borrow_watched().state.is_leader();
-        if !leads && !self.log.is_purged(covered) {
+        let is_leader = self.raft.server_metrics().borrow_watched().state.is_leader();
+        if !is_leader && !self.log.is_purged(covered) {
             // An error means that Raft has stopped, which the caller's next request notices.
-            let _ = self.raft.trigger().purge_log(covered + 1).await;
+            let _ = self.request_purge(covered + 1).await;
         }
     }
 
@@ -192,19 +263,25 @@ impl Trimmer {
         log_limit
     }
 
-    fn lacks_snapshot(&self) -> bool {
+    /// Returns whether the log has grown enough since the last snapshot to justify a new one.
+    fn is_snapshot_due(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let next = |last: Option<LogId>| last.map_or(0, |last| last.index() + 1);
-        let covered = next(metrics.snapshot);
-        let applied = next(metrics.last_applied);
-        let bytes = self.log.bytes_from(covered).unwrap_or(0);
+
+        let first_uncovered = next_index(metrics.snapshot);
+        let entries = next_index(metrics.last_applied).saturating_sub(first_uncovered);
+        let bytes = self.log.bytes_from(first_uncovered).unwrap_or(0);
+        let is_long = entries >= self.snapshot_every || bytes >= UNCOVERED_BYTES;
+
         // The size counts whole pieces of the snapshot, but the last may be nearly empty.
         let snapshot_bytes = self.snapshots.size().saturating_sub(PIECE_LEN_MAX as u64);
-        let is_long =
-            applied.saturating_sub(covered) >= self.snapshot_every || bytes >= UNCOVERED_BYTES;
         is_long && is_worth_it(bytes, snapshot_bytes)
     }
+}
+
+/// Returns the index that follows this entry, or 0 if there is no entry.
+fn next_index(last: Option<LogId>) -> u64 {
+    last.map_or(0, |last| last.index() + 1)
 }
 
 /// Returns whether this much log justifies a snapshot of this length. Each snapshot writes the

@@ -12,29 +12,56 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 
 /// The memory that an entry uses in addition to its command.
 pub const ENTRY_OVERHEAD_BYTES: usize = 96;
-/// Distance between two `marks`.
+/// The minimum number of log bytes between two [`Mark`]s, and so the precision of the log's size.
 pub const MARK_BYTES: u64 = 1024 * 1024;
 
-/// The log as its users see it, behind a mutex that is held for microseconds.
+/// The log as openraft sees it, behind a mutex that is held for microseconds.
+///
+/// ```text
+///          begin()          first              next_index()
+///   purged    | only on disk  |   in `entries`   |
+/// ```
+///
+/// These invariants always hold:
+/// - The cached entries are the tail of the log, without a hole. They include entries that are not
+///   on disk yet, because replication reads an entry as soon as it is appended.
+/// - An entry is evicted only after the [writer](super::writer) has received it. Otherwise a read
+///   could find it neither here nor on disk.
+/// - `purged` never decreases, and `last` is never before it. After a snapshot has replaced the
+///   whole log, the next entry therefore follows the snapshot.
+/// - `bytes` is the size of the cached entries. `written` includes them, and no mark is beyond
+///   `written`, so that the size of the log from any mark on is a simple difference.
 #[derive(Default)]
 pub struct LogCache {
+    /// The latest vote. Its term and candidate are on disk.
     pub vote: Option<Vote>,
+    /// The last entry that is known to be committed. The copy on disk may be older.
     pub committed: Option<LogId>,
+    /// The last entry that a snapshot has replaced.
     purged: Option<LogId>,
     last: Option<LogId>,
     /// Index of the first entry ever pushed. It is 0 in a log that Raft initialised.
     origin: u64,
-    /// Index of the first entry in the cache. The others follow without a gap.
+    /// Index of the first entry in the cache. It has no meaning while the cache is empty.
     first: u64,
     entries: VecDeque<LogEntry>,
     bytes: usize,
-    /// Bytes of all entries pushed and not truncated, including evicted entries.
+    /// Bytes of all entries pushed and not truncated, including evicted and purged entries.
     written: u64,
-    /// A sample of log indexes, each with the number of bytes written before it.
-    marks: VecDeque<(u64, u64)>,
+    /// A sample of the log's entries, in log order.
+    marks: VecDeque<Mark>,
+}
+
+/// The position of an entry in bytes. Marks outlive eviction, so that the log can be measured
+/// without reading the disk.
+struct Mark {
+    index: u64,
+    /// The value of [`LogCache::written`] before the entry was pushed.
+    offset: u64,
 }
 
 impl LogCache {
+    /// Returns the id of the last entry that a snapshot has replaced.
     pub fn purged(&self) -> Option<LogId> {
         self.purged
     }
@@ -58,25 +85,29 @@ impl LogCache {
         self.purged.map_or(self.origin, |purged| purged.index() + 1)
     }
 
+    /// Appends an entry, which must follow the last one.
     pub fn push(&mut self, entry: LogEntry) {
+        let index = entry.log_id.index();
+
+        // An empty cache restarts at this entry, because a purge may have skipped some indexes.
         if self.entries.is_empty() {
-            self.first = entry.log_id.index();
+            self.first = index;
             if self.last.is_none() {
-                self.origin = self.first;
+                self.origin = index;
             }
         }
-        assert_eq!(
-            entry.log_id.index(),
-            self.first + self.entries.len() as u64,
-            "the log has no hole"
-        );
-        self.last = Some(entry.log_id);
-        if self.marks.back().is_none_or(|(_, before)| self.written >= before + MARK_BYTES) {
-            self.marks.push_back((entry.log_id.index(), self.written));
+        assert_eq!(index, self.first + self.entries.len() as u64, "the log has no hole");
+
+        if self.marks.back().is_none_or(|mark| self.written >= mark.offset + MARK_BYTES) {
+            self.marks.push_back(Mark { index, offset: self.written });
         }
-        self.written += entry_bytes(&entry) as u64;
-        self.bytes += entry_bytes(&entry);
+
+        let size = entry_bytes(&entry);
+        self.last = Some(entry.log_id);
+        self.written += size as u64;
+        self.bytes += size;
         self.entries.push_back(entry);
+        self.assert_sizes();
     }
 
     /// Returns the bytes of all entries pushed and not truncated.
@@ -86,27 +117,42 @@ impl LogCache {
 
     /// Returns the size of the entries from this index on, overestimated by up to [`MARK_BYTES`].
     /// Returns `None` if some of them have been purged.
-    pub fn bytes_from(&self, next: u64) -> Option<u64> {
-        let at = self.marks.partition_point(|(index, _)| *index <= next);
-        let before =
-            self.marks.get(at.saturating_sub(1)).map_or(self.written, |(_, before)| *before);
-        (next >= self.begin()).then(|| self.written - before)
+    pub fn bytes_from(&self, index: u64) -> Option<u64> {
+        if index < self.begin() {
+            return None;
+        }
+
+        // Measure from the last mark that is not after the index.
+        let after = self.marks.partition_point(|mark| mark.index <= index);
+        let mark = self.marks.get(after.saturating_sub(1));
+        Some(mark.map_or(0, |mark| self.bytes_from_mark(mark)))
     }
 
-    /// Drops the entries after this one.
+    fn bytes_from_mark(&self, mark: &Mark) -> u64 {
+        self.written - mark.offset
+    }
+
+    /// Drops the entries after this one, or all entries for `None`.
     pub fn truncate_after(&mut self, after: Option<LogId>) {
-        let keep = after.map_or(0, |after| after.index() + 1);
-        while self.entries.back().is_some_and(|entry| entry.log_id.index() >= keep) {
-            let dropped = self.entries.pop_back().expect("just seen");
-            self.bytes -= entry_bytes(&dropped);
-            self.written -= entry_bytes(&dropped) as u64;
+        let first_dropped = after.map_or(0, |after| after.index() + 1);
+
+        while let Some(entry) = self.entries.back()
+            && entry.log_id.index() >= first_dropped
+        {
+            let size = entry_bytes(entry);
+            self.bytes -= size;
+            self.written -= size as u64;
+            self.entries.pop_back();
         }
-        while self.marks.back().is_some_and(|(index, _)| *index >= keep) {
+        while self.marks.back().is_some_and(|mark| mark.index >= first_dropped) {
             self.marks.pop_back();
         }
-        if self.last.is_some_and(|last| last.index() >= keep) {
+
+        // A truncation neither extends the log nor undoes a purge.
+        if self.last.is_some_and(|last| last.index() >= first_dropped) {
             self.last = after.max(self.purged);
         }
+        self.assert_sizes();
     }
 
     /// Drops the entries up to this one. A snapshot has replaced them, so `upto` may be beyond the
@@ -114,31 +160,39 @@ impl LogCache {
     pub fn purge(&mut self, upto: LogId) {
         self.purged = self.purged.max(Some(upto));
         self.last = self.last.max(self.purged);
+
         while self.entries.front().is_some_and(|entry| entry.log_id.index() <= upto.index()) {
             self.pop_front();
         }
-        while self.marks.len() > 1 && self.marks[1].0 <= upto.index() + 1 {
+
+        // Keep one mark at or before the first remaining entry, from which the log is measured.
+        while self.marks.len() > 1 && self.marks[1].index <= upto.index() + 1 {
             self.marks.pop_front();
         }
+        self.assert_sizes();
     }
 
-    /// Returns the index up to which to purge a log of more than `bytes_max` bytes, so that half of
-    /// `bytes_max` is left. None means that the log is shorter.
+    /// Returns the index up to which to purge a log of more than `bytes_max` bytes, so that at
+    /// least half of `bytes_max` is left. Returns `None` if there is nothing to purge.
     pub fn purge_point(&self, bytes_max: u64) -> Option<u64> {
-        let left = |(_, before): &(u64, u64)| self.written - before;
-        if left(self.marks.front()?) <= bytes_max {
+        let log_bytes = self.bytes_from_mark(self.marks.front()?);
+        if log_bytes <= bytes_max {
             return None;
         }
-        let at = self.marks.partition_point(|mark| left(mark) >= bytes_max / 2);
-        self.marks[at.saturating_sub(1)].0.checked_sub(1).filter(|upto| *upto >= self.begin())
+
+        // The log will begin at the last mark that leaves enough.
+        let after = self.marks.partition_point(|mark| self.bytes_from_mark(mark) >= bytes_max / 2);
+        let first_kept = self.marks[after.saturating_sub(1)].index;
+        if first_kept > self.begin() { Some(first_kept - 1) } else { None }
     }
 
-    /// Evicts the oldest entries until the cache fits `bytes_max`, but keeps those from `keep_from`
-    /// on.
+    /// Evicts the oldest entries until the cache fits `bytes_max`, but keeps the last entry, and
+    /// those from `keep_from` on.
     pub fn evict(&mut self, bytes_max: usize, keep_from: u64) {
         while self.bytes > bytes_max && self.first < keep_from && self.entries.len() > 1 {
             self.pop_front();
         }
+        self.assert_sizes();
     }
 
     fn pop_front(&mut self) {
@@ -150,14 +204,18 @@ impl LogCache {
 
     /// Returns the part of the range that is only on disk, and the cached entries that follow it.
     /// The entries are limited to `bytes_max`, except that the first one is always included.
+    /// Indexes that are purged or beyond the end of the log are ignored.
     pub fn read(&self, range: Range<u64>, bytes_max: usize) -> (Range<u64>, Vec<LogEntry>) {
         let start = range.start.max(self.begin());
         let end = range.end.min(self.next_index());
-        let held_from = if self.entries.is_empty() { self.next_index() } else { self.first };
-        let on_disk = start..end.min(held_from.max(start));
+
+        let first_cached = if self.entries.is_empty() { self.next_index() } else { self.first };
+        let cached_start = start.max(first_cached);
+        let on_disk = start..end.min(cached_start);
+
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for index in start.max(held_from)..end {
+        for index in cached_start..end {
             let entry = &self.entries[(index - self.first) as usize];
             bytes += entry_bytes(entry);
             if bytes > bytes_max && !entries.is_empty() {
@@ -165,15 +223,27 @@ impl LogCache {
             }
             entries.push(entry.clone());
         }
+
         (on_disk, entries)
+    }
+
+    /// Asserts in debug builds that the byte counts agree with the entries and the marks.
+    fn assert_sizes(&self) {
+        let Self { entries, bytes, written, marks, .. } = self;
+        let count = entries.len();
+        let offset = marks.back().map_or(0, |mark| mark.offset);
+
+        debug_assert_eq!(count == 0, *bytes == 0, "{count} cached entries have {bytes} bytes");
+        debug_assert!(*bytes as u64 <= *written, "{bytes} bytes cached, but {written} written");
+        debug_assert!(offset <= *written, "a mark at byte {offset}, but {written} written");
     }
 }
 
 /// Returns the approximate memory usage of an entry.
 pub fn entry_bytes(entry: &LogEntry) -> usize {
-    ENTRY_OVERHEAD_BYTES
-        + match &entry.payload {
-            EntryPayload::Normal(proposal) => proposal.bytes().len(),
-            EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-        }
+    let command_bytes = match &entry.payload {
+        EntryPayload::Normal(proposal) => proposal.bytes().len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    };
+    ENTRY_OVERHEAD_BYTES + command_bytes
 }

@@ -8,6 +8,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::str::Lines;
 
 use quorate_api::NodeId;
 
@@ -69,14 +70,15 @@ impl RaftStartError {
     /// Classifies an error that occurred while the data in `path` was read (protocol S6).
     pub fn of_read(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
-        match is_damage(&source) {
-            true => Self::Damaged { path, reason: source.to_string() },
-            false => Self::Unusable { path, source },
+        if is_damage(&source) {
+            Self::Damaged { path, reason: source.to_string() }
+        } else {
+            Self::Unusable { path, source }
         }
     }
 }
 
-/// Makes written bytes durable. Tests replace the real one.
+/// The means by which written bytes become durable. Tests replace the real one.
 pub trait Barrier: Send + 'static {
     /// Returns once everything written to the file so far is on the device.
     fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()>;
@@ -150,7 +152,7 @@ impl SledDatabase {
 
     /// Writes one value, which is durable after the next [`commit`](Self::commit).
     pub fn insert(&self, key: &[u8], value: Vec<u8>) -> io::Result<()> {
-        debug_assert!(value.len() <= CHUNK_LEN_MAX);
+        debug_assert!(value.len() <= CHUNK_LEN_MAX, "a value has {} bytes", value.len());
         self.db.set(key, Some(value))
     }
 
@@ -184,41 +186,40 @@ impl DataOwner {
     /// Checks that the directory belongs to this node. Returns true if the directory has been
     /// claimed, in which case its databases must exist.
     pub fn check(&self, disk: &dyn Disk, data: &Path) -> Result<bool, RaftStartError> {
-        let path = || data.to_owned();
+        let path = data.to_owned();
+
+        // Only "not found" means that nobody has claimed the directory (protocol S6).
         let text = match disk.read(&data.join(OWNER_FILE)) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(source) => return Err(RaftStartError::Unusable { path: path(), source }),
+            Err(source) => return Err(RaftStartError::Unusable { path, source }),
         };
-        let mut lines = text.lines();
+
         let damaged = || RaftStartError::Damaged {
-            path: path(),
+            path: data.to_owned(),
             reason: format!("its file {OWNER_FILE:?} is unreadable"),
         };
-        let mut field = |name: &str| {
-            lines
-                .next()
-                .and_then(|line| line.strip_prefix(name))
-                .map(str::to_owned)
-                .ok_or_else(damaged)
-        };
-        field(OWNER_TITLE)?;
-        let format = field("format ")?;
+        let mut lines = text.lines();
+        next_field(&mut lines, OWNER_TITLE).ok_or_else(damaged)?;
+
+        // Check the format first, because the remaining lines may differ in another format.
+        let format = next_field(&mut lines, "format ").ok_or_else(damaged)?;
         if format != DATA_FORMAT.to_string() {
-            return Err(RaftStartError::OtherVersion { path: path(), found: format });
+            return Err(RaftStartError::OtherVersion { path, found: format });
         }
-        let cluster = field("cluster ")?;
+
+        let cluster = next_field(&mut lines, "cluster ").ok_or_else(damaged)?;
         if cluster != self.cluster {
-            return Err(RaftStartError::OtherCluster {
-                path: path(),
-                found: cluster,
-                wanted: self.cluster.clone(),
-            });
+            let wanted = self.cluster.clone();
+            return Err(RaftStartError::OtherCluster { path, found: cluster, wanted });
         }
-        let node = field("node ")?.parse().map_err(|_| damaged())?;
+
+        let node = next_field(&mut lines, "node ").ok_or_else(damaged)?;
+        let node = node.parse().map_err(|_| damaged())?;
         if node != self.node {
-            return Err(RaftStartError::OtherNode { path: path(), found: node, wanted: self.node });
+            return Err(RaftStartError::OtherNode { path, found: node, wanted: self.node });
         }
+
         Ok(true)
     }
 
@@ -228,4 +229,9 @@ impl DataOwner {
         let text = format!("{OWNER_TITLE}\nformat {DATA_FORMAT}\ncluster {cluster}\nnode {node}\n");
         disk.replace(&data.join(OWNER_FILE), text.as_bytes())
     }
+}
+
+/// Takes the next line of the owner file, and returns the rest of it if it begins with `name`.
+fn next_field(lines: &mut Lines<'_>, name: &str) -> Option<String> {
+    lines.next()?.strip_prefix(name).map(str::to_owned)
 }

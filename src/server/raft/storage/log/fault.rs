@@ -33,17 +33,23 @@ impl DiskFaultSwitch {
     fn wait(&self, env: &Env) {
         let mut changes = self.0.subscribe();
         let began = Instant::now();
+
+        // The fault may be changed or lifted during the wait, so check it again after each change.
         loop {
             let fault = *changes.borrow_and_update();
-            let left = Duration::from_millis(fault.sync_delay_ms).saturating_sub(began.elapsed());
-            if !fault.hang && left.is_zero() {
+            let delay = Duration::from_millis(fault.sync_delay_ms);
+            let remaining = delay.saturating_sub(began.elapsed());
+            if !fault.hang && remaining.is_zero() {
                 return;
             }
-            env.block_for((!fault.hang).then_some(left), changes.changed());
+
+            let timeout = if fault.hang { None } else { Some(remaining) };
+            env.block_for(timeout, changes.changed());
         }
     }
 }
 
+/// A barrier that waits for the active fault before each sync.
 struct FaultyBarrier {
     env: Env,
     switch: DiskFaultSwitch,

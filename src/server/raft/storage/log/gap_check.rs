@@ -67,25 +67,39 @@ impl GapCheck {
 impl LogEnd {
     /// Describes what `found` lacks compared with this note. Returns `None` if nothing is missing.
     pub fn missing(&self, found: &LogEnd) -> Option<String> {
-        let end = |note: &LogEnd| {
-            note.last.map_or("its start".to_owned(), |last| format!("entry {}", last.index()))
-        };
-        if self.last.map(|last| last.index()) > found.last.map(|last| last.index()) {
+        if self.last_index() > found.last_index() {
             return Some(format!(
                 "the log had reached {}, but only extends to {} now",
-                end(self),
-                end(found)
+                self.describe_last(),
+                found.describe_last()
             ));
         }
-        let forgotten = match (&self.vote, &found.vote) {
+
+        let is_vote_lost = match (&self.vote, &found.vote) {
             (Some(_), None) => true,
             (Some(noted), Some(found)) => found < noted,
             (None, _) => false,
         };
-        forgotten.then(|| "the last vote is missing".to_owned())
+        if is_vote_lost {
+            return Some("the last vote is missing".to_owned());
+        }
+
+        None
+    }
+
+    fn last_index(&self) -> Option<u64> {
+        self.last.map(|last| last.index())
+    }
+
+    fn describe_last(&self) -> String {
+        match self.last_index() {
+            Some(index) => format!("entry {index}"),
+            None => "its start".to_owned(),
+        }
     }
 }
 
+/// Encodes a note: the data format, the note padded with zeros, and a checksum of both.
 fn encode(note: &LogEnd) -> [u8; NOTE_LEN] {
     let mut bytes = [0; NOTE_LEN];
     bytes[0] = DATA_FORMAT;
@@ -114,40 +128,57 @@ pub struct DatabaseCopy<'a> {
 }
 
 impl<'a> DatabaseCopy<'a> {
+    /// The name of the copy.
     const KEPT: &'static str = "db.before";
+    /// The name of the copy while it is being written.
+    const PARTIAL: &'static str = "db.before.copying";
 
     /// Makes a copy, unless there is an older one or the disk is full. The directory must be
     /// locked.
     pub fn keep(disk: &'a dyn Disk, directory: &Path) -> io::Result<Self> {
-        let db = directory.join("db");
-        let kept = directory.join(Self::KEPT);
-        let copying = directory.join("db.before.copying");
-        // Remove a partial copy that an interrupted start may have left.
-        disk.remove(&copying)?;
-        let inherited = disk.exists(&kept)?;
-        if !inherited && let Some(len) = disk.len(&db) {
-            let copied = match disk.space(directory).free >= len + SLACK_LEN {
-                true => disk.copy(&db, &copying).and_then(|()| disk.rename(&copying, &kept)),
-                // The rest of the startup needs disk space too.
-                false => Err(io::ErrorKind::StorageFull.into()),
-            };
-            match copied {
-                Ok(()) => {}
-                // The log itself may have filled the disk, and only a running node can shorten it.
-                Err(e) if is_disk_full(&e) => {
-                    disk.remove(&copying)?;
-                    tracing::warn!(
-                        "not enough disk space to copy the Raft log before checking it: {e}; \
-                         starting without a copy"
-                    );
-                }
-                Err(e) => return Err(e),
-            }
+        // An interrupted start may have left a partial copy.
+        let partial = directory.join(Self::PARTIAL);
+        disk.remove(&partial)?;
+
+        // An older copy is not replaced, because sled may have modified its file since then.
+        let inherited = disk.exists(&directory.join(Self::KEPT))?;
+        let copy = Self { disk, directory: directory.to_owned(), inherited };
+        if inherited {
+            return Ok(copy);
         }
-        Ok(Self { disk, directory: directory.to_owned(), inherited })
+
+        match copy.write() {
+            Ok(()) => {}
+            // The log itself may have filled the disk, and only a running node can shorten it.
+            Err(e) if is_disk_full(&e) => {
+                disk.remove(&partial)?;
+                tracing::warn!(
+                    "not enough disk space to copy the Raft log before checking it: {e}; \
+                     starting without a copy"
+                );
+            }
+            Err(e) => return Err(e),
+        }
+        Ok(copy)
     }
 
-    /// Restores the file. The database must be closed.
+    /// Copies sled's file, if it exists.
+    fn write(&self) -> io::Result<()> {
+        let db = self.directory.join("db");
+        let Some(len) = self.disk.len(&db) else { return Ok(()) };
+
+        // The rest of the startup needs disk space too.
+        if self.disk.space(&self.directory).free < len + SLACK_LEN {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
+        let partial = self.directory.join(Self::PARTIAL);
+        self.disk.copy(&db, &partial)?;
+        self.disk.rename(&partial, &self.directory.join(Self::KEPT))
+    }
+
+    /// Restores the file, unless there is no copy or the copy is inherited. The database must be
+    /// closed.
     pub fn put_back(&self) -> io::Result<()> {
         let kept = self.directory.join(Self::KEPT);
         if self.inherited || !self.disk.exists(&kept)? {

@@ -28,12 +28,21 @@ pub const CHUNK_LEN_MAX: usize = 8 * 1024;
 const CHUNK_VERSION: u8 = 1;
 /// Replaces the chunk version to mark a value as the first piece of a split chunk.
 pub const PIECES_VERSION: u8 = 2;
+/// The length of a chunk's version, entry count and first index.
 const CHUNK_HEAD_LEN: usize = 1 + 4 + 8;
+/// The length of the version and the piece count, with which the first piece begins.
+const PIECES_HEAD_LEN: usize = 1 + 4;
+/// The length of an entry's term and kind.
+const ENTRY_HEAD_LEN: usize = 8 + 1;
 const CRC_LEN: usize = 4;
+/// The first byte of every chunk's key. It sorts before the keys of the metadata below.
 const CHUNK_PREFIX: u8 = b'L';
 
+/// The key of the node's vote.
 pub const VOTE: &[u8] = b"M:vote";
+/// The key of the last purged log id. Entries up to it are ignored, even if their chunks remain.
 pub const PURGED: &[u8] = b"M:purged";
+/// The key of the last log id that is known to be committed.
 pub const COMMITTED: &[u8] = b"M:committed";
 /// Key of the [`DATA_FORMAT`].
 pub const META: &[u8] = b"M:meta";
@@ -82,10 +91,16 @@ pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage
     while !bytes.is_empty() {
         // A peer can send any first index. Request validation later rejects an invalid one.
         let index = first.wrapping_add(entries.len() as u64);
-        let len = if bytes.len() < 4 { usize::MAX } else { bytes.get_u32_le() as usize };
-        if bytes.len() < len {
-            return Err(Damage(format!("entry {index} is truncated")));
+        let truncated = || Damage(format!("entry {index} is truncated"));
+
+        if bytes.len() < 4 {
+            return Err(truncated());
         }
+        let len = bytes.get_u32_le() as usize;
+        if bytes.len() < len {
+            return Err(truncated());
+        }
+
         entries.push(get_entry(index, bytes.split_to(len))?);
     }
     Ok(entries)
@@ -93,9 +108,10 @@ pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage
 
 /// Reads an entry that [`put_entry`] wrote. Commands share the given bytes.
 fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
-    if bytes.len() < 9 {
+    if bytes.len() < ENTRY_HEAD_LEN {
         return Err(Damage(format!("entry {index} is too short")));
     }
+
     let log_id = LogId::new_term_index(bytes.get_u64_le(), index);
     let payload = match bytes.get_u8() {
         KIND_BLANK => EntryPayload::Blank,
@@ -150,14 +166,23 @@ impl ChunkWriter {
         if self.count == 0 {
             return None;
         }
+
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes[1..5].copy_from_slice(&self.count.to_le_bytes());
         let crc = crc32c::crc32c(&bytes);
         bytes.put_u32_le(crc);
+        debug_assert!(
+            self.count == 1 || bytes.len() <= CHUNK_LEN_MAX,
+            "a chunk of {} entries has {} bytes",
+            self.count,
+            bytes.len()
+        );
+
         self.count = 0;
         Some((self.first, bytes))
     }
 
+    /// Opens a chunk by writing its header.
     fn begin(&mut self, first: u64) {
         self.first = first;
         self.bytes.clear();
@@ -195,9 +220,6 @@ pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     Ok(entries)
 }
 
-/// Version and number of pieces, at the beginning of the first piece.
-const HEAD_LEN: usize = 1 + 4;
-
 /// A decoded key of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowKey {
@@ -209,12 +231,14 @@ pub struct RowKey {
 
 impl RowKey {
     /// Decodes a key. Returns `None` for other kinds of keys.
-    pub fn of(key: &[u8]) -> Option<Self> {
+    pub fn decode(key: &[u8]) -> Option<Self> {
         let (first, piece) = key.split_at_checked(chunk_key(0).len())?;
         let (&prefix, mut first) = first.split_first()?;
-        if prefix != chunk_key(0)[0] {
+        if prefix != CHUNK_PREFIX {
             return None;
         }
+
+        // The first piece has the chunk's own key, without a number.
         let piece = match piece {
             [] => 0,
             piece => u32::from_be_bytes(piece.try_into().ok()?),
@@ -237,7 +261,9 @@ pub fn chunk_rows(first: u64, chunk: Vec<u8>) -> Vec<DatabaseRow> {
     if chunk.len() <= CHUNK_LEN_MAX {
         return vec![(chunk_key(first).to_vec(), chunk)];
     }
-    let (head, rest) = chunk.split_at(CHUNK_LEN_MAX - HEAD_LEN);
+
+    // The first piece states the number of pieces, so that a reader notices a missing one.
+    let (head, rest) = chunk.split_at(CHUNK_LEN_MAX - PIECES_HEAD_LEN);
     let pieces = 1 + rest.len().div_ceil(CHUNK_LEN_MAX) as u32;
     let mut value = Vec::with_capacity(CHUNK_LEN_MAX);
     value.put_u8(PIECES_VERSION);
@@ -264,63 +290,70 @@ pub struct ChunkReader<R> {
 impl<R> ChunkReader<R> {
     /// Creates a reader that skips split entries before `begin`, because a purge may have removed
     /// some of their pieces.
-    pub fn from(begin: u64, rows: R) -> Self {
+    pub fn new(begin: u64, rows: R) -> Self {
         Self { rows, begin }
     }
 }
 
-impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> Iterator for ChunkReader<R> {
+impl<R: Iterator<Item = io::Result<DatabaseRow>>> Iterator for ChunkReader<R> {
     /// The entries of one chunk.
     type Item = io::Result<Vec<LogEntry>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (place, value) = match self.row()? {
-            Ok(row) => row,
-            Err(e) => return Some(Err(e)),
-        };
-        let chunk = self.whole(place, value).transpose()?;
-        Some(chunk.and_then(|chunk| read_chunk(place.first, chunk).map_err(io::Error::other)))
+        self.next_chunk().transpose()
     }
 }
 
-impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> ChunkReader<R> {
-    /// Returns the next row of the log, or none at the end.
-    fn row(&mut self) -> Option<io::Result<(RowKey, Vec<u8>)>> {
-        loop {
-            let (key, value) = match self.rows.next()? {
-                Ok(row) => row,
-                Err(e) => return Some(Err(e)),
-            };
-            let place = RowKey::of(&key)?;
-            let is_long = place.piece > 0 || is_split(&value);
-            if !is_long || place.first >= self.begin {
-                return Some(Ok((place, value)));
-            }
-        }
+impl<R: Iterator<Item = io::Result<DatabaseRow>>> ChunkReader<R> {
+    /// Returns the entries of the next chunk, or `None` at the end of the log.
+    fn next_chunk(&mut self) -> io::Result<Option<Vec<LogEntry>>> {
+        let Some((key, value)) = self.next_row()? else { return Ok(None) };
+        let Some(chunk) = self.join_pieces(key, value)? else { return Ok(None) };
+        read_chunk(key.first, chunk).map(Some).map_err(io::Error::other)
     }
 
-    /// Joins the pieces of a chunk. Returns `None` if the log ends within the chunk. If that chunk
-    /// was acknowledged, either the WAL has it, or the gap check reports the loss.
-    fn whole(&mut self, at: RowKey, value: Vec<u8>) -> io::Result<Option<Bytes>> {
+    /// Returns the next row, or `None` at the end of the log.
+    fn next_row(&mut self) -> io::Result<Option<(RowKey, Vec<u8>)>> {
+        for row in &mut self.rows {
+            let (key, value) = row?;
+
+            // The keys of the metadata follow the last chunk.
+            let Some(key) = RowKey::decode(&key) else { break };
+
+            let is_piece = key.piece > 0 || is_split(&value);
+            if !is_piece || key.first >= self.begin {
+                return Ok(Some((key, value)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the chunk that begins with this row, or `None` if the log ends within the chunk. If
+    /// that chunk was acknowledged, either the WAL has it, or the gap check reports the loss.
+    fn join_pieces(&mut self, key: RowKey, value: Vec<u8>) -> io::Result<Option<Bytes>> {
         let damage = |reason: String| {
-            io::Error::other(Damage(format!("the log from entry {} on {reason}", at.first)))
+            io::Error::other(Damage(format!("the log from entry {} on {reason}", key.first)))
         };
-        if at.piece != 0 {
-            return Err(damage(format!("has no beginning: it starts with piece {}", at.piece)));
+
+        if key.piece != 0 {
+            return Err(damage(format!("has no beginning: it starts with piece {}", key.piece)));
         }
         if !is_split(&value) {
             return Ok(Some(value.into()));
         }
-        let mut head = value.as_slice();
-        if head.len() < HEAD_LEN {
+
+        if value.len() < PIECES_HEAD_LEN {
             return Err(damage("is truncated".into()));
         }
-        head.advance(1);
-        let pieces = head.get_u32_le();
-        let mut chunk = head.to_vec();
+        let mut first_piece = &value[1..];
+        let pieces = first_piece.get_u32_le();
+
+        // A crash can only remove the last rows of the log. A piece that is missing before another
+        // row means damage.
+        let mut chunk = first_piece.to_vec();
         for piece in 1..pieces {
-            let Some((place, part)) = self.row().transpose()? else { return Ok(None) };
-            if place != (RowKey { first: at.first, piece }) {
+            let Some((found, part)) = self.next_row()? else { return Ok(None) };
+            if found != (RowKey { first: key.first, piece }) {
                 return Err(damage(format!("lacks piece {piece} of {pieces}")));
             }
             chunk.extend_from_slice(&part);
@@ -393,7 +426,7 @@ mod tests {
 
     fn read(rows: &[Row]) -> io::Result<Vec<LogEntry>> {
         let chunks =
-            ChunkReader::from(0, rows.iter().cloned().map(Ok)).collect::<io::Result<Vec<_>>>()?;
+            ChunkReader::new(0, rows.iter().cloned().map(Ok)).collect::<io::Result<Vec<_>>>()?;
         Ok(chunks.concat())
     }
 
@@ -451,8 +484,8 @@ mod tests {
         assert!(keys.is_sorted());
         let place = |first, piece| Some(RowKey { first, piece });
         let places = [place(5, 0), place(5, 1), place(5, 300), place(6, 0)];
-        assert_eq!(keys.each_ref().map(|key| RowKey::of(key)), places);
-        assert_eq!(RowKey::of(b"M:vote"), None);
-        assert_eq!(RowKey::of(b"M:committed"), None);
+        assert_eq!(keys.each_ref().map(|key| RowKey::decode(key)), places);
+        assert_eq!(RowKey::decode(b"M:vote"), None);
+        assert_eq!(RowKey::decode(b"M:committed"), None);
     }
 }

@@ -12,57 +12,84 @@ use crate::env::disk::Disk;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId};
 
-pub fn wal_of(path: &Path) -> PathBuf {
-    path.join("journal")
+/// A log that has been read from disk and verified.
+pub struct LoadedLog {
+    pub disk: SledDatabase,
+    /// The whole log, including the entries from the WAL.
+    pub cache: LogCache,
+    /// The last entries of the log, which the WAL has and sled does not.
+    pub wal_only: Vec<LogEntry>,
 }
 
-/// Reads the log, and checks that nothing is missing. Also returns the entries that are only in the
-/// WAL.
-pub fn check(
+/// Returns the path of the WAL in a log's directory.
+pub fn wal_path(directory: &Path) -> PathBuf {
+    directory.join("journal")
+}
+
+/// Reads the log, and checks that it has everything that the gap check's `note` requires. If
+/// `required` is true, the log and the note must exist. An error closes the database.
+pub fn load(
     files: &dyn Disk,
-    disk: &SledDatabase,
+    disk: SledDatabase,
     required: bool,
     note: Option<LogEnd>,
     cache_bytes_max: usize,
-) -> io::Result<(LogCache, Vec<LogEntry>)> {
+) -> io::Result<LoadedLog> {
+    // The first start writes the generation, then the format, and then the note. If one of them
+    // exists without its predecessors, sled has lost data.
     let generation = disk.get(layout::WAL_FILE)?;
     match disk.get(layout::META)?.as_deref() {
         Some([layout::DATA_FORMAT]) if generation.is_some() => {}
-        // A new log, or one whose first start was interrupted.
+        // The log is new, or its first start was interrupted.
         None if !required && note.is_none() => {}
         Some([layout::DATA_FORMAT]) | None => {
             return Err(io::Error::other("the beginning of the Raft log is missing"));
         }
         Some(_) => return Err(io::Error::other("its log has another format")),
     }
-    let mut cache = load(disk, cache_bytes_max)?;
-    let unfinished = match generation {
-        Some(generation) => wal::read(files, &wal_of(disk.path()), &generation)?,
+
+    // The entries since the last checkpoint may be only in the WAL.
+    let mut cache = read_database(&disk, cache_bytes_max)?;
+    let wal_entries = match generation {
+        Some(generation) => wal::read(files, &wal_path(disk.path()), &generation)?,
         None => Vec::new(),
     };
-    let unfinished = append_wal(&mut cache, unfinished).map_err(io::Error::other)?;
-    let found = LogEnd { last: cache.last(), vote: cache.vote };
-    match note.and_then(|note| note.missing(&found)) {
-        Some(missing) => Err(io::Error::other(missing)),
-        None if required && note.is_none() => {
-            Err(io::Error::other("its file log-end is unreadable, so entries may be missing"))
+    let wal_only = append_wal(&mut cache, wal_entries).map_err(io::Error::other)?;
+
+    // Neither sled nor the WAL notices that its tail is missing. Only the note can show that.
+    if let Some(note) = note {
+        let found = LogEnd { last: cache.last(), vote: cache.vote };
+        if let Some(missing) = note.missing(&found) {
+            return Err(io::Error::other(missing));
         }
-        None => Ok((cache, unfinished)),
+    } else if required {
+        return Err(io::Error::other("its file log-end is unreadable, so entries may be missing"));
     }
+
+    Ok(LoadedLog { disk, cache, wal_only })
 }
 
 /// Adds the WAL's entries to the cache, and returns those that sled does not have.
-fn append_wal(cache: &mut LogCache, mut wal: Vec<LogEntry>) -> Result<Vec<LogEntry>, String> {
+fn append_wal(cache: &mut LogCache, mut entries: Vec<LogEntry>) -> Result<Vec<LogEntry>, String> {
+    // Full chunks reach sled between checkpoints, so sled may have some or all of the entries.
     let next = cache.next_index();
-    let lacking = wal.split_off(wal.partition_point(|entry| entry.log_id.index() < next));
-    let before = wal.last().map(|entry| entry.log_id);
-    if !lacking.is_empty() && before.is_some() && before != cache.last() {
+    let wal_only = entries.split_off(entries.partition_point(|entry| entry.log_id.index() < next));
+
+    // If the WAL continues sled's log, the two must agree on the last entry that both have.
+    if !wal_only.is_empty()
+        && let Some(last_shared) = entries.last()
+        && Some(last_shared.log_id) != cache.last()
+    {
         return Err(format!("the write-ahead log (journal) does not follow entry {}", next - 1));
     }
-    lacking.iter().try_for_each(|entry| append(cache, entry.clone()))?;
-    Ok(lacking)
+
+    for entry in &wal_only {
+        append(cache, entry.clone())?;
+    }
+    Ok(wal_only)
 }
 
+/// Appends an entry from disk. A hole is an error here, whereas the cache would panic.
 fn append(cache: &mut LogCache, entry: LogEntry) -> Result<(), String> {
     if entry.log_id.index() != cache.next_index() {
         return Err(format!("the log has a hole: entry {} is missing", cache.next_index()));
@@ -71,26 +98,29 @@ fn append(cache: &mut LogCache, entry: LogEntry) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads all entries, and keeps the last ones in the cache.
-fn load(disk: &SledDatabase, cache_bytes_max: usize) -> io::Result<LogCache> {
+/// Reads and verifies all entries in sled, and keeps the last ones in the cache.
+fn read_database(disk: &SledDatabase, cache_bytes_max: usize) -> io::Result<LogCache> {
     let mut cache = LogCache::default();
-    cache.vote = value(disk, layout::VOTE)?;
-    let committed = value::<LogId>(disk, layout::COMMITTED)?;
-    if let Some(purged) = value::<LogId>(disk, layout::PURGED)? {
+    cache.vote = read_value(disk, layout::VOTE)?;
+    let committed = read_value::<LogId>(disk, layout::COMMITTED)?;
+    if let Some(purged) = read_value::<LogId>(disk, layout::PURGED)? {
         cache.purge(purged);
     }
+
     let begin = cache.begin();
-    for chunk in ChunkReader::from(begin, disk.scan(&layout::chunk_key(0))) {
+    for chunk in ChunkReader::new(begin, disk.scan(&layout::chunk_key(0))) {
         for entry in chunk? {
-            let index = entry.log_id.index();
-            // Purged, but not deleted yet.
-            if index < begin {
-                continue;
+            // Purged entries are deleted in the background, so some of them may still be here.
+            if entry.log_id.index() >= begin {
+                append(&mut cache, entry).map_err(io::Error::other)?;
             }
-            append(&mut cache, entry).map_err(io::Error::other)?;
         }
+
+        // Evict after every chunk, because the whole log may not fit in memory.
         cache.evict(cache_bytes_max, u64::MAX);
     }
+
+    // The writer stores a commit index only after its entries, so a crash cannot cause this.
     if committed > cache.last() {
         return Err(io::Error::other(
             "the end of the log is missing: the commit index is beyond its last entry",
@@ -100,8 +130,15 @@ fn load(disk: &SledDatabase, cache_bytes_max: usize) -> io::Result<LogCache> {
     Ok(cache)
 }
 
-fn value<T: Encodable>(disk: &SledDatabase, key: &[u8]) -> io::Result<Option<T>> {
-    let name = String::from_utf8_lossy(key);
+/// Reads and decodes the value of a key, if the key exists.
+fn read_value<T: Encodable>(disk: &SledDatabase, key: &[u8]) -> io::Result<Option<T>> {
     let Some(bytes) = disk.get(key)? else { return Ok(None) };
-    T::decode(&bytes).map(Some).map_err(|e| io::Error::other(format!("{name} is unreadable: {e}")))
+
+    match T::decode(&bytes) {
+        Ok(value) => Ok(Some(value)),
+        Err(damage) => {
+            let name = String::from_utf8_lossy(key);
+            Err(io::Error::other(format!("{name} is unreadable: {damage}")))
+        }
+    }
 }

@@ -16,13 +16,13 @@ use tokio::time::Instant;
 
 use super::cache::{LogCache, MARK_BYTES};
 use super::durable::{Barrier, RaftStartError, SledDatabase};
-use super::gap_check::{DatabaseCopy, GapCheck, LogEnd};
-use super::layout::ChunkWriter;
-use super::startup::{check, wal_of};
+use super::gap_check::{DatabaseCopy, GapCheck};
+use super::startup::{self, LoadedLog};
 use super::sync_times::SyncTimes;
 use super::wal::{self, Wal};
-use super::writer::{LogOp, LogWriter};
+use super::writer::{LogFiles, LogOp, LogWriter, WriterHandle};
 use crate::env::Env;
+use crate::env::disk::{Disk, DiskFile};
 use crate::limits::Budget;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 
@@ -64,33 +64,34 @@ pub enum VoteProgress {
     /// The vote is the one that the node started with.
     #[default]
     Unchanged,
+    /// A vote with a new term or candidate is waiting for its sync.
     Saving(Vote),
-    Saved {
-        vote: Vote,
-        at: Instant,
-        took: Duration,
-    },
+    /// The latest vote has been saved.
+    Saved { vote: Vote, at: Instant, took: Duration },
 }
 
-/// Signal that a database has been closed, after the last user of its store was dropped.
-pub struct CloseSignal(Env, oneshot::Receiver<()>);
+/// A signal that a database has been closed, after the last user of its store was dropped.
+pub struct CloseSignal {
+    env: Env,
+    closed: oneshot::Receiver<()>,
+}
 
 impl CloseSignal {
     /// Returns a signal that fires when the sender is dropped.
     pub fn new(env: &Env) -> (oneshot::Sender<()>, Self) {
         let (open, closed) = oneshot::channel();
-        (open, Self(env.clone(), closed))
+        (open, Self { env: env.clone(), closed })
     }
 
     /// Blocks the thread until the signal fires, or `at_most` has elapsed.
     pub fn wait(self, at_most: Duration) {
-        self.0.block_for(Some(at_most), self.1);
+        self.env.block_for(Some(at_most), self.closed);
     }
 }
 
 impl LogStore {
-    /// Opens or creates the log in this directory, and verifies all of it. If `required` is true,
-    /// the log must already exist.
+    /// Opens or creates the log in this directory, verifies all of it, and starts its writer. If
+    /// `required` is true, the log must already exist.
     pub fn open(
         env: &Env,
         path: &Path,
@@ -99,89 +100,63 @@ impl LogStore {
         limits: LogLimits,
     ) -> Result<(Self, CloseSignal), RaftStartError> {
         let files = &*env.disk;
-        let cache_bytes_max = limits.cache_bytes;
         let unreadable = |source| RaftStartError::of_read(path, source);
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
+
+        // sled would silently create an empty database in place of a lost one.
         if required && !files.exists(&path.join("db")).map_err(unusable)? {
             return Err(unreadable(io::Error::other("the Raft log is missing")));
         }
-        files.create_directory(path).map_err(unusable)?;
+
         // Lock the directory before modifying anything. sled takes its own lock too late for that.
-        let lock = files.open(&path.join("lock")).map_err(unusable)?;
-        if !lock.try_lock().map_err(unusable)? {
-            return Err(RaftStartError::InUse { path: path.to_owned() });
-        }
-        let before = DatabaseCopy::keep(files, path).map_err(unusable)?;
+        let lock = lock_directory(files, path)?;
+
+        // sled overwrites what it cannot read in a damaged file. Keep a copy, so that the file can
+        // be put back as it was found.
+        let copy = DatabaseCopy::keep(files, path).map_err(unusable)?;
         let (gap_check, note) = GapCheck::open(files, &path.join("log-end")).map_err(unusable)?;
-        let checked = SledDatabase::open(files, path, barrier).and_then(|disk| {
-            let found = check(files, &disk, required, note, cache_bytes_max).map_err(unreadable)?;
-            Ok((disk, found))
+        let loaded = SledDatabase::open(files, path, barrier).and_then(|disk| {
+            startup::load(files, disk, required, note, limits.cache_bytes).map_err(unreadable)
         });
-        let (disk, (cache, unfinished)) = match checked {
-            Ok(checked) => checked,
-            Err(RaftStartError::Damaged { path, reason }) => {
-                before.put_back().map_err(unusable)?;
-                return Err(RaftStartError::Damaged { path, reason });
+        let LoadedLog { disk, cache, wal_only } = match loaded {
+            Ok(loaded) => loaded,
+            Err(error @ RaftStartError::Damaged { .. }) => {
+                copy.put_back().map_err(unusable)?;
+                return Err(error);
             }
-            Err(other) => {
-                before.discard().map_err(unusable)?;
-                return Err(other);
+            Err(error) => {
+                copy.discard().map_err(unusable)?;
+                return Err(error);
             }
         };
-        let wal = Wal::open(files, &wal_of(path), limits.wal_bytes).map_err(unusable)?;
-        let is_committed = cache.last() <= cache.committed;
-        let recovery = if is_committed { None } else { cache.last().map(|last| last.index()) };
-        let next = cache.next_index();
-        let last = cache.last();
-        let committed = cache.committed;
-        let vote = cache.vote;
-        let cache = Arc::new(Mutex::new(cache));
-        let (queue, ops) = mpsc::unbounded_channel();
-        let (durable, durable_seen) = watch::channel(next);
-        let (_open, closed) = CloseSignal::new(env);
-        let sync_times = Arc::<SyncTimes>::default();
-        let mut io = LogWriter {
-            env: env.clone(),
-            disk,
-            wal,
-            wal_began: Instant::now(),
-            sync_times: sync_times.clone(),
-            gap_check,
-            _lock: lock,
-            queue: ops,
-            cache: cache.clone(),
-            durable,
-            cache_bytes_max,
-            last,
-            vote,
-            durable_vote: vote,
-            noted_committed: committed,
-            chunk: ChunkWriter::default(),
-            full_chunks: Vec::new(),
-            purge_below: None,
-            purged: false,
-            _open,
-        };
-        io.begin(&unfinished).map_err(unusable)?;
-        // Sync the note even if it is unchanged: its writer may have been killed before any sync.
-        io.gap_check.note_durably(LogEnd { last, vote }).map_err(unusable)?;
-        before.discard().map_err(unusable)?;
-        env.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
-        let recovery = Arc::new(Mutex::new(recovery));
-        let durable = durable_seen;
-        Ok((
-            Self {
-                cache,
-                queue,
-                durable,
-                recovery,
-                sync_times,
-                vote_progress: Default::default(),
-                growth: Default::default(),
-                full_since: Default::default(),
-            },
-            closed,
-        ))
+
+        // Entries beyond the stored commit index may have been applied before the restart.
+        let is_all_committed = cache.last() <= cache.committed;
+        let recovery = if is_all_committed { None } else { cache.last().map(|last| last.index()) };
+
+        // The log is intact, so the WAL and the note may be modified from here on.
+        let wal = Wal::open(files, &startup::wal_path(path), limits.wal_bytes).map_err(unusable)?;
+        let log_files = LogFiles { disk, wal, gap_check, lock };
+        let (open, closed) = CloseSignal::new(env);
+        let (mut writer, handle) = LogWriter::new(env, log_files, cache, limits.cache_bytes, open);
+        writer.recover(&wal_only).map_err(unusable)?;
+        copy.discard().map_err(unusable)?;
+
+        env.threads.spawn_thread("raft-io", Box::new(move || writer.run())).map_err(unusable)?;
+        Ok((Self::new(handle, recovery), closed))
+    }
+
+    fn new(writer: WriterHandle, recovery: Option<u64>) -> Self {
+        Self {
+            cache: writer.cache,
+            queue: writer.queue,
+            durable: writer.durable,
+            recovery: Arc::new(Mutex::new(recovery)),
+            sync_times: writer.sync_times,
+            vote_progress: Arc::default(),
+            growth: Arc::default(),
+            full_since: Arc::default(),
+        }
     }
 
     /// Returns a watch on the first index that is not on disk yet.
@@ -197,13 +172,19 @@ impl LogStore {
     /// write or is full. Zero means that the disk is idle.
     pub fn stall(&self) -> Duration {
         let full_since = *self.full_since.lock().expect("no panic while held");
-        self.sync_times.stall().max(full_since.map_or(Duration::ZERO, |since| since.elapsed()))
+        let busy_for = self.sync_times.stall();
+        let full_for = full_since.map_or(Duration::ZERO, |since| since.elapsed());
+        busy_for.max(full_for)
     }
 
     /// Records whether the disk is too full for entries.
     pub fn set_full(&self, is_full: bool) {
         let mut since = self.full_since.lock().expect("no panic while held");
-        *since = is_full.then(|| since.unwrap_or_else(Instant::now));
+        if !is_full {
+            *since = None;
+        } else if since.is_none() {
+            *since = Some(Instant::now());
+        }
     }
 
     /// Returns the vote whose term and candidate are on disk. openraft never acts on a later vote.
@@ -280,32 +261,67 @@ impl LogStore {
         self.cache.lock().expect("no panic while held")
     }
 
+    /// Queues a request for the writer. Fails if a storage error has stopped the writer.
     fn send(&self, op: LogOp) -> io::Result<()> {
         self.queue.send(op).map_err(|_| log_closed())
     }
 
+    /// Reads the entries `start..end` from the cache, and from disk if they have been evicted.
+    /// Purged entries are omitted. `bytes_max` limits each of the two parts.
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         loop {
-            let (on_disk, held) = self.cache().read(start..end, bytes_max);
+            let (on_disk, cached) = self.cache().read(start..end, bytes_max);
             if on_disk.is_empty() {
-                return Ok(held);
+                return Ok(cached);
             }
-            let (reply, entries) = oneshot::channel();
+
+            // Only the writer's thread may use sled.
+            let (reply, response) = oneshot::channel();
             self.send(LogOp::Read { from: on_disk.start, to: on_disk.end, bytes_max, reply })?;
-            let mut entries = entries.await.map_err(|_| log_closed())??;
+            let mut entries = response.await.map_err(|_| log_closed())??;
+
+            // The entries were purged while the read was queued. Retry from the new start of the
+            // log.
             if entries.is_empty() && self.cache().begin() > on_disk.start {
-                // The entries were purged while the read was queued. Retry from the new start of
-                // the log.
                 continue;
             }
+
+            // The cached entries can be added only if they follow without a hole.
             if entries.last().is_some_and(|last| last.log_id.index() + 1 == on_disk.end) {
-                entries.extend(held);
-            } else if bytes_max == usize::MAX || entries.is_empty() {
+                entries.extend(cached);
+                return Ok(entries);
+            }
+
+            // Only the byte limit may end a read early, and it never excludes the first entry.
+            if bytes_max == usize::MAX || entries.is_empty() {
                 return Err(io::Error::other(format!("the log holds no entries {on_disk:?}")));
             }
             return Ok(entries);
         }
     }
+
+    /// Reads the entries `start..end`, and fails if the first one is missing.
+    async fn read_to_apply(&self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
+        let entries = self.read(start, end, usize::MAX).await?;
+
+        if lack_beginning(&entries, start) || (entries.is_empty() && start < end) {
+            let reason = format!("entry {start} must be applied, but is no longer in the log");
+            return Err(io::Error::other(reason));
+        }
+        Ok(entries)
+    }
+}
+
+/// Creates the log's directory if necessary, and locks it until the returned file is closed.
+fn lock_directory(files: &dyn Disk, path: &Path) -> Result<Box<dyn DiskFile>, RaftStartError> {
+    let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
+    files.create_directory(path).map_err(unusable)?;
+
+    let lock = files.open(&path.join("lock")).map_err(unusable)?;
+    if !lock.try_lock().map_err(unusable)? {
+        return Err(RaftStartError::InUse { path: path.to_owned() });
+    }
+    Ok(lock)
 }
 
 fn log_closed() -> io::Error {
@@ -348,17 +364,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> impl Stream<Item = io::Result<LogEntry>> + OptionalSend {
         let (start, end) = bounds(&range);
-        let entries = match self.read(start, end, usize::MAX).await {
-            Ok(entries)
-                if lack_beginning(&entries, start) || (entries.is_empty() && start < end) =>
-            {
-                Err(io::Error::other(format!(
-                    "entry {start} must be applied, but is no longer in the log"
-                )))
-            }
-            other => other,
-        };
-        let (entries, error) = match entries {
+
+        // The stream yields either all entries or one error.
+        let (entries, error) = match self.read_to_apply(start, end).await {
             Ok(entries) => (entries, None),
             Err(error) => (Vec::new(), Some(error)),
         };
@@ -392,7 +400,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let began = Instant::now();
         let term = |vote: Vote| vote.leader_id().term;
-        debug_assert!(self.stored_vote().map(term) <= Some(term(*vote)), "the term never falls");
+        debug_assert!(
+            self.stored_vote().map(term) <= Some(term(*vote)),
+            "the term falls from {:?} to {vote:?}",
+            self.stored_vote()
+        );
+
         if self.stored_vote().is_some_and(|stored| stored.leader_id() == vote.leader_id()) {
             // The term and candidate are already on disk. The only change is that the candidate has
             // won, which is safe to lose. Waiting for the sync would keep the new leader silent.
@@ -428,34 +441,43 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().collect::<Vec<_>>();
+
+        // The entries must be readable on return, because replication reads them immediately.
         {
-            // The entries must be readable on return, because replication reads them immediately.
             let mut cache = self.cache();
-            let before = cache.written() / MARK_BYTES;
+            let marks_before = cache.written() / MARK_BYTES;
             entries.iter().for_each(|entry| cache.push(entry.clone()));
-            if cache.written() / MARK_BYTES > before {
+            if cache.written() / MARK_BYTES > marks_before {
                 self.growth.notify_one();
             }
         }
+
         // The callback fires once the entries are on disk: only durable entries count towards a
         // quorum.
         self.send(LogOp::Append { entries, flushed: callback })
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
+        let last_kept = last_log_id.map(|last| last.index());
+
+        // A correct leader has all committed entries. If this leader does not, this node may have
+        // the last copy of them (protocol T9).
         let committed = self.cache().committed.map(|committed| committed.index());
-        if committed > last_log_id.map(|last| last.index()) {
-            // This may be the last copy of those entries (protocol T9).
+        if committed > last_kept {
             return Err(io::Error::other(
                 "the leader lacks committed entries, so some server runs on an older copy of its \
                  data directory. To keep the entries, stop all servers and use `quorate restore \
                  --from` with this server's directory",
             ));
         }
+
         self.cache().truncate_after(last_log_id);
+
+        // The truncated entries were never applied, so reads must not wait for their indexes.
         if let Some(recovery) = &mut *self.recovery.lock().expect("no panic while held") {
-            *recovery = (*recovery).min(last_log_id.map_or(0, |last| last.index()));
+            *recovery = (*recovery).min(last_kept.unwrap_or(0));
         }
+
         let (done, truncated) = oneshot::channel();
         self.send(LogOp::Truncate { after: last_log_id, done })?;
         truncated.await.map_err(|_| log_closed())?

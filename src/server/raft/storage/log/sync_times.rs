@@ -73,10 +73,8 @@ impl SyncTimes {
 
     /// Returns how long the log writer has been busy with its current operation.
     pub fn stall(&self) -> Duration {
-        self.busy_since
-            .lock()
-            .expect("no panic while held")
-            .map_or(Duration::ZERO, |since| since.elapsed())
+        let busy_since = self.busy_since.lock().expect("no panic while held");
+        busy_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Records the times of all further syncs in this histogram, too.
@@ -87,23 +85,29 @@ impl SyncTimes {
     /// Summarises recent syncs, or returns `None` if there were none. A hanging sync is included as
     /// soon as it is the slowest.
     pub fn summary(&self) -> Option<SyncSummary> {
+        let times = self.recent_micros();
+        if times.is_empty() {
+            return None;
+        }
+
+        let slowest = Duration::from_micros(times.max());
+        let median = Duration::from_micros(times.value_at_quantile(0.5)).min(slowest);
+        Some(SyncSummary { median, slowest })
+    }
+
+    /// Returns the times of both periods in one histogram.
+    fn recent_micros(&self) -> Histogram<u32> {
         let now = Instant::now();
-        let times = {
-            let recent = self.recent(now);
-            let mut times = recent.former.clone();
-            times.add(&recent.present).expect("both have the same bounds");
-            let in_progress = recent.in_progress.map_or(0, |began| micros(now - began));
-            if in_progress > times.max() {
-                times.saturating_record(in_progress);
-            }
-            times
-        };
-        let time = |micros| Duration::from_micros(micros);
-        let slowest = time(times.max());
-        (!times.is_empty()).then(|| SyncSummary {
-            median: time(times.value_at_quantile(0.5)).min(slowest),
-            slowest,
-        })
+        let recent = self.recent(now);
+        let mut times = recent.former.clone();
+        times.add(&recent.present).expect("both have the same bounds");
+
+        // A sync that never ends would otherwise never be seen.
+        let in_progress = recent.in_progress.map_or(0, |began| micros(now - began));
+        if in_progress > times.max() {
+            times.saturating_record(in_progress);
+        }
+        times
     }
 
     /// Returns the recent times, without those that are too old at `now`.

@@ -61,9 +61,14 @@ impl Wal {
             for at in (filled..len).step_by(PAGE_LEN) {
                 file.write_at(&[0; PAGE_LEN][..PAGE_LEN.min(len - at)], at as u64)?;
             }
+
+            // The file may be new, so its name must become durable too (protocol S1).
             file.sync()?;
-            path.parent().map_or(Ok(()), |directory| disk.sync_directory(directory))?;
+            if let Some(directory) = path.parent() {
+                disk.sync_directory(directory)?;
+            }
         }
+
         Ok(Self { file, len, generation: 0, end: Some(0), record: Vec::new() })
     }
 
@@ -82,16 +87,19 @@ impl Wal {
         self.end.is_some_and(|end| end + self.record.len() + CRC_LEN <= self.len)
     }
 
-    /// Writes the record, and returns the file to sync.
+    /// Writes the record, if it has any entries, and returns the file to sync.
     pub fn write(&mut self) -> io::Result<&dyn DiskFile> {
-        if let Some(end) = &mut self.end
+        if let Some(at) = self.end
             && !self.record.is_empty()
         {
-            let len = (self.record.len() - HEAD_LEN) as u32;
-            self.record[HEAD_LEN - 4..HEAD_LEN].copy_from_slice(&len.to_le_bytes());
+            debug_assert!(self.has_room(), "{} bytes do not fit at {at}", self.record.len());
+
+            let entries_len = (self.record.len() - HEAD_LEN) as u32;
+            self.record[HEAD_LEN - 4..HEAD_LEN].copy_from_slice(&entries_len.to_le_bytes());
             self.record.put_u32_le(crc32c::crc32c(&self.record));
-            self.file.write_at(&self.record, *end as u64)?;
-            *end += self.record.len().next_multiple_of(RECORD_ALIGN);
+
+            self.file.write_at(&self.record, at as u64)?;
+            self.end = Some(at + self.record.len().next_multiple_of(RECORD_ALIGN));
             self.record.clear();
         }
         Ok(&*self.file)
@@ -110,8 +118,11 @@ impl Wal {
         Some(self.generation)
     }
 
-    /// Begins the next generation, whose id must be durable in sled by now.
+    /// Begins the next generation, whose id must be durable in sled by now. The entries of an
+    /// unwritten record are dropped, because sled has them too.
     pub fn begin_generation(&mut self) {
+        debug_assert_eq!(self.end, None, "the previous generation has not ended");
+
         self.end = Some(0);
         self.record.clear();
     }

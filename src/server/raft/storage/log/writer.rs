@@ -10,7 +10,7 @@
 //! storage error is fatal, and is reported once.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use openraft::storage::IOFlushed;
@@ -42,42 +42,65 @@ const WAL_TIME_MAX: Duration = Duration::from_secs(2);
 /// The time after which an idle log writes the commit index to disk. Under load, checkpoints do
 /// that.
 const COMMITTED_IDLE: Duration = Duration::from_millis(50);
-/// Longest pause between two such attempts while the last entries stay uncommitted.
+/// The limit to which [`COMMITTED_IDLE`] is doubled while the last entries stay uncommitted.
 const COMMITTED_IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// A request to the thread.
+/// The channel on which the thread responds to a request.
+type Reply<T> = oneshot::Sender<io::Result<T>>;
+
+/// A request to the thread. Requests are executed in the order in which they were sent.
 pub enum LogOp {
-    Append {
-        entries: Vec<LogEntry>,
-        flushed: IOFlushed<TypeConfig>,
-    },
-    /// Without `done`, the vote becomes durable with the next commit.
-    SaveVote {
-        vote: Vote,
-        done: Option<oneshot::Sender<io::Result<()>>>,
-    },
-    /// Drops the entries after this one.
-    Truncate {
-        after: Option<LogId>,
-        done: oneshot::Sender<io::Result<()>>,
-    },
+    /// Appends entries, and calls `flushed` once they are durable.
+    Append { entries: Vec<LogEntry>, flushed: IOFlushed<TypeConfig> },
+    /// Saves a vote. Without `done`, the vote becomes durable with the next commit.
+    SaveVote { vote: Vote, done: Option<Reply<()>> },
+    /// Drops the entries after this one, and responds once that is durable.
+    Truncate { after: Option<LogId>, done: Reply<()> },
     /// Drops the entries up to this one, in the background.
-    Purge {
-        upto: LogId,
-    },
-    /// Reads entries that are not in memory any more.
-    Read {
-        from: u64,
-        to: u64,
-        bytes_max: usize,
-        reply: oneshot::Sender<io::Result<Vec<LogEntry>>>,
-    },
+    Purge { upto: LogId },
+    /// Reads the entries `from..to`, which the cache has evicted.
+    Read { from: u64, to: u64, bytes_max: usize, reply: Reply<Vec<LogEntry>> },
 }
 
 /// A caller that waits for a commit.
 enum Waiter {
     Flushed(IOFlushed<TypeConfig>),
-    Done(oneshot::Sender<io::Result<()>>),
+    Done(Reply<()>),
+}
+
+impl Waiter {
+    /// Reports the result of the commit. The error is copied, because a group shares one result.
+    fn complete(self, result: &io::Result<()>) {
+        let result = match result {
+            Ok(()) => Ok(()),
+            Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+        };
+
+        match self {
+            Waiter::Flushed(flushed) => flushed.io_completed(result),
+            Waiter::Done(done) => {
+                let _ = done.send(result);
+            }
+        }
+    }
+}
+
+/// The open files of one log.
+pub struct LogFiles {
+    pub disk: SledDatabase,
+    pub wal: Wal,
+    pub gap_check: GapCheck,
+    /// The file whose lock keeps other processes out of the directory.
+    pub lock: Box<dyn DiskFile>,
+}
+
+/// The state that a [`LogWriter`] shares with the users of the log.
+pub struct WriterHandle {
+    pub cache: Arc<Mutex<LogCache>>,
+    pub queue: mpsc::UnboundedSender<LogOp>,
+    /// The first index that is not on disk yet.
+    pub durable: watch::Receiver<u64>,
+    pub sync_times: Arc<SyncTimes>,
 }
 
 /// The state of the thread.
@@ -89,154 +112,275 @@ enum Waiter {
 /// - If the vote is not durable, the WAL's generation has ended. The WAL cannot hold a vote, so a
 ///   commit to the WAL alone would acknowledge a vote that a power failure could lose.
 ///
-/// In addition, the vote is durable after each commit.
+/// After a crash, sled recovers a prefix of its writes. They are ordered so that every prefix is a
+/// log with which the node can start:
+/// - Entries are written before the commit index that covers them, because startup rejects a commit
+///   index beyond the end of the log.
+/// - A truncation removes chunks from the end backwards, so that it never leaves a hole.
+/// - The purge point is written before any chunk below it is deleted, so that startup does not
+///   mistake the deleted entries for a hole.
+///
+/// The [gap check](super::gap_check) never requires more than is durable. Its note advances after
+/// a sync, and is moved back durably before a truncation.
 pub struct LogWriter {
-    pub env: Env,
-    pub disk: SledDatabase,
-    pub wal: Wal,
+    env: Env,
+    disk: SledDatabase,
+    wal: Wal,
     /// The time of the first record in the WAL's current generation.
-    pub wal_began: Instant,
-    pub sync_times: Arc<SyncTimes>,
-    pub gap_check: GapCheck,
-    pub _lock: Box<dyn DiskFile>,
-    pub queue: mpsc::UnboundedReceiver<LogOp>,
-    pub cache: Arc<Mutex<LogCache>>,
-    /// First index that is not on disk yet.
-    pub durable: watch::Sender<u64>,
-    pub cache_bytes_max: usize,
-    /// Last entry written so far.
-    pub last: Option<LogId>,
-    pub vote: Option<Vote>,
-    /// Vote that the last checkpoint covered.
-    pub durable_vote: Option<Vote>,
-    /// Commit index that sled has.
-    pub noted_committed: Option<LogId>,
-    /// The tail of the log that sled does not have yet: the open chunk, and full chunks before it.
-    pub chunk: ChunkWriter,
-    pub full_chunks: Vec<(u64, Vec<u8>)>,
+    wal_began: Instant,
+    sync_times: Arc<SyncTimes>,
+    gap_check: GapCheck,
+    /// Dropped after the log's files, so that no other process opens them before they are closed.
+    _lock: Box<dyn DiskFile>,
+    queue: mpsc::UnboundedReceiver<LogOp>,
+    cache: Arc<Mutex<LogCache>>,
+    /// The first index that is not on disk yet. A truncation lowers it.
+    durable: watch::Sender<u64>,
+    cache_bytes_max: usize,
+    /// The last entry written or purged so far. The cache is ahead by the requests in the queue.
+    last: Option<LogId>,
+    /// The last vote written so far.
+    vote: Option<Vote>,
+    /// The vote that the last checkpoint covered.
+    durable_vote: Option<Vote>,
+    /// The commit index that sled has.
+    stored_committed: Option<LogId>,
+    /// The open chunk: the last entries of the log, which sled does not have yet.
+    chunk: ChunkWriter,
+    /// The chunks before the open one that sled does not have yet, each with its first index.
+    full_chunks: Vec<(u64, Vec<u8>)>,
     /// Chunks below this index are still to be deleted.
-    pub purge_below: Option<u64>,
-    /// True if something was purged since the last checkpoint.
-    pub purged: bool,
+    purge_below: Option<u64>,
+    /// True if a batch of purged chunks was deleted since the last checkpoint.
+    has_unsynced_deletions: bool,
     /// Dropped last, when the database is closed.
-    pub _open: oneshot::Sender<()>,
+    _open: oneshot::Sender<()>,
 }
 
 impl LogWriter {
+    /// Creates the writer for a log that has been read from `files` into `cache`. The caller must
+    /// call [`recover`](Self::recover) before [`run`](Self::run). `open` is dropped when the files
+    /// are closed.
+    pub fn new(
+        env: &Env,
+        files: LogFiles,
+        cache: LogCache,
+        cache_bytes_max: usize,
+        open: oneshot::Sender<()>,
+    ) -> (Self, WriterHandle) {
+        let last = cache.last();
+        let vote = cache.vote;
+        let stored_committed = cache.committed;
+
+        let (queue_sender, queue) = mpsc::unbounded_channel();
+        let (durable, durable_receiver) = watch::channel(cache.next_index());
+        let handle = WriterHandle {
+            cache: Arc::new(Mutex::new(cache)),
+            queue: queue_sender,
+            durable: durable_receiver,
+            sync_times: Arc::default(),
+        };
+
+        let writer = Self {
+            env: env.clone(),
+            disk: files.disk,
+            wal: files.wal,
+            wal_began: Instant::now(),
+            sync_times: handle.sync_times.clone(),
+            gap_check: files.gap_check,
+            _lock: files.lock,
+            queue,
+            cache: handle.cache.clone(),
+            durable,
+            cache_bytes_max,
+            last,
+            vote,
+            durable_vote: vote,
+            stored_committed,
+            chunk: ChunkWriter::default(),
+            full_chunks: Vec::new(),
+            purge_below: None,
+            has_unsynced_deletions: false,
+            _open: open,
+        };
+        (writer, handle)
+    }
+
     /// Writes the entries that are only in the WAL to sled, and begins a new WAL generation.
-    pub fn begin(&mut self, unfinished: &[LogEntry]) -> io::Result<()> {
-        // A crash may have left the first pieces of the next entry.
-        let next = self.last.map_or(0, |last| last.index() + 1);
-        self.remove_chunks_from(next - unfinished.len() as u64)?;
-        self.add_to_chunk(unfinished);
+    pub fn recover(&mut self, wal_only: &[LogEntry]) -> io::Result<()> {
+        // A crash may have left the first pieces of the entry that follows sled's last one.
+        let first_missing = self.next_index() - wal_only.len() as u64;
+        remove_chunks_from(&self.disk, first_missing)?;
+        self.add_to_chunk(wal_only);
         self.end_wal()?;
+
         // Write the format last, because startup rejects a log that has a format but no generation.
         self.disk.insert(layout::META, vec![layout::DATA_FORMAT])?;
         self.checkpoint()?;
+
         // The entries from the WAL had to stay in memory until sled had them.
         self.cache().evict(self.cache_bytes_max, u64::MAX);
-        Ok(())
+
+        // Sync the note even if it is unchanged, because the previous process may have been killed
+        // before it synced the file (protocol S3).
+        self.gap_check.note_durably(LogEnd { last: self.last, vote: self.vote })
     }
 
-    /// Runs until every sender of the queue is dropped.
+    /// Runs until every sender of the queue is dropped, or until a storage error occurs.
     pub fn run(mut self) {
-        let mut idle_after = None;
+        // There is no timeout while the thread has no background work.
+        let mut idle_timeout = None;
+
         loop {
-            let first = self.env.block_for(idle_after, self.queue.recv());
+            let received = self.env.block_for(idle_timeout, self.queue.recv());
+
             self.sync_times.set_busy(true);
-            let result = match first {
+            let result = match received {
                 Some(Some(op)) => {
-                    idle_after = Some(COMMITTED_IDLE);
-                    self.group(op)
+                    idle_timeout = Some(COMMITTED_IDLE);
+                    self.commit_group(op)
                 }
-                None => self.idle(&mut idle_after),
+                None => self.on_idle(&mut idle_timeout),
+                // The last user of the log is gone.
                 Some(None) => break,
             };
             self.sync_times.set_busy(false);
+
+            // A failed sync cannot be retried (protocol S5), so no success may be reported from
+            // here on. Later callers find the queue closed.
             if let Err(e) = result {
                 (self.env.fatal)(&format!(
                     "cannot write the Raft log in {}: {e}; this server stops, because it can no \
                      longer guarantee durability",
                     self.disk.path().display()
                 ));
-                // No success may be reported from here on: callers find the queue closed.
                 return;
             }
+
             if cfg!(debug_assertions) {
                 self.assert_invariants();
             }
         }
+
         // An error here is harmless, because the next start replays the WAL.
-        let _ = self.write_all_to_sled();
+        let _ = self.checkpoint_if_changed();
     }
 
     fn assert_invariants(&self) {
+        let Self { last, vote, durable_vote, full_chunks, .. } = self;
         let durable = *self.durable.borrow();
-        assert!(
-            self.last.is_none_or(|last| last.index() < durable),
-            "every written entry is durable"
+
+        debug_assert!(
+            last.is_none_or(|last| last.index() < durable),
+            "{last:?} is written, but only the entries before {durable} are durable"
         );
-        assert!(self.full_chunks.is_empty(), "sled has all full chunks");
-        assert!(
-            self.vote == self.durable_vote || !self.wal.has_room(),
-            "a new vote needs a checkpoint"
+        debug_assert!(full_chunks.is_empty(), "sled lacks {} full chunks", full_chunks.len());
+        debug_assert!(
+            vote == durable_vote || !self.wal.has_room(),
+            "{vote:?} has replaced {durable_vote:?}, but the next commit is no checkpoint"
         );
     }
 
-    fn idle(&mut self, idle_after: &mut Option<Duration>) -> io::Result<()> {
+    /// Does background work after no request has arrived for `timeout`, and sets the next timeout.
+    fn on_idle(&mut self, timeout: &mut Option<Duration>) -> io::Result<()> {
         if self.purge_below.is_some() {
-            self.purge_some()?;
-        } else if let Some(time) = *idle_after {
-            let all = self.committed() >= self.last;
-            *idle_after = (!all).then(|| (time * 2).min(COMMITTED_IDLE_MAX));
+            self.delete_purged_chunks()?;
+        } else if let Some(elapsed) = *timeout {
+            // The commit index advances in the cache without a request to this thread, so poll it
+            // until it has reached the end of the log.
+            let is_all_committed = self.committed() >= self.last;
+            *timeout =
+                if is_all_committed { None } else { Some((elapsed * 2).min(COMMITTED_IDLE_MAX)) };
         }
-        self.write_all_to_sled()
+
+        self.checkpoint_if_changed()
     }
 
     /// Writes the whole log and its commit index to sled, so that a restarted node can immediately
     /// serve the state that it served before.
-    fn write_all_to_sled(&mut self) -> io::Result<()> {
-        let is_done = !self.note_committed()? && !self.purged && self.wal.is_empty();
-        if is_done { Ok(()) } else { self.checkpoint() }
+    fn checkpoint_if_changed(&mut self) -> io::Result<()> {
+        let has_new_commit_index = self.store_committed()?;
+        if has_new_commit_index || self.has_unsynced_deletions || !self.wal.is_empty() {
+            self.checkpoint()?;
+        }
+        Ok(())
     }
 
-    fn group(&mut self, first: LogOp) -> io::Result<()> {
+    /// Executes this request and those queued behind it, and makes them durable with one commit.
+    fn commit_group(&mut self, first: LogOp) -> io::Result<()> {
         let mut waiters = Vec::new();
-        let result = self.write_all(first, &mut waiters);
-        let has_waiters = !waiters.is_empty();
-        let result = result.and_then(|()| if has_waiters { self.commit() } else { Ok(()) });
-        if result.is_ok() && has_waiters {
-            let next = self.last.map_or(0, |last| last.index() + 1);
-            // Update this before notifying the waiters, because they must see the new value.
-            self.durable.send_if_modified(|durable| std::mem::replace(durable, next) != next);
+        let mut result = self.write_group(first, &mut waiters);
+
+        // A group for which nobody waits, such as a read or a purge, needs no sync.
+        if result.is_ok() && !waiters.is_empty() {
+            result = self.commit();
         }
+
+        // The waiters learn of a failure too, before it stops the thread.
         for waiter in waiters {
-            let result =
-                result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
-            match waiter {
-                Waiter::Flushed(flushed) => flushed.io_completed(result),
-                Waiter::Done(done) => {
-                    let _ = done.send(result);
-                }
-            }
+            waiter.complete(&result);
         }
         result?;
+
         self.tidy_up()
     }
 
     /// Writes this request and those in the queue, up to the limits of a group.
-    fn write_all(&mut self, first: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
-        let mut next = Some(first);
-        let mut entries = 0;
-        let mut bytes = 0;
-        while let Some(op) = next.take() {
-            if let LogOp::Append { entries: more, .. } = &op {
-                entries += more.len();
-                bytes += more.iter().map(cache::entry_bytes).sum::<usize>();
+    fn write_group(&mut self, mut op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
+        let mut group_entries = 0;
+        let mut group_bytes = 0;
+
+        loop {
+            if let LogOp::Append { entries, .. } = &op {
+                group_entries += entries.len();
+                group_bytes += entries.iter().map(cache::entry_bytes).sum::<usize>();
             }
             self.write(op, waiters)?;
-            if entries < GROUP_ENTRIES_MAX && bytes < GROUP_BYTES_MAX {
-                next = self.queue.try_recv().ok();
+
+            if group_entries >= GROUP_ENTRIES_MAX || group_bytes >= GROUP_BYTES_MAX {
+                return Ok(());
+            }
+            let Ok(next) = self.queue.try_recv() else { return Ok(()) };
+            op = next;
+        }
+    }
+
+    /// Executes one request without committing it, and adds its caller to `waiters`.
+    fn write(&mut self, op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
+        match op {
+            LogOp::Append { entries, flushed } => {
+                // openraft only needs the highest durable index, and each callback wakes its task.
+                // For consecutive appends, keep only the last callback.
+                match (&flushed, waiters.last_mut()) {
+                    (IOFlushed::Notify(_), Some(Waiter::Flushed(last @ IOFlushed::Notify(_)))) => {
+                        *last = flushed
+                    }
+                    _ => waiters.push(Waiter::Flushed(flushed)),
+                }
+
+                entries.iter().for_each(|entry| self.wal.push(entry));
+                self.add_to_chunk(&entries);
+            }
+
+            LogOp::SaveVote { vote, done } => {
+                waiters.extend(done.map(Waiter::Done));
+                self.end_wal()?;
+                self.disk.insert(layout::VOTE, vote.encode())?;
+                self.vote = Some(vote);
+            }
+
+            LogOp::Truncate { after, done } => {
+                waiters.push(Waiter::Done(done));
+                self.end_wal()?;
+                self.truncate(after)?;
+            }
+
+            LogOp::Purge { upto } => self.purge(upto)?,
+
+            // The cache may have evicted entries that are still in the open chunk.
+            LogOp::Read { from, to, bytes_max, reply } => {
+                self.end_chunk()?;
+                let _ = reply.send(read_entries(&self.disk, from, to, bytes_max));
             }
         }
         Ok(())
@@ -253,84 +397,56 @@ impl LogWriter {
         } else {
             self.checkpoint()?;
         }
-        debug_assert!(self.vote == self.durable_vote, "a commit covers the vote");
-        self.gap_check.note(LogEnd { last: self.last, vote: self.vote })
+        debug_assert_eq!(self.vote, self.durable_vote, "a commit covers the vote");
+
+        self.gap_check.note(LogEnd { last: self.last, vote: self.vote })?;
+
+        // Publish the index before the waiters are notified, because they must see the new value.
+        let next = self.next_index();
+        self.durable.send_if_modified(|durable| std::mem::replace(durable, next) != next);
+        Ok(())
     }
 
     /// Makes everything written so far durable in sled, and begins a new WAL generation.
     fn checkpoint(&mut self) -> io::Result<()> {
         self.end_wal()?;
-        self.note_committed()?;
+        self.store_committed()?;
         self.sync_times.time(|| self.disk.commit())?;
+
+        // Only now may the WAL be overwritten, because recovery no longer needs its records.
         self.wal.begin_generation();
         self.durable_vote = self.vote;
-        self.purged = false;
+        self.has_unsynced_deletions = false;
         Ok(())
     }
 
     /// Forces the next commit to be a checkpoint. Call this before writing anything to sled that
     /// the WAL cannot hold.
     fn end_wal(&mut self) -> io::Result<()> {
+        // The entries come first, because recovery ignores the WAL once sled has the next id.
         self.end_chunk()?;
-        match self.wal.end_generation(&self.env) {
-            Some(next) => self.disk.insert(layout::WAL_FILE, next.to_le_bytes().to_vec()),
-            None => Ok(()),
+
+        if let Some(next_id) = self.wal.end_generation(&self.env) {
+            self.disk.insert(layout::WAL_FILE, next_id.to_le_bytes().to_vec())?;
         }
+        Ok(())
     }
 
     /// Does the work that no caller waits for.
     fn tidy_up(&mut self) -> io::Result<()> {
         self.write_full_chunks()?;
-        let keep_from = self.committed().map_or(0, |committed| committed.index());
-        self.cache().evict(self.cache_bytes_max, keep_from);
+
+        // Uncommitted entries stay in memory, because they have yet to be replicated and applied.
+        let committed = self.committed().map_or(0, |committed| committed.index());
+        self.cache().evict(self.cache_bytes_max, committed);
+
         // A follower that catches up with a new leader may receive a whole log before the commit
         // index advances, so uncommitted entries need a limit too.
-        let written = self.last.map_or(0, |last| last.index() + 1);
-        self.cache().evict(self.cache_bytes_max + BACKLOG_BYTES_MAX, written);
-        if self.purge_below.is_some() && !self.purged { self.purge_some() } else { Ok(()) }
-    }
+        self.cache().evict(self.cache_bytes_max + BACKLOG_BYTES_MAX, self.next_index());
 
-    fn write(&mut self, op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
-        match op {
-            LogOp::Append { entries, flushed } => {
-                // openraft only needs the highest durable index, and each callback wakes its task.
-                // For consecutive appends, keep only the last callback.
-                match (&flushed, waiters.last_mut()) {
-                    (IOFlushed::Notify(_), Some(Waiter::Flushed(last @ IOFlushed::Notify(_)))) => {
-                        *last = flushed
-                    }
-                    _ => waiters.push(Waiter::Flushed(flushed)),
-                }
-                entries.iter().for_each(|entry| self.wal.push(entry));
-                self.add_to_chunk(&entries);
-            }
-            LogOp::SaveVote { vote, done } => {
-                waiters.extend(done.map(Waiter::Done));
-                self.end_wal()?;
-                self.disk.insert(layout::VOTE, vote.encode())?;
-                self.vote = Some(vote);
-            }
-            LogOp::Truncate { after, done } => {
-                waiters.push(Waiter::Done(done));
-                self.end_wal()?;
-                self.truncate(after)?;
-            }
-            LogOp::Purge { upto } => {
-                // After a purge beyond the end of the log, the next entry does not follow the last
-                // one in the WAL.
-                if Some(upto) > self.last { self.end_wal() } else { self.end_chunk() }?;
-                self.disk.insert(layout::PURGED, upto.encode())?;
-                self.last = self.last.max(Some(upto));
-                self.purge_below = Some(upto.index() + 1);
-                let next = upto.index() + 1;
-                self.durable.send_if_modified(|durable| {
-                    next > *durable && std::mem::replace(durable, next) != next
-                });
-            }
-            LogOp::Read { from, to, bytes_max, reply } => {
-                self.end_chunk()?;
-                let _ = reply.send(self.read(from, to, bytes_max));
-            }
+        // A purge proceeds by one batch for each checkpoint.
+        if !self.has_unsynced_deletions {
+            self.delete_purged_chunks()?;
         }
         Ok(())
     }
@@ -358,129 +474,219 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Returns the commit index, capped at the end of the log, because a restart applies up to
-    /// there.
+    /// Returns the commit index, capped at the last written entry, because a restart applies the
+    /// log up to there.
     fn committed(&self) -> Option<LogId> {
         let committed = self.cache().committed?;
         let last = self.last?;
         if committed <= last {
-            Some(committed)
-        } else {
-            // The last entry may still belong to an older leader, and be about to be truncated.
-            Some(last).filter(|last| last.committed_leader_id() == committed.committed_leader_id())
+            return Some(committed);
         }
+
+        // The committed entry has not been written yet. The last written entry is committed too if
+        // it has the same leader, but an older leader's entry may be about to be truncated.
+        let has_same_leader = last.committed_leader_id() == committed.committed_leader_id();
+        if has_same_leader { Some(last) } else { None }
     }
 
     /// Writes the commit index to sled. Returns false if sled has it already.
-    fn note_committed(&mut self) -> io::Result<bool> {
-        let Some(committed) =
-            self.committed().filter(|committed| Some(*committed) > self.noted_committed)
-        else {
+    fn store_committed(&mut self) -> io::Result<bool> {
+        let Some(committed) = self.committed() else { return Ok(false) };
+        if Some(committed) <= self.stored_committed {
             return Ok(false);
-        };
-        // Entries first: the commit index in sled must never be ahead of its entries.
+        }
+
+        // The entries come first, because the commit index in sled must never be ahead of them.
         self.end_chunk()?;
         self.disk.insert(layout::COMMITTED, committed.encode())?;
-        self.noted_committed = Some(committed);
+        self.stored_committed = Some(committed);
         Ok(true)
     }
 
+    /// Removes the entries after this one from sled. The WAL's generation must have ended, because
+    /// recovery would otherwise restore the entries from the WAL.
     fn truncate(&mut self, after: Option<LogId>) -> io::Result<()> {
-        // Use the durable vote, because the gap check must not require a vote that is not synced
-        // yet.
+        debug_assert!(!self.wal.has_room(), "the WAL is in use while truncating after {after:?}");
+
+        // Move the note back first, or a crash would look like a loss of entries. Use the durable
+        // vote, because the gap check must not require a vote that is not synced yet.
         self.gap_check.note_durably(LogEnd { last: after, vote: self.durable_vote })?;
-        let keep = after.map_or(0, |after| after.index() + 1);
-        self.remove_chunks_from(keep)?;
-        // Rewrite the chunk that contains the last kept entry, without its tail. A split chunk
-        // holds only one entry, so it stays as it is.
-        if keep > 0
-            && let Some((key, value)) = self.disk.at_or_before(&layout::chunk_key(keep - 1))?
-            && let Some(RowKey { first, piece: 0 }) = RowKey::of(&key)
-            && !layout::is_split(&value)
-        {
-            let entries = layout::read_chunk(first, value.into()).map_err(io::Error::other)?;
-            let mut chunk = ChunkWriter::default();
-            for entry in entries.iter().take_while(|entry| entry.log_id.index() < keep) {
-                assert!(chunk.push(entry).is_none(), "a part of a chunk fits a chunk");
-            }
-            if let Some((first, bytes)) = chunk.finish() {
-                self.disk.insert(&layout::chunk_key(first), bytes)?;
-            }
+
+        remove_chunks_from(&self.disk, after.map_or(0, |after| after.index() + 1))?;
+        if let Some(after) = after {
+            shorten_last_chunk(&self.disk, after.index())?;
         }
+
         self.last = after;
         Ok(())
     }
 
-    /// Removes the chunks that begin at this index or later. Rows are removed in reverse order, so
-    /// that a crash leaves no hole.
-    fn remove_chunks_from(&self, first: u64) -> io::Result<()> {
-        let mut keys = self.disk.keys(&layout::chunk_key(first)).collect::<io::Result<Vec<_>>>()?;
-        keys.retain(|key| RowKey::of(key).is_some());
-        keys.iter().rev().try_for_each(|key| self.disk.remove(key))
+    /// Moves the purge point. The chunks below it are deleted later, in batches.
+    fn purge(&mut self, upto: LogId) -> io::Result<()> {
+        // After a purge beyond the end of the log, the next entry does not follow the last one in
+        // the WAL.
+        if Some(upto) > self.last {
+            self.end_wal()?;
+        } else {
+            self.end_chunk()?;
+        }
+
+        self.disk.insert(layout::PURGED, upto.encode())?;
+        self.last = self.last.max(Some(upto));
+        let first_kept = upto.index() + 1;
+        self.purge_below = Some(first_kept);
+
+        // A snapshot has replaced the purged entries, so nobody needs to wait for their commit.
+        self.durable.send_if_modified(|durable| {
+            let has_advanced = first_kept > *durable;
+            if has_advanced {
+                *durable = first_kept;
+            }
+            has_advanced
+        });
+        Ok(())
     }
 
-    /// Deletes the next chunks that are entirely below the purged index. This needs no commit: if a
-    /// chunk reappears after a crash, it is ignored because of [`layout::PURGED`].
-    fn purge_some(&mut self) -> io::Result<()> {
-        let Some(below) = self.purge_below else { return Ok(()) };
-        // The chunk that contains `below - 1` may hold later entries too, so it stays until a later
-        // purge.
-        let mut keys = Vec::new();
-        for key in self.disk.keys(&layout::chunk_key(0)) {
-            let key = key?;
-            match RowKey::of(&key) {
-                Some(place) if place.first <= below && keys.len() <= PURGE_KEYS_MAX => {
-                    keys.push((place.first, key))
-                }
-                _ => break,
-            }
-        }
-        let log_is_empty = self.last.is_none_or(|last| last.index() < below);
-        let full = keys.len() > PURGE_KEYS_MAX;
-        // Keep the last chunk found, whose key only shows where the previous chunk ends. If the
-        // whole log is purged, it can be deleted too.
-        if full || !log_is_empty {
-            let last = keys.last().map(|(first, _)| *first);
-            while keys.last().map(|(first, _)| *first) == last && keys.pop().is_some() {}
-        }
-        if !full {
+    /// Deletes the next batch of chunks that are entirely purged, if there is one. This needs no
+    /// commit: if a chunk reappears after a crash, it is ignored because of [`layout::PURGED`].
+    fn delete_purged_chunks(&mut self) -> io::Result<()> {
+        let Some(first_kept) = self.purge_below else { return Ok(()) };
+
+        let batch = next_purge_batch(&self.disk, first_kept, self.next_index())?;
+        if batch.is_last {
             self.purge_below = None;
         }
-        self.purged = true;
-        keys.iter().try_for_each(|(_, key)| self.disk.remove(key))
+
+        self.has_unsynced_deletions = true;
+        batch.keys.iter().try_for_each(|key| self.disk.remove(key))
     }
 
-    fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
-        let start = match self.disk.at_or_before(&layout::chunk_key(from))? {
-            Some((key, _)) => RowKey::of(&key).map_or(from, |place| place.first),
-            None => from,
-        };
-        let mut entries = Vec::<LogEntry>::new();
-        let mut bytes = 0;
-        for chunk in ChunkReader::from(from, self.disk.scan(&layout::chunk_key(start))) {
-            for entry in chunk? {
-                let index = entry.log_id.index();
-                if index < from {
-                    continue;
-                }
-                bytes += cache::entry_bytes(&entry);
-                if index >= to || (bytes > bytes_max && !entries.is_empty()) {
-                    return Ok(entries);
-                }
-                if index != from + entries.len() as u64 {
-                    // The first entries may have been purged while the request waited. The caller
-                    // handles that.
-                    let hole =
-                        || io::Error::other(format!("the log has a hole before entry {index}"));
-                    return if entries.is_empty() { Ok(entries) } else { Err(hole()) };
-                }
-                entries.push(entry);
-            }
-        }
-        Ok(entries)
+    /// Returns the index of the next entry to be written.
+    fn next_index(&self) -> u64 {
+        self.last.map_or(0, |last| last.index() + 1)
     }
 
-    fn cache(&self) -> std::sync::MutexGuard<'_, LogCache> {
+    fn cache(&self) -> MutexGuard<'_, LogCache> {
         self.cache.lock().expect("no panic while held")
     }
+}
+
+/// Reads the entries `from..to` from sled. They are limited to `bytes_max`, except that the
+/// first one is always included. Returns no entries if the entry `from` is missing.
+fn read_entries(
+    disk: &SledDatabase,
+    from: u64,
+    to: u64,
+    bytes_max: usize,
+) -> io::Result<Vec<LogEntry>> {
+    // The first entry may be in the middle of a chunk.
+    let first_chunk = match disk.at_or_before(&layout::chunk_key(from))? {
+        Some((key, _)) => RowKey::decode(&key).map_or(from, |row| row.first),
+        None => from,
+    };
+
+    let mut entries = Vec::<LogEntry>::new();
+    let mut bytes = 0;
+    for chunk in ChunkReader::new(from, disk.scan(&layout::chunk_key(first_chunk))) {
+        for entry in chunk? {
+            let index = entry.log_id.index();
+            if index < from {
+                continue;
+            }
+
+            bytes += cache::entry_bytes(&entry);
+            if index >= to || (bytes > bytes_max && !entries.is_empty()) {
+                return Ok(entries);
+            }
+
+            // The first entries may have been purged while the request waited, which the caller
+            // handles. A missing entry after the first one means damage.
+            if index != from + entries.len() as u64 {
+                if entries.is_empty() {
+                    return Ok(entries);
+                }
+                let reason = format!("the log has a hole before entry {index}");
+                return Err(io::Error::other(reason));
+            }
+
+            entries.push(entry);
+        }
+    }
+    Ok(entries)
+}
+
+/// Removes the chunks that begin at this index or later. Rows are removed in reverse order, so
+/// that a crash leaves no hole.
+fn remove_chunks_from(disk: &SledDatabase, first: u64) -> io::Result<()> {
+    let mut keys = disk.keys(&layout::chunk_key(first)).collect::<io::Result<Vec<_>>>()?;
+    keys.retain(|key| RowKey::decode(key).is_some());
+    keys.iter().rev().try_for_each(|key| disk.remove(key))
+}
+
+/// Rewrites the chunk that contains the entry `last_kept`, without the entries after it.
+fn shorten_last_chunk(disk: &SledDatabase, last_kept: u64) -> io::Result<()> {
+    // The entry may have been purged, together with its chunk.
+    let Some((key, value)) = disk.at_or_before(&layout::chunk_key(last_kept))? else {
+        return Ok(());
+    };
+
+    // A split chunk holds only one entry, so it stays as it is.
+    let Some(RowKey { first, piece: 0 }) = RowKey::decode(&key) else { return Ok(()) };
+    if layout::is_split(&value) {
+        return Ok(());
+    }
+
+    let entries = layout::read_chunk(first, value.into()).map_err(io::Error::other)?;
+    let mut chunk = ChunkWriter::default();
+    for entry in entries.iter().take_while(|entry| entry.log_id.index() <= last_kept) {
+        assert!(chunk.push(entry).is_none(), "a part of a chunk fits a chunk");
+    }
+    if let Some((first, bytes)) = chunk.finish() {
+        disk.insert(&layout::chunk_key(first), bytes)?;
+    }
+    Ok(())
+}
+
+/// The rows that one step of a purge deletes. They are always whole chunks.
+struct PurgeBatch {
+    keys: Vec<Vec<u8>>,
+    /// True if the purge is complete after this batch.
+    is_last: bool,
+}
+
+/// Finds the first chunks that have only entries before `first_kept`, in a log that ends before
+/// `next_index`.
+fn next_purge_batch(
+    disk: &SledDatabase,
+    first_kept: u64,
+    next_index: u64,
+) -> io::Result<PurgeBatch> {
+    // A key shows only where its chunk begins, so a chunk ends where the next one begins. Scan as
+    // far as the chunk that contains the first kept entry.
+    let mut keys = Vec::new();
+    let mut rows_before_last_chunk = 0;
+    let mut last_chunk = None;
+    for key in disk.keys(&layout::chunk_key(0)) {
+        let key = key?;
+        let Some(RowKey { first, .. }) = RowKey::decode(&key) else { break };
+        if first > first_kept || keys.len() > PURGE_KEYS_MAX {
+            break;
+        }
+
+        if last_chunk != Some(first) {
+            last_chunk = Some(first);
+            rows_before_last_chunk = keys.len();
+        }
+        keys.push(key);
+    }
+
+    // The last chunk found may have entries that are kept, or pieces beyond the batch. It can be
+    // deleted only if the scan has reached the end of a log that is entirely purged.
+    let is_last = keys.len() <= PURGE_KEYS_MAX;
+    let is_log_empty = next_index <= first_kept;
+    if !is_last || !is_log_empty {
+        keys.truncate(rows_before_last_chunk);
+    }
+
+    Ok(PurgeBatch { keys, is_last })
 }
