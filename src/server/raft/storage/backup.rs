@@ -48,11 +48,13 @@ pub struct BackupHead {
     /// The Raft term when the backup was taken. A restored cluster uses only higher terms.
     pub term: u64,
     pub taken_at: UnixMillis,
+    /// The length of the encoded table.
     len: u64,
+    /// The checksum of the encoded table.
     crc: u32,
 }
 
-/// Reason why a file was not restored. Nothing was changed.
+/// The reason why a file was not restored. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("cannot read {file}: {source}")]
@@ -71,10 +73,15 @@ pub enum BackupError {
 /// A defect of a backup file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupDefect {
+    /// The file does not begin with the magic number.
     NoBackup,
+    /// The file ends within the header or the table.
     Short,
+    /// The file continues after the table.
     Long,
+    /// The header or the table does not match its checksum, or the header is implausibly long.
     Checksum,
+    /// The header or the table cannot be decoded, or the header has an impossible value.
     Content,
     /// The table violates one of its invariants.
     Inconsistent(&'static str),
@@ -106,14 +113,15 @@ impl fmt::Display for BackupDefect {
     }
 }
 
-/// Verifies a backup while it is streamed. Only the header is kept in memory.
+/// The verification of a backup while it is streamed. Only the header is kept in memory.
 #[derive(Debug, Default)]
 pub struct BackupCheck {
     /// The bytes received so far, until the header is complete.
     begin: Vec<u8>,
     head: Option<BackupHead>,
-    /// Length of the table so far.
+    /// The length of the table so far.
     len: u64,
+    /// The checksum of the table so far.
     crc: u32,
 }
 
@@ -123,6 +131,8 @@ impl BackupCheck {
         if self.head.is_some() {
             return self.push_table(bytes);
         }
+
+        // The header may arrive in any number of parts, and its last part may begin the table.
         self.begin.extend_from_slice(bytes);
         let begin = std::mem::take(&mut self.begin);
         match read_head(&begin)? {
@@ -167,17 +177,22 @@ impl BackupCheck {
 
 /// Returns the header and the bytes after it, or `None` if the header is incomplete.
 fn read_head(begin: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> {
+    // Another kind of file is rejected at its first wrong byte, even within the magic number.
     let (magic, rest) = begin.split_at(begin.len().min(MAGIC.len()));
     if !MAGIC.starts_with(magic) {
         return Err(BackupDefect::NoBackup);
     }
+
     let Some((prefix, rest)) = rest.split_at_checked(PREFIX_LEN) else { return Ok(None) };
     let number = |at: usize| u32::from_le_bytes(prefix[at..at + 4].try_into().expect("four bytes"));
     let len = number(0) as usize;
     let crc = number(4);
+
+    // The length has no checksum. If it is damaged, it must not make the caller buffer the file.
     if len > HEAD_LEN_MAX {
         return Err(BackupDefect::Checksum);
     }
+
     let Some((head, table)) = rest.split_at_checked(len) else { return Ok(None) };
     if crc32c::crc32c(head) != crc {
         return Err(BackupDefect::Checksum);
@@ -208,6 +223,8 @@ impl BackupDraft {
     ) -> io::Result<Self> {
         let revision = table.revision();
         let content = SnapshotContent { table, ..SnapshotContent::default() };
+
+        // The header comes first in the file, but it needs the length and checksum of the table.
         let mut len = 0;
         let mut crc = 0;
         snapshot_format::encode(&content, &mut |piece| {
@@ -215,6 +232,7 @@ impl BackupDraft {
             crc = crc32c::crc32c_append(crc, &piece);
             Ok(())
         })?;
+
         let head = BackupHead {
             layout: SNAPSHOT_VERSION,
             release: release.to_owned(),
@@ -226,6 +244,7 @@ impl BackupDraft {
             crc,
         };
         let head = postcard::to_stdvec(&head).map_err(io::Error::other)?;
+
         let mut begin = MAGIC.to_vec();
         begin.extend((head.len() as u32).to_le_bytes());
         begin.extend(crc32c::crc32c(&head).to_le_bytes());
@@ -356,20 +375,25 @@ pub async fn restore(
 ) -> Result<(), RaftStartError> {
     let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
     let env = &offline_env();
+
     env.disk.create_directory(data).map_err(unusable)?;
     let at = LogId::new_term_index(term, 1);
     write_snapshot(data, owner.node, member, table, at).map_err(unusable)?;
 
-    // An empty log that begins after the snapshot, as if the entries before had been purged.
+    // Create an empty log that begins after the snapshot, as if the earlier entries had been
+    // purged. Nobody waits for a purge, but the sync of the vote makes it durable too.
     let (mut log, closed) =
         LogStore::open(env, &data.join("raft"), false, Box::new(Fdatasync), LogLimits::default())?;
     log.purge(at).await.map_err(unusable)?;
     log.save_vote(&Vote::new(term, owner.node)).await.map_err(unusable)?;
     drop(log);
     closed.wait(CLOSE_TIMEOUT);
+
+    // The claim comes last, because it states that both databases are complete.
     owner.claim(&*env.disk, data).map_err(unusable)
 }
 
+/// Writes the table as a snapshot that ends at the entry `at`, with this node as the only voter.
 fn write_snapshot(
     data: &Path,
     node: NodeId,
@@ -380,6 +404,7 @@ fn write_snapshot(
     let open = |required| {
         SnapshotStore::open(&offline_env(), &data.join("snap"), required, Box::new(Fdatasync))
     };
+
     let nodes = BTreeMap::from([(node, member.clone())]);
     let membership = RaftMembership::new(vec![[node].into()], nodes).map_err(io::Error::other)?;
     let meta = SnapshotMeta {
@@ -387,10 +412,12 @@ fn write_snapshot(
         last_membership: StoredMembership::new(Some(at), membership),
     };
     let content = SnapshotContent { table, ..SnapshotContent::default() };
+
     let store = open(false).map_err(io::Error::other)?;
     store.build(&meta, &content)?;
     drop(store);
-    // Verify the content on disk, because a restore counts only if it can be read back.
+
+    // A restore counts only if it can be read back, so reopen the store and compare its content.
     let store = open(true).map_err(io::Error::other)?;
     let found = store.current().ok_or_else(|| io::Error::other("the snapshot is missing"))?;
     if found.meta != meta || store.install(&found.meta, &found.snapshot)? != content {

@@ -29,6 +29,7 @@ const LOG_FACTOR: u64 = 3;
 /// plus [`SNAPSHOT_SLACK`]. The new snapshot is estimated by the table's size in memory. The
 /// highest measured factor is 2.45.
 const SNAPSHOT_FACTOR: u64 = 3;
+/// The bytes that sled may use in the snapshot file, regardless of the size of the snapshots.
 const SNAPSHOT_SLACK: u64 = 2 * SLACK_LEN;
 /// The log may use the budget divided by this number.
 const LOG_PARTS: u64 = 3;
@@ -64,7 +65,9 @@ impl DiskCapacity {
     /// Lowers the limits of a table to those of this disk.
     pub(crate) fn restrict(self, limits: TableLimits) -> TableLimits {
         let limit = usize::try_from(self.table_limit()).unwrap_or(usize::MAX);
-        // The budget already includes the overshoot.
+
+        // The ceiling may exceed the limit, because `DiskUsage::capacity` has left room for the
+        // overshoot.
         let ceiling = limit.saturating_add(limit.min(OVERSHOOT as usize));
         limits.lowered_to(limit, ceiling)
     }
@@ -116,6 +119,7 @@ impl DiskUsage {
 
     /// Returns the maximum number of bytes by which a new snapshot grows the snapshot file.
     fn snapshot_growth(&self, current: u64, new: u64) -> u64 {
+        // The part of the file that the current snapshot does not need is filled first.
         let reusable = self.snapshot_file.saturating_sub(SNAPSHOT_FACTOR * current);
         (SNAPSHOT_FACTOR * new + SNAPSHOT_SLACK).saturating_sub(reusable)
     }
@@ -194,6 +198,9 @@ pub struct BudgetState {
 }
 
 /// The state of one node's disk. Clones share it.
+///
+/// A measurement can hang with the disk, so it is separate from the state: requests only read the
+/// result that was last [`set`](Self::set), and never wait for the file system.
 #[derive(Clone)]
 pub struct DiskBudget {
     env: Env,
@@ -242,6 +249,7 @@ impl DiskBudget {
         }
     }
 
+    /// Publishes a measurement, and wakes the tasks that wait to append.
     pub fn set(&self, state: BudgetState) {
         self.state.send_replace(state);
     }

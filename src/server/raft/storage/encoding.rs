@@ -31,6 +31,7 @@ impl From<postcard::Error> for Damage {
 
 /// An openraft value that can be converted to and from a record.
 pub trait Encodable: Sized {
+    /// The type that is serialised in place of this one.
     type Record: Serialize + DeserializeOwned;
 
     fn to_record(&self) -> Self::Record;
@@ -79,6 +80,7 @@ pub mod as_record {
     }
 }
 
+/// The stored form of a [`LogId`].
 #[derive(Serialize, Deserialize)]
 pub struct LogIdRecord {
     term: u64,
@@ -97,6 +99,7 @@ impl Encodable for LogId {
     }
 }
 
+/// The stored form of a [`Vote`].
 #[derive(Serialize, Deserialize)]
 pub struct VoteRecord {
     term: u64,
@@ -118,6 +121,7 @@ impl Encodable for Vote {
     }
 }
 
+/// The stored form of a [`RaftMembership`].
 #[derive(Serialize, Deserialize)]
 pub struct MembershipRecord {
     /// One set of voters, or two during joint consensus. Empty before the first membership entry.
@@ -136,14 +140,16 @@ impl Encodable for RaftMembership {
 
     /// Fails for an empty set of voters, and for a voter that is not a member.
     fn from_record(MembershipRecord { voters, members }: MembershipRecord) -> Result<Self, Damage> {
-        // An empty set has no majority, and openraft accepts one from a log or from a leader.
+        // An empty set has no majority, but openraft would accept one from a log or from a leader.
         if voters.iter().any(BTreeSet::is_empty) {
             return Err(Damage("a membership has an empty set of voters".to_owned()));
         }
+
         Self::new(voters, members).map_err(|e| Damage(e.to_string()))
     }
 }
 
+/// The stored form of a [`SnapshotMeta`].
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotMetaRecord {
     /// The last entry that the snapshot covers.

@@ -32,11 +32,13 @@ use crate::raft::types::{SnapshotMeta, TypeConfig};
 
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
+/// The key of the current snapshot's [`SnapshotRecord`].
 const CURRENT: &[u8] = b"M:current";
 /// First byte of a piece's key.
 const PIECE: &[u8] = b"S";
 /// A piece is stored in small rows, because sled keeps several thousand rows in memory.
 const ROW_LEN: usize = 4 * 1024;
+/// The number of rows in a full piece.
 const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
 /// The rows of a piece are inserted as empty placeholders this many pieces before they are filled.
 ///
@@ -47,6 +49,16 @@ const PLACEHOLDER_PIECES: u32 = 2;
 
 /// The snapshot storage of one node, with at most one current snapshot. Its methods block the
 /// thread.
+///
+/// These invariants always hold:
+/// - The current snapshot is complete and durable, because the log may already be purged up to it.
+/// - The current snapshot is never replaced by an older one, although a local build may finish
+///   after a newer snapshot from the leader has been installed.
+/// - No row of a snapshot is deleted while the snapshot is in `current` or `garbage`. A reader can
+///   therefore distinguish a deleted snapshot from a damaged disk, which stops the node.
+/// - Every draft has a new id, so that it never writes to the rows of another snapshot.
+///
+/// Locks are taken in the order `disk`, `current`, `garbage`.
 pub struct SnapshotStore {
     env: Env,
     /// This lock is held across syncs, so it must not be a `std` lock (see
@@ -60,6 +72,7 @@ pub struct SnapshotStore {
     /// Replaced or abandoned snapshots, whose pieces are deleted once nobody else holds the record,
     /// or when the next snapshot begins.
     garbage: Mutex<Vec<Arc<SnapshotRecord>>>,
+    /// The lock behind [`DraftPermit`].
     draft_permit: Arc<tokio::sync::Mutex<()>>,
     /// Dropped after the database, so that the [`CloseSignal`] fires once the database is closed.
     _open: oneshot::Sender<()>,
@@ -98,8 +111,11 @@ pub struct StoredSnapshot {
 pub struct SnapshotDraft {
     store: Arc<SnapshotStore>,
     id: u64,
+    /// The number of pieces written so far.
     pieces: u32,
+    /// The checksum of those pieces.
     crc: u32,
+    /// True once the snapshot has become the current one.
     published: AtomicBool,
 }
 
@@ -124,6 +140,7 @@ impl SnapshotData {
         store.on_disk(move |_| data.piece(at)).await
     }
 
+    /// Returns the number of pieces.
     pub fn pieces(&self) -> u32 {
         match self {
             SnapshotData::Stored(stored) => stored.record.pieces,
@@ -188,7 +205,8 @@ impl SnapshotDraft {
         Ok(())
     }
 
-    /// Reads all pieces back and checks them.
+    /// Reads all pieces back, and checks the table's invariants, because a peer may have sent any
+    /// content.
     pub fn finish(self) -> io::Result<SnapshotData> {
         let content = self.store.load(self.id, self.pieces, self.crc)?;
         content.table.check().map_err(io::Error::other)?;
@@ -260,7 +278,8 @@ impl SnapshotStore {
     }
 
     /// Runs a step of receiving a snapshot, as [`on_disk`](Self::on_disk) does. An invalid
-    /// snapshot is the sender's problem, but an error of this node's disk stops the node.
+    /// snapshot or a full disk only fails the step. Any other error of the disk stops the node
+    /// (protocol S6).
     pub async fn receive<T, F>(self: &Arc<Self>, step: F) -> io::Result<T>
     where
         T: Send + 'static,
@@ -338,7 +357,7 @@ impl SnapshotStore {
         self.draft_permit.clone().lock_owned().await
     }
 
-    /// Returns none if another snapshot is being written.
+    /// Returns the permit to write a snapshot, or `None` if another snapshot is being written.
     pub fn try_reserve(&self) -> Option<DraftPermit> {
         self.draft_permit.clone().try_lock_owned().ok()
     }
@@ -402,13 +421,18 @@ impl SnapshotStore {
         data: &SnapshotData,
     ) -> io::Result<SnapshotContent> {
         match data {
+            // The snapshot has been published already. This is how a restart loads it.
             SnapshotData::Stored(StoredSnapshot { store, record }) if Arc::ptr_eq(self, store) => {
                 self.load(record.id, record.pieces, record.crc)
             }
+
+            // The leader's snapshot is on disk, and was decoded when its last piece arrived.
             SnapshotData::Received(received) if Arc::ptr_eq(self, &received.draft.store) => {
                 self.publish(meta, &received.draft)?;
                 Ok(received.content.clone())
             }
+
+            // The snapshot belongs to another store, so its pieces are copied first.
             SnapshotData::Stored(_) | SnapshotData::Received(_) => {
                 let mut draft = self.draft()?;
                 (0..data.pieces()).try_for_each(|at| draft.push(&data.piece(at)?))?;
@@ -417,6 +441,8 @@ impl SnapshotStore {
         }
     }
 
+    /// Makes a draft the current snapshot, unless the current one is newer. Returns the record that
+    /// is current afterwards.
     fn publish(
         &self,
         meta: &SnapshotMeta,
@@ -487,6 +513,7 @@ impl SnapshotStore {
         self.env.block_on(self.disk.lock())
     }
 
+    /// Joins the rows of one piece.
     fn piece(&self, id: u64, at: u32) -> io::Result<Bytes> {
         let disk = self.disk();
         let mut piece = Vec::with_capacity(PIECE_LEN_MAX);
@@ -494,6 +521,7 @@ impl SnapshotStore {
             let Some(bytes) = disk.get(&key(id, at, row))? else { break };
             piece.extend(bytes);
         }
+
         if piece.is_empty() {
             return Err(io::Error::other(format!("piece {at} of snapshot {id} is missing")));
         }
@@ -556,6 +584,7 @@ fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
     if crc32c::crc32c(content).to_le_bytes() != *crc {
         return Err(damaged());
     }
+
     match content.split_first() {
         Some((&SNAPSHOT_VERSION, record)) => {
             postcard::from_bytes(record).map(Some).map_err(io::Error::other)

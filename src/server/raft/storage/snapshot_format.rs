@@ -41,6 +41,7 @@ pub fn decode<P: AsRef<[u8]>>(
 ) -> io::Result<SnapshotContent> {
     let mut reader =
         PieceReader { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
+
     match reader.byte() {
         Ok(SNAPSHOT_VERSION) => {}
         Ok(_) => return Err(io::Error::other("the snapshot has another version")),
@@ -109,22 +110,26 @@ impl ser_flavors::Flavor for PieceWriter<'_> {
     }
 }
 
+/// An input for postcard that holds only one piece in memory at a time.
 struct PieceReader<P, I> {
     pieces: I,
     /// The error from reading the pieces, which postcard's error cannot hold.
     failed: Option<io::Error>,
     current: Option<P>,
+    /// The number of bytes of `current` that have been consumed.
     at: usize,
-    /// Bytes that spanned two pieces.
+    /// A copy of the last value that spanned several pieces, because postcard needs one slice.
     gathered: Vec<u8>,
 }
 
 impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> PieceReader<P, I> {
-    /// Returns the rest of the current piece, or else the next piece. An empty slice means the end.
+    /// Returns the rest of the current piece, or else the next piece. An empty slice means the end
+    /// of the pieces, or an error that is stored in `failed`.
     fn rest(&mut self) -> &[u8] {
         while self.current.as_ref().is_none_or(|piece| self.at >= piece.as_ref().len()) {
             self.current = None;
             self.at = 0;
+
             match self.pieces.next() {
                 Some(Ok(piece)) => self.current = Some(piece),
                 Some(Err(e)) => {
@@ -134,6 +139,7 @@ impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> PieceReader<P, I> {
                 None => return &[],
             }
         }
+
         self.current.as_ref().map_or(&[], |piece| &piece.as_ref()[self.at..])
     }
 
@@ -155,7 +161,7 @@ impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flav
         self.byte()
     }
 
-    /// The content borrows nothing from the bytes.
+    /// Fails, because the content must not borrow from pieces that are dropped after use.
     fn try_take_n(&mut self, _: usize) -> postcard::Result<&'de [u8]> {
         Err(postcard::Error::WontImplement)
     }

@@ -33,7 +33,7 @@ const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
 /// number. A higher value shortens the replay after a restart, but increases write amplification.
 const SNAPSHOT_SHARE: u64 = 2;
 
-/// Decides which followers get a snapshot instead of log entries.
+/// The cutoff that decides which followers get a snapshot instead of log entries.
 ///
 /// openraft never purges an entry that it is still sending, regardless of how slow the follower is.
 /// A follower that cannot keep up with the writes would therefore make the log grow without bound.
@@ -59,6 +59,7 @@ impl SlowFollowers {
         while changes.changed().await.is_ok() && !self.includes(last) {}
     }
 
+    /// Returns how many snapshots followers have received from this node.
     pub fn snapshots(&self) -> u64 {
         self.snapshots.load(Ordering::Relaxed)
     }
@@ -246,6 +247,7 @@ impl Trimmer {
             self.disk.set(BudgetState { usage, ..self.disk.state() });
             return u64::MAX;
         }
+
         let state = self.view.now();
         let data = DataSizes {
             table: state.table.bytes() as u64,
@@ -254,10 +256,12 @@ impl Trimmer {
         };
         let capacity = usage.capacity(data);
         let log_limit = usage.log_limit(data);
+
         // Block writes only if the entries to purge are already applied. Otherwise this could
         // deadlock, because committing them may require appending further entries.
         let can_purge = |upto| capacity.fits_snapshot() && upto < state.next_index();
         let awaits_purge = self.log.purge_point(log_limit).is_some_and(can_purge);
+
         self.log.set_full(capacity == DiskCapacity::Full);
         self.disk.set(BudgetState { usage, capacity, awaits_purge });
         log_limit

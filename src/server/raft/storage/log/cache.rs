@@ -71,6 +71,7 @@ impl LogCache {
         self.last
     }
 
+    /// Returns the memory that the cached entries use.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -94,10 +94,18 @@ impl Barrier for Fdatasync {
     }
 }
 
-/// A sled database of one tree. Used by one thread at a time, never by one that serves requests.
+/// A sled database of one tree. Its methods block, so it is used by one thread at a time, and never
+/// by one that serves requests.
+///
+/// - Everything that the database has when it is opened is durable (protocol S3). Otherwise a node
+///   could act on data that a killed process left unsynced, and lose it in a power failure.
+/// - A write is durable after the next [`commit`](Self::commit). A crash before that preserves a
+///   prefix of the writes, so callers must order their writes accordingly.
+/// - No value is longer than [`CHUNK_LEN_MAX`], because sled could store a longer one in a file
+///   that it never syncs.
 pub struct SledDatabase {
-    // Dropped in this order: the database, our descriptor.
     db: Box<dyn Database>,
+    /// The second descriptor of sled's file. It is dropped after the database.
     file: Box<dyn DiskFile>,
     barrier: Box<dyn Barrier>,
     path: PathBuf,
@@ -111,6 +119,7 @@ impl SledDatabase {
         barrier: Box<dyn Barrier>,
     ) -> Result<Self, RaftStartError> {
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
+
         disk.create_directory(path).map_err(unusable)?;
         let db = disk.open_database(path).map_err(|error| match error {
             DatabaseError::InUse => RaftStartError::InUse { path: path.to_owned() },
@@ -119,10 +128,13 @@ impl SledDatabase {
                 RaftStartError::Damaged { path: path.to_owned(), reason }
             }
         })?;
+
         let file = disk.open(&path.join("db")).map_err(unusable)?;
         let mut database = Self { db, file, barrier, path: path.to_owned() };
+
+        // The files may be new, or from a process that was killed before it had synced their
+        // content and their names (protocol S3).
         database.commit().map_err(unusable)?;
-        // The files may be new, or from a process that was killed before it had synced their names.
         disk.sync_directory(path).map_err(unusable)?;
         Ok(database)
     }

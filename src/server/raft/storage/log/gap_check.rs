@@ -33,8 +33,14 @@ pub struct LogEnd {
     pub vote: Option<Vote>,
 }
 
+/// The file that holds the *note*: a [`LogEnd`] with a checksum.
+///
+/// The note may lag behind the log, but it must never be ahead of what is durable, or an intact log
+/// would be rejected after a crash. It therefore advances only after a sync, and it is moved back
+/// and synced before a truncation.
 pub struct GapCheck {
     file: Box<dyn DiskFile>,
+    /// The note in the file, which may not be durable. `None` means that the file has no valid one.
     noted: Option<LogEnd>,
 }
 
@@ -109,6 +115,7 @@ fn encode(note: &LogEnd) -> [u8; NOTE_LEN] {
     bytes
 }
 
+/// Decodes a note. Returns `None` if it is damaged or has another format.
 fn decode(bytes: &[u8; NOTE_LEN]) -> Option<LogEnd> {
     let (content, crc) = bytes.split_at(NOTE_LEN - 4);
     if content[0] != DATA_FORMAT || crc32c::crc32c(content).to_le_bytes() != crc {
@@ -184,8 +191,11 @@ impl<'a> DatabaseCopy<'a> {
         if self.inherited || !self.disk.exists(&kept)? {
             return Ok(());
         }
+
         // sled's index files may describe the modified file, and sled can usually rebuild them.
         remove_index(self.disk, &self.directory)?;
+
+        // The copy was never synced, and a power failure must not leave an incomplete database.
         self.disk.open(&kept)?.sync()?;
         self.disk.rename(&kept, &self.directory.join("db"))
     }

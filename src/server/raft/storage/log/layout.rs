@@ -5,6 +5,12 @@
 //! exceeds the maximum value length gets its own chunk, which is split into *pieces*. The chunk's
 //! checksum covers all pieces.
 //!
+//! ```text
+//! chunk:        version (1) | entry count (4) | first index (8) | entries | checksum (4)
+//! entry:        length (4) | term (8) | kind (1) | content
+//! first piece:  PIECES_VERSION (1) | piece count (4) | the first bytes of the chunk
+//! ```
+//!
 //! Rows are appended in key order, and truncated in reverse order. After a crash, only the last
 //! chunk can therefore be missing its last pieces. Such a chunk is ignored.
 
@@ -81,6 +87,8 @@ pub fn put_with_length(entry: &LogEntry, out: &mut Vec<u8>) {
     let at = out.len();
     out.put_u32_le(0);
     put_entry(entry, out);
+
+    // The length is known only after the entry has been encoded.
     let len = (out.len() - at - 4) as u32;
     out[at..at + 4].copy_from_slice(&len.to_le_bytes());
 }
@@ -125,12 +133,18 @@ fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
     Ok(LogEntry::new(log_id, payload))
 }
 
-/// Collects consecutive entries into chunks of at most [`CHUNK_LEN_MAX`]. An entry that is longer
-/// has a chunk of its own.
+/// An encoder that collects consecutive entries into chunks.
+///
+/// - The entries of a chunk have consecutive indexes, because only the first index is stored.
+/// - A chunk is longer than [`CHUNK_LEN_MAX`] only if it has a single entry. A truncation therefore
+///   never has to rewrite a split chunk, which would take several writes that a crash could tear.
 #[derive(Default)]
 pub struct ChunkWriter {
+    /// The index of the open chunk's first entry.
     first: u64,
+    /// The number of entries in the open chunk. Zero means that no chunk is open.
     count: u32,
+    /// The open chunk, without its checksum. The count in its header is filled in at the end.
     bytes: Vec<u8>,
 }
 
@@ -146,12 +160,15 @@ impl ChunkWriter {
             self.first + u64::from(self.count),
             "entries of a chunk are consecutive"
         );
+
         let at = self.bytes.len();
         put_with_length(entry, &mut self.bytes);
         self.count += 1;
         if self.bytes.len() + CRC_LEN <= CHUNK_LEN_MAX || self.count == 1 {
             return None;
         }
+
+        // The entry has overfilled the chunk, so move its encoding to the start of the next one.
         let last = self.bytes.split_off(at);
         self.count -= 1;
         let full = self.finish();
@@ -195,6 +212,7 @@ impl ChunkWriter {
 /// Reads the entries of the chunk under the key of `first`.
 pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     let damage = |reason: &str| Damage(format!("the log from entry {first} on {reason}"));
+
     if bytes.len() < CHUNK_HEAD_LEN + CRC_LEN {
         return Err(damage("is truncated"));
     }
@@ -204,15 +222,19 @@ pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
             bytes[0]
         )));
     }
+
     let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
     if crc32c::crc32c(content).to_le_bytes() != crc {
         return Err(damage("does not match its checksum"));
     }
+
+    // The checksum does not cover the key, so the header repeats the first index.
     let mut rest = bytes.slice(1..bytes.len() - CRC_LEN);
     let count = rest.get_u32_le();
     if rest.get_u64_le() != first {
         return Err(damage("is stored under the wrong key"));
     }
+
     let entries = get_entries(first, rest)?;
     if entries.len() != count as usize {
         return Err(damage("has the wrong number of entries"));
@@ -269,6 +291,7 @@ pub fn chunk_rows(first: u64, chunk: Vec<u8>) -> Vec<DatabaseRow> {
     value.put_u8(PIECES_VERSION);
     value.put_u32_le(pieces);
     value.put_slice(head);
+
     let mut rows = vec![(chunk_key(first).to_vec(), value)];
     for (piece, part) in (1..).zip(rest.chunks(CHUNK_LEN_MAX)) {
         rows.push((piece_key(first, piece).to_vec(), part.to_vec()));
@@ -281,9 +304,10 @@ pub fn is_split(value: &[u8]) -> bool {
     value.first() == Some(&PIECES_VERSION)
 }
 
-/// Reads chunks from rows in the order of their keys, up to the end of the log's rows.
+/// An iterator that decodes chunks from rows in key order, up to the end of the log's rows.
 pub struct ChunkReader<R> {
     rows: R,
+    /// The index below which split chunks are skipped.
     begin: u64,
 }
 

@@ -34,6 +34,7 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 pub struct LogLimits {
     /// Bytes of the log that are kept in memory. A follower that lags more is served from disk.
     pub cache_bytes: usize,
+    /// The length of the WAL file.
     pub wal_bytes: usize,
 }
 
@@ -45,14 +46,30 @@ impl Default for LogLimits {
 
 /// One node's Raft log and vote. Clones share the log; the database is closed when the last clone
 /// is dropped.
+///
+/// Raft's safety depends on these rules:
+/// - A change of the entries reaches the cache first, and then the writer's queue. Reads see it
+///   immediately, and the writer executes the changes in openraft's order.
+/// - An append or a truncation is reported as complete only when it is durable. Otherwise a power
+///   failure could lose an entry that has counted towards a quorum.
+/// - A vote takes the opposite path: the cache shows a new term or candidate only when it is
+///   durable, so that a restarted node cannot vote twice in one term.
+/// - Entries that are known to be committed are never truncated, even if a leader requests it
+///   (protocol T9).
+///
+/// Nobody waits until a purge or the commit index is durable. If a crash loses them, the node still
+/// has the snapshot that allowed the purge, and it learns the commit index from the leader.
 #[derive(Clone)]
 pub struct LogStore {
     cache: Arc<Mutex<LogCache>>,
     queue: mpsc::UnboundedSender<LogOp>,
+    /// The first index that is not on disk yet.
     durable: watch::Receiver<u64>,
+    /// The last index that may have been applied before the restart. It never increases.
     recovery: Arc<Mutex<Option<u64>>>,
     sync_times: Arc<SyncTimes>,
     vote_progress: Arc<Mutex<VoteProgress>>,
+    /// Notified whenever the bytes written pass a multiple of [`MARK_BYTES`].
     growth: Arc<Notify>,
     /// The time since which the disk has had no room for entries.
     full_since: Arc<Mutex<Option<Instant>>>,
@@ -237,6 +254,7 @@ impl LogStore {
         self.cache().bytes_from(next)
     }
 
+    /// Returns whether this index is before the first entry that the log still has.
     pub fn is_purged(&self, index: u64) -> bool {
         index < self.cache().begin()
     }
@@ -252,6 +270,7 @@ impl LogStore {
         self.cache().bytes()
     }
 
+    /// Returns the entries in memory from this index on, without reading the disk.
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn cached_entries(&self, first: u64) -> Vec<LogEntry> {
         self.cache().read(first..u64::MAX, usize::MAX).1
@@ -379,6 +398,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let entries = self.read(start, end, READ_BYTES_MAX).await?;
+
         // If the entries were purged meanwhile, return none. openraft then sends a heartbeat, and
         // learns from the response that the peer needs a snapshot. An error would stop this node.
         Ok(if lack_beginning(&entries, start) { Vec::new() } else { entries })
@@ -411,11 +431,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // won, which is safe to lose. Waiting for the sync would keep the new leader silent.
             self.send(LogOp::SaveVote { vote: *vote, done: None })?;
         } else {
+            // A node that forgot this vote in a crash could vote for another candidate in the term.
             self.set_vote_progress(VoteProgress::Saving(*vote));
             let (done, saved) = oneshot::channel();
             self.send(LogOp::SaveVote { vote: *vote, done: Some(done) })?;
             saved.await.map_err(|_| log_closed())??;
         }
+
         self.cache().vote = Some(*vote);
         self.set_vote_progress(VoteProgress::Saved {
             vote: *vote,

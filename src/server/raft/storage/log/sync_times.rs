@@ -13,7 +13,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Upper bound of a recorded time, in microseconds.
 const MICROS_MAX: u64 = 600_000_000;
 
-/// How long the syncs of one log take. Every write to `cp` waits for a sync on a majority.
+/// The durations of one log's syncs. Every write to `cp` waits for a sync on a majority.
+///
+/// No lock is held during a sync, so that a hanging disk can be reported while it hangs.
 pub struct SyncTimes {
     /// The histogram of the node's metrics.
     all: OnceLock<Arc<histogram::Histogram>>,
@@ -22,7 +24,10 @@ pub struct SyncTimes {
     busy_since: Mutex<Option<Instant>>,
 }
 
+/// The durations of the syncs in the current and the previous [`PERIOD`], in microseconds. There
+/// are two periods, so that the summary is not empty whenever a new period begins.
 struct Recent {
+    /// When the current period began.
     began: Instant,
     present: Histogram<u32>,
     former: Histogram<u32>,
@@ -55,8 +60,10 @@ impl SyncTimes {
     pub fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         self.recent(began).in_progress = Some(began);
+
         let result = sync();
         let ended = Instant::now();
+
         let mut recent = self.recent(ended);
         recent.in_progress = None;
         recent.present.saturating_record(micros(ended - began));
@@ -113,6 +120,8 @@ impl SyncTimes {
     /// Returns the recent times, without those that are too old at `now`.
     fn recent(&self, now: Instant) -> MutexGuard<'_, Recent> {
         let mut recent = self.recent.lock().expect("no panic while held");
+
+        // No timer ends a period. The first access after its end does, which may be much later.
         let age = now.saturating_duration_since(recent.began);
         if age >= PERIOD {
             let Recent { present, former, .. } = &mut *recent;

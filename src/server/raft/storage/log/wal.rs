@@ -36,6 +36,15 @@ const RECORD_ALIGN: usize = 64;
 const HEAD_LEN: usize = 8 + 8 + 4;
 const CRC_LEN: usize = 4;
 
+/// The WAL's file, and the record that is being collected for the next commit.
+///
+/// The caller must follow these rules, and debug builds assert the first two:
+/// - A record is written only if it [fits](Self::has_room). The file never grows, so that a sync
+///   has no metadata to commit.
+/// - A generation begins only after the previous one has ended. With an unchanged id, recovery
+///   could not distinguish new records from old ones.
+/// - Each record is synced before the next one is written. A crash can therefore tear only the last
+///   record, and an invalid record before it is damage.
 pub struct Wal {
     file: Box<dyn DiskFile>,
     len: usize,
@@ -43,7 +52,8 @@ pub struct Wal {
     /// client data from earlier generations. A client that could predict the id could plant a
     /// forged record there, which recovery would accept.
     generation: u64,
-    /// Position of the next record, or none before the generation begins.
+    /// The position of the next record. It is `None` from the end of one generation until the next
+    /// one begins, and no record fits meanwhile.
     end: Option<usize>,
     /// The next record, without its checksum.
     record: Vec<u8>,
@@ -55,6 +65,7 @@ impl Wal {
     pub fn open(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<Self> {
         let file = disk.open(path)?;
         let filled = disk.read(path)?.len();
+
         if filled < len {
             // Write page by page. Linux would cache one large write as one large page, and scan all
             // of it at each sync.
@@ -74,11 +85,13 @@ impl Wal {
 
     /// Adds an entry to the next record.
     pub fn push(&mut self, entry: &LogEntry) {
+        // The first entry begins the header. Its length field is filled in by `write`.
         if self.record.is_empty() {
             self.record.put_u64_le(self.generation);
             self.record.put_u64_le(entry.log_id.index());
             self.record.put_u32_le(0);
         }
+
         layout::put_with_length(entry, &mut self.record);
     }
 
@@ -105,7 +118,8 @@ impl Wal {
         Ok(&*self.file)
     }
 
-    /// Returns whether sled has everything that this file has.
+    /// Returns whether the generation has begun and has no records, so that sled has everything
+    /// that this file has.
     pub fn is_empty(&self) -> bool {
         self.end == Some(0)
     }
@@ -134,27 +148,33 @@ pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> io::Result<Vec<L
         io::ErrorKind::NotFound => io::Error::other("the write-ahead log (journal) is missing"),
         _ => error,
     })?;
+
     let mut rest = Bytes::from(file);
     let mut entries = Vec::new();
     while let Some((first, record)) = next_record(&mut rest, generation) {
         entries.extend(layout::get_entries(first, record).map_err(io::Error::other)?);
     }
+
     // Only the last record may be torn, because each is written after its predecessor is durable.
+    // A further header of this generation therefore means that the invalid record is damaged.
     if rest.chunks(RECORD_ALIGN).skip(1).any(|piece| piece.starts_with(generation)) {
         return Err(io::Error::other("the write-ahead log (journal) is damaged in the middle"));
     }
     Ok(entries)
 }
 
-/// Takes the next record: the index of its first entry, and its entries.
+/// Takes the next record, and returns the index of its first entry and its encoded entries. Returns
+/// `None` and takes nothing if the record is torn or belongs to another generation.
 fn next_record(rest: &mut Bytes, generation: &[u8]) -> Option<(u64, Bytes)> {
     let mut head = rest.get(..HEAD_LEN)?.strip_prefix(generation)?;
     let first = head.get_u64_le();
     let end = HEAD_LEN + head.get_u32_le() as usize;
+
     let crc = rest.get(end..end + CRC_LEN)?;
     if crc32c::crc32c(&rest[..end]).to_le_bytes() != crc {
         return None;
     }
+
     let entries = rest.slice(HEAD_LEN..end);
     rest.advance((end + CRC_LEN).next_multiple_of(RECORD_ALIGN).min(rest.len()));
     Some((first, entries))

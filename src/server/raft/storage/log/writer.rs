@@ -29,12 +29,13 @@ use crate::limits::BACKLOG_BYTES_MAX;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LOG_COMMAND_LEN_MAX, LogEntry, LogId, TypeConfig, Vote};
 
-/// Limits of one group commit: entries, and bytes of entries.
+/// A group commit takes no further requests once it has this many entries.
 const GROUP_ENTRIES_MAX: usize = 4096;
+/// A group commit takes no further requests once its entries have this many bytes.
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of keys that a purge deletes between two checkpoints.
 const PURGE_KEYS_MAX: usize = 1024;
-// All pieces of a chunk are deleted together.
+// All pieces of a chunk are deleted together, so the longest entry must fit into one such batch.
 const _: () = assert!(LOG_COMMAND_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
 /// The maximum time between two checkpoints under load. It ensures that a full disk is noticed
 /// soon, although the WAL never grows, and that a restarted node has a recent commit index.
@@ -386,11 +387,13 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Makes everything written so far durable.
+    /// Makes everything written so far durable, and publishes the new durable index.
     fn commit(&mut self) -> io::Result<()> {
         if self.wal.is_empty() {
             self.wal_began = Instant::now();
         }
+
+        // The common case is one write and one sync of the WAL. After `end_wal`, it has no room.
         if self.wal.has_room() && self.wal_began.elapsed() < WAL_TIME_MAX {
             let Self { wal, disk, sync_times, .. } = self;
             sync_times.time(|| disk.sync(wal.write()?))?;
