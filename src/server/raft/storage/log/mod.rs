@@ -5,6 +5,7 @@
 //! - [`writer`]: the thread that makes every write durable
 //! - [`wal`]: the write-ahead log (WAL), in which entries become durable before sled has them
 //! - [`layout`]: keys and values in sled
+//! - [`chunks`]: reads, truncates and purges the entries in sled
 //! - [`durable`]: a sled database whose commits survive a power failure
 //! - [`startup`]: reads the log from disk, and verifies it
 //! - [`gap_check`]: detects at startup that the tail of the log is missing
@@ -12,6 +13,7 @@
 //! - [`fault`]: makes syncs hang or slows them down, for tests
 
 pub mod cache;
+pub mod chunks;
 pub mod durable;
 pub mod fault;
 pub mod gap_check;

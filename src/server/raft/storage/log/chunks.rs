@@ -1,0 +1,136 @@
+//! Reads, truncates and purges the log's [chunks](super::layout) in sled.
+//!
+//! Nothing here syncs. The [writer](super::writer) decides the order of these operations, and when
+//! they become durable.
+
+use std::io;
+
+use super::cache;
+use super::durable::SledDatabase;
+use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
+use crate::raft::types::{LOG_COMMAND_LEN_MAX, LogEntry};
+
+/// Maximum number of keys that a purge deletes between two checkpoints.
+const PURGE_KEYS_MAX: usize = 1024;
+// All pieces of a chunk are deleted together, so the longest entry must fit into one such batch.
+const _: () = assert!(LOG_COMMAND_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
+
+/// Reads the entries `from..to` from sled. They are limited to `bytes_max`, except that the
+/// first one is always included. Returns no entries if the entry `from` is missing.
+pub fn read_entries(
+    disk: &SledDatabase,
+    from: u64,
+    to: u64,
+    bytes_max: usize,
+) -> io::Result<Vec<LogEntry>> {
+    // The first entry may be in the middle of a chunk.
+    let first_chunk = match disk.at_or_before(&layout::chunk_key(from))? {
+        Some((key, _)) => RowKey::decode(&key).map_or(from, |row| row.first),
+        None => from,
+    };
+
+    let mut entries = Vec::<LogEntry>::new();
+    let mut bytes = 0;
+    for chunk in ChunkReader::new(from, disk.scan(&layout::chunk_key(first_chunk))) {
+        for entry in chunk? {
+            let index = entry.log_id.index();
+            if index < from {
+                continue;
+            }
+
+            bytes += cache::entry_bytes(&entry);
+            if index >= to || (bytes > bytes_max && !entries.is_empty()) {
+                return Ok(entries);
+            }
+
+            // The first entries may have been purged while the request waited, which the caller
+            // handles. A missing entry after the first one means damage.
+            if index != from + entries.len() as u64 {
+                if entries.is_empty() {
+                    return Ok(entries);
+                }
+                let reason = format!("the log has a hole before entry {index}");
+                return Err(io::Error::other(reason));
+            }
+
+            entries.push(entry);
+        }
+    }
+    Ok(entries)
+}
+
+/// Removes the chunks that begin at this index or later. Rows are removed in reverse order, so
+/// that a crash leaves no hole.
+pub fn remove_chunks_from(disk: &SledDatabase, first: u64) -> io::Result<()> {
+    let mut keys = disk.keys(&layout::chunk_key(first)).collect::<io::Result<Vec<_>>>()?;
+    keys.retain(|key| RowKey::decode(key).is_some());
+    keys.iter().rev().try_for_each(|key| disk.remove(key))
+}
+
+/// Rewrites the chunk that contains the entry `last_kept`, without the entries after it.
+pub fn shorten_last_chunk(disk: &SledDatabase, last_kept: u64) -> io::Result<()> {
+    // The entry may have been purged, together with its chunk.
+    let Some((key, value)) = disk.at_or_before(&layout::chunk_key(last_kept))? else {
+        return Ok(());
+    };
+
+    // A split chunk holds only one entry, so it stays as it is.
+    let Some(RowKey { first, piece: 0 }) = RowKey::decode(&key) else { return Ok(()) };
+    if layout::is_split(&value) {
+        return Ok(());
+    }
+
+    let entries = layout::read_chunk(first, value.into()).map_err(io::Error::other)?;
+    let mut chunk = ChunkWriter::default();
+    for entry in entries.iter().take_while(|entry| entry.log_id.index() <= last_kept) {
+        assert!(chunk.push(entry).is_none(), "a part of a chunk fits a chunk");
+    }
+    if let Some((first, bytes)) = chunk.finish() {
+        disk.insert(&layout::chunk_key(first), bytes)?;
+    }
+    Ok(())
+}
+
+/// The rows that one step of a purge deletes. They are always whole chunks.
+pub struct PurgeBatch {
+    pub keys: Vec<Vec<u8>>,
+    /// True if the purge is complete after this batch.
+    pub is_last: bool,
+}
+
+/// Finds the first chunks that have only entries before `first_kept`, in a log that ends before
+/// `next_index`.
+pub fn next_purge_batch(
+    disk: &SledDatabase,
+    first_kept: u64,
+    next_index: u64,
+) -> io::Result<PurgeBatch> {
+    // A key shows only where its chunk begins, so a chunk ends where the next one begins. Scan as
+    // far as the chunk that contains the first kept entry.
+    let mut keys = Vec::new();
+    let mut rows_before_last_chunk = 0;
+    let mut last_chunk = None;
+    for key in disk.keys(&layout::chunk_key(0)) {
+        let key = key?;
+        let Some(RowKey { first, .. }) = RowKey::decode(&key) else { break };
+        if first > first_kept || keys.len() > PURGE_KEYS_MAX {
+            break;
+        }
+
+        if last_chunk != Some(first) {
+            last_chunk = Some(first);
+            rows_before_last_chunk = keys.len();
+        }
+        keys.push(key);
+    }
+
+    // The last chunk found may have entries that are kept, or pieces beyond the batch. It can be
+    // deleted only if the scan has reached the end of a log that is entirely purged.
+    let is_last = keys.len() <= PURGE_KEYS_MAX;
+    let is_log_empty = next_index <= first_kept;
+    if !is_last || !is_log_empty {
+        keys.truncate(rows_before_last_chunk);
+    }
+
+    Ok(PurgeBatch { keys, is_last })
+}
