@@ -52,10 +52,14 @@ impl HybridClock {
 
     /// Advances the clock to `stamp`, or by the elapsed time if that leads further.
     fn set(&mut self, stamp: u64, now: Now) -> u64 {
-        let steady_ms = (self.last >> COUNTER_BITS) + now.ms.saturating_sub(self.at_ms);
+        debug_assert!(stamp >= self.last, "the clock goes back from {} to {stamp}", self.last);
+
+        // A clock that is ahead gets no help from the wall clock, so it follows monotonic time.
+        let elapsed_ms = now.ms.saturating_sub(self.at_ms);
+        let steady_ms = (self.last >> COUNTER_BITS) + elapsed_ms;
         let is_ahead = steady_ms > now.wall_ms.saturating_add(ROUNDING_MS);
-        let steady = if is_ahead { steady_ms << COUNTER_BITS } else { 0 };
-        self.last = stamp.max(steady);
+
+        self.last = if is_ahead { stamp.max(steady_ms << COUNTER_BITS) } else { stamp };
         self.at_ms = now.ms;
         self.last
     }

@@ -39,18 +39,56 @@ struct IncarnationLog {
     operations: VecDeque<Box<Operation>>,
 }
 
-fn bytes(operation: &Operation) -> usize {
+/// Returns about how much memory an operation takes in the log.
+fn memory_of(operation: &Operation) -> usize {
     OPERATION_BYTES + operation.weight()
 }
 
 impl IncarnationLog {
-    /// Returns the operations after `covered` and up to `last`, or `None` if some have been
-    /// dropped.
+    /// Returns the number after that of the last operation.
+    fn end(&self) -> u64 {
+        self.first + self.operations.len() as u64
+    }
+
+    fn push(&mut self, operation: Operation) {
+        let number = operation.id().number;
+        debug_assert!(number >= self.end(), "operation {number} follows {}", self.end() - 1);
+
+        // A state transfer leaves a gap. Dropping all earlier operations now would take too long,
+        // so only mark them as invalid, and renumber them so that they end at the new operation.
+        if number != self.end() {
+            self.first = number - self.operations.len() as u64;
+            self.valid_from = number;
+        }
+
+        self.operations.push_back(Box::new(operation));
+    }
+
+    fn get(&self, number: u64) -> Option<&Operation> {
+        if number < self.valid_from {
+            return None;
+        }
+
+        let index = usize::try_from(number.checked_sub(self.first)?).ok()?;
+        self.operations.get(index).map(Box::as_ref)
+    }
+
+    /// Returns the operations after `covered` and up to `last`, which is the last one that this
+    /// node has applied. Returns `None` if the log lacks some of them.
     fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &Operation>> {
-        let has_first = self.first.max(self.valid_from) <= covered + 1;
-        let is_complete = has_first && self.first + self.operations.len() as u64 == last + 1;
-        is_complete
-            .then(|| self.operations.range((covered + 1 - self.first) as usize..).map(Box::as_ref))
+        // The first operations have been dropped, or precede a state transfer.
+        let start = covered + 1;
+        if start < self.first.max(self.valid_from) {
+            return None;
+        }
+
+        // The last operations came with a state transfer, so they were never in the log.
+        if self.end() != last + 1 {
+            return None;
+        }
+
+        let index = (start - self.first) as usize;
+        Some(self.operations.range(index..).map(Box::as_ref))
     }
 }
 
@@ -70,23 +108,18 @@ impl OperationLog {
 
     /// Appends an operation that was just applied.
     pub fn push(&mut self, operation: Operation) {
-        let id = operation.id();
-        let log = self.incarnations.entry(id.incarnation).or_default();
-        // A state transfer leaves a gap. Dropping all earlier operations now would take too long,
-        // so only mark them as invalid.
-        if log.first + log.operations.len() as u64 != id.number {
-            log.first = id.number - log.operations.len() as u64;
-            log.valid_from = id.number;
-        }
-        self.bytes += bytes(&operation);
-        log.operations.push_back(Box::new(operation));
-        self.order.push_back(id.incarnation);
+        let incarnation = operation.id().incarnation;
+        self.bytes += memory_of(&operation);
+        self.incarnations.entry(incarnation).or_default().push(operation);
+        self.order.push_back(incarnation);
+
         self.drop_while(|log| log.order.len() > log.len_max || log.bytes > log.bytes_max);
     }
 
     /// Drops the operations that are too old.
     pub fn expire(&mut self, now_ms: u64) {
-        let first_young = self.age.first_young(now_ms, self.dropped + self.order.len() as u64);
+        let pushed = self.dropped + self.order.len() as u64;
+        let first_young = self.age.first_young(now_ms, pushed);
         self.drop_while(|log| log.dropped < first_young && log.bytes > AGELESS_BYTES);
     }
 
@@ -96,22 +129,25 @@ impl OperationLog {
             && let Some(log) = self.incarnations.get_mut(&incarnation)
             && let Some(oldest) = log.operations.pop_front()
         {
-            self.bytes -= bytes(&oldest);
+            self.bytes -= memory_of(&oldest);
             self.dropped += 1;
             log.first += 1;
             if log.operations.is_empty() {
                 self.incarnations.remove(&incarnation);
             }
         }
+
+        debug_assert!(
+            !self.order.is_empty() || (self.bytes == 0 && self.incarnations.is_empty()),
+            "an empty log has {} bytes and {} incarnations",
+            self.bytes,
+            self.incarnations.len()
+        );
     }
 
     /// Returns an operation, if it is kept.
     pub fn get(&self, id: OpId) -> Option<&Operation> {
-        let log =
-            self.incarnations.get(&id.incarnation).filter(|log| id.number >= log.valid_from)?;
-        log.operations
-            .get(usize::try_from(id.number.checked_sub(log.first)?).ok()?)
-            .map(Box::as_ref)
+        self.incarnations.get(&id.incarnation)?.get(id.number)
     }
 
     /// Returns the operations that `have` covers and `lacking` does not, in order within each
@@ -125,22 +161,29 @@ impl OperationLog {
     ) -> Option<(Vec<Operation>, bool)> {
         let mut missing = Vec::new();
         let mut bytes = 0;
-        let mut all = true;
+        let mut is_complete = true;
+
         for (incarnation, last) in have.iter() {
             let covered = lacking.get(incarnation);
             if covered >= last {
                 continue;
             }
-            for operation in self.incarnations.get(&incarnation)?.range(covered, last)? {
+
+            // This is checked even when the list is already full. If any incarnation's operations
+            // are gone, the peer needs a state transfer anyway.
+            let operations = self.incarnations.get(&incarnation)?.range(covered, last)?;
+
+            for operation in operations {
                 bytes += operation.cost();
                 if bytes > bytes_max && !missing.is_empty() {
-                    all = false;
+                    is_complete = false;
                     break;
                 }
                 missing.push(operation.clone());
             }
         }
-        Some((missing, all))
+
+        Some((missing, is_complete))
     }
 }
 
@@ -163,18 +206,21 @@ impl EarlyOperations {
     /// Keeps an operation, if there is room for it.
     pub fn keep(&mut self, operation: Operation) {
         let bytes = operation.weight();
-        if self.by_id.len() < EARLY_LEN_MAX && self.bytes + bytes <= EARLY_BYTES_MAX {
-            self.bytes += bytes;
-            if let Some(same) = self.by_id.insert(operation.id(), operation) {
-                self.bytes -= same.weight();
-            }
+        if self.by_id.len() >= EARLY_LEN_MAX || self.bytes + bytes > EARLY_BYTES_MAX {
+            return;
+        }
+
+        self.bytes += bytes;
+        if let Some(duplicate) = self.by_id.insert(operation.id(), operation) {
+            self.bytes -= duplicate.weight();
         }
     }
 
-    /// Removes and returns the operation `next`, and drops earlier operations of its incarnation.
+    /// Removes and returns the operation `next`. Also drops the earlier operations of its
+    /// incarnation, which a state transfer may have made obsolete.
     pub fn take(&mut self, next: OpId) -> Option<Operation> {
-        while let Some((id, _)) = self.by_id.range(OpId { number: 0, ..next }..=next).next() {
-            let id = *id;
+        let first = OpId { number: 0, ..next };
+        while let Some((&id, _)) = self.by_id.range(first..=next).next() {
             let operation = self.by_id.remove(&id)?;
             self.bytes -= operation.weight();
             if id == next {

@@ -65,13 +65,10 @@ impl Replica {
         if !has_changed {
             return;
         }
+
         self.map.assert_invariants();
-        for next in self
-            .map
-            .version
-            .iter()
-            .map(|(incarnation, last)| OpId { incarnation, number: last + 1 })
-        {
+        for (incarnation, _) in self.map.version.iter() {
+            let next = self.next_id(incarnation);
             assert!(
                 !self.early.contains(next),
                 "an early operation is applied once it is the next"
@@ -85,26 +82,32 @@ impl Replica {
         self.map.version.get(self.incarnation)
     }
 
-    /// Returns the stamp of this process's next operation.
+    /// Returns the id of the only operation of an incarnation that can be applied now.
+    fn next_id(&self, incarnation: Incarnation) -> OpId {
+        OpId { incarnation, number: self.map.version.get(incarnation) + 1 }
+    }
+
+    /// Returns the stamp of this process's next operation. The number is not reserved, so the
+    /// caller must commit that operation before it asks for another stamp.
     pub fn next_stamp(&mut self, now: Now) -> Stamp {
         loop {
-            let id = OpId { incarnation: self.incarnation, number: self.own_number() + 1 };
+            let id = self.next_id(self.incarnation);
             let stamp = Stamp { hlc: self.clock.stamp(now), id };
             if !self.map.is_mentioned(id) {
                 return stamp;
             }
+
             // A removal refers to this number although it has not been issued yet (protocol T5).
             // Fill it with a no-op, or the next grant would be removed immediately.
-            self.commit(Operation::Remove {
-                stamp,
-                grants: Vec::new(),
-                reason: RemoveReason::Given,
-            });
+            let no_op =
+                Operation::Remove { stamp, grants: Vec::new(), reason: RemoveReason::Given };
+            self.commit(no_op);
         }
     }
 
     /// Applies an operation of this process.
     pub fn commit(&mut self, operation: Operation) {
+        debug_assert_eq!(operation.id().incarnation, self.incarnation, "committed {operation:?}");
         observe!(self, Created(&operation));
         assert_eq!(self.apply(operation), ApplyResult::Now, "this node numbers its own operations");
     }
@@ -145,9 +148,7 @@ impl Replica {
 
     /// Applies an incarnation's buffered operations whose predecessors have now arrived.
     fn apply_early(&mut self, incarnation: Incarnation, now: Now) {
-        while let Some(operation) =
-            self.early.take(OpId { incarnation, number: self.map.version.get(incarnation) + 1 })
-        {
+        while let Some(operation) = self.early.take(self.next_id(incarnation)) {
             self.clock.observe(operation.stamp().hlc, now);
             assert_eq!(self.apply(operation), ApplyResult::Now, "the operation is next in order");
         }
@@ -157,21 +158,29 @@ impl Replica {
     fn apply(&mut self, operation: Operation) -> ApplyResult {
         // Earlier changes must not be attributed to this operation.
         self.events.make(&mut self.map, None);
+
         let result = self.map.apply(&operation);
         match result {
             ApplyResult::Before => {}
             ApplyResult::Gap => self.early.keep(operation),
-            ApplyResult::Now => {
-                self.events.make(&mut self.map, Some(&operation));
-                if let Operation::Add(grant) = &operation {
-                    self.reservations.note_grant(grant, &self.map);
-                    self.competitors.note_grant(grant);
-                }
-                observe!(self, Applied(&operation));
-                self.log.push(operation);
-            }
+            ApplyResult::Now => self.on_applied(operation),
         }
         result
+    }
+
+    /// Produces the events of an operation that the map has just applied, and retains it for peers.
+    fn on_applied(&mut self, operation: Operation) {
+        self.events.make(&mut self.map, Some(&operation));
+
+        // Requests for a free name and their arbiter both need to know of its grants, even of those
+        // that have already been removed (protocol A16).
+        if let Operation::Add(grant) = &operation {
+            self.reservations.note_grant(grant, &self.map);
+            self.competitors.note_grant(grant);
+        }
+
+        observe!(self, Applied(&operation));
+        self.log.push(operation);
     }
 
     /// Returns the unapplied operations that are buffered or have pending changes.

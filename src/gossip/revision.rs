@@ -33,6 +33,11 @@ impl EventPosition {
         Revision::Ap(self.as_id().to_string().into())
     }
 
+    fn parse(text: &str) -> Option<Self> {
+        let id = OpId::parse(text)?;
+        Some(Self { incarnation: id.incarnation, next: id.number })
+    }
+
     fn as_id(self) -> OpId {
         OpId { incarnation: self.incarnation, number: self.next }
     }
@@ -51,19 +56,23 @@ impl RevisionParts {
     /// Parses a revision. A `cp` revision has neither part.
     pub fn of(revision: &Revision) -> Self {
         let Revision::Ap(text) = revision else { return Self::default() };
+
+        // A revision without a `~` can be either part. Their formats differ, so both are tried.
         let (applied, position) = text.split_once('~').unwrap_or((text, text));
-        let applied = match Token::parse(Mode::Ap, applied) {
-            Ok(Token::Ap(token)) => {
-                Some(VersionVector::from_iter([(OpId::of(&token).incarnation, token.number)]))
-            }
-            _ => VersionVector::parse(applied),
-        };
-        Self {
-            applied,
-            position: OpId::parse(position)
-                .map(|id| EventPosition { incarnation: id.incarnation, next: id.number }),
-        }
+        Self { applied: parse_applied(applied), position: EventPosition::parse(position) }
     }
+}
+
+/// Parses the operations that a revision reflects.
+fn parse_applied(text: &str) -> Option<VersionVector> {
+    // The revision of an entry names one operation, in the format of a fencing token. It implies
+    // the earlier operations of the same incarnation.
+    if let Ok(Token::Ap(token)) = Token::parse(Mode::Ap, text) {
+        let id = OpId::of(&token);
+        return Some(VersionVector::from_iter([(id.incarnation, id.number)]));
+    }
+
+    VersionVector::parse(text)
 }
 
 /// Returns the revision for a response.

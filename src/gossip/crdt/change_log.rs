@@ -38,16 +38,25 @@ impl ChangeLog {
 
     pub(super) fn note_key(&mut self, holder: &Holder, before: impl FnOnce() -> Option<Entry>) {
         self.has_changes = true;
-        if self.is_watched {
-            let key = GrantKey::of(holder);
-            let earlier = self.waiting.remove(&key);
-            self.keys.entry(key).or_insert_with(|| earlier.unwrap_or_else(before));
+        if !self.is_watched {
+            return;
         }
+
+        // Events are relative to the entry that watchers saw last, so the first change counts.
+        let key = GrantKey::of(holder);
+        let earlier = self.waiting.remove(&key);
+        debug_assert!(
+            earlier.is_none() || !self.keys.contains_key(&key),
+            "{key:?} is both changed and waiting"
+        );
+        self.keys.entry(key).or_insert_with(|| earlier.unwrap_or_else(before));
     }
 
     pub(super) fn note_record(&mut self, loser: OpId) {
         self.has_changes = true;
-        self.losers.extend(self.is_watched.then_some(loser));
+        if self.is_watched {
+            self.losers.insert(loser);
+        }
     }
 
     /// Drains the changes, if there are any. Until the end of the step, keys for which `waits`

@@ -92,16 +92,14 @@ impl MapCharges {
     }
 
     pub fn add_grant(&mut self, held: &CurrentGrant) {
-        self.change_grant(held, |sum, bytes| *sum += bytes);
+        let bytes = grant_bytes(held.weight());
+        self.change_bytes(held.grant.lease.as_ref(), |sum| *sum += bytes);
     }
 
+    /// Removes the charge for a grant, which must have the metadata with which it was added.
     pub fn remove_grant(&mut self, held: &CurrentGrant) {
-        self.change_grant(held, |sum, bytes| *sum -= bytes);
-    }
-
-    fn change_grant(&mut self, held: &CurrentGrant, change: fn(&mut usize, usize)) {
-        let charged = grant_bytes(held.weight());
-        self.change_bytes(held.grant.lease.as_ref(), |sum| change(sum, charged));
+        let bytes = grant_bytes(held.weight());
+        self.change_bytes(held.grant.lease.as_ref(), |sum| *sum -= bytes);
     }
 
     /// Moves the charge for a group from one grant to another. `None` means that the group did not
@@ -133,6 +131,12 @@ impl MapCharges {
         state: LeaseState,
         timers: &[Arc<LeaseTimer>],
     ) -> Option<CredentialName> {
+        debug_assert_eq!(
+            state == LeaseState::Absent,
+            timers.is_empty(),
+            "{lease:?} is {state:?} with the timers {timers:?}"
+        );
+
         let mut former = None;
         self.change_lease(lease, |charge| {
             former = charge.credential.take();
@@ -143,21 +147,25 @@ impl MapCharges {
         former
     }
 
+    /// Changes what is known of a lease, and moves its bytes between the accounts accordingly.
     fn change_lease(&mut self, lease: &LeaseId, change: impl FnOnce(&mut LeaseCharge)) {
-        let charge = self.leases.entry(lease.clone()).or_insert(LeaseCharge::ABSENT);
-        let old = charge.clone();
-        change(charge);
+        let new = self.leases.entry(lease.clone()).or_insert(LeaseCharge::ABSENT);
+        let old = new.clone();
+        change(new);
 
         let (old_usage, old_garbage) = old.usage_and_garbage(lease);
-        let (usage, garbage) = charge.usage_and_garbage(lease);
-        self.garbage = self.garbage + garbage - old_garbage;
-        if charge.state == LeaseState::Live {
-            self.ledger.replace(&charge.credential, LeaseUsage::default(), usage);
+        let (new_usage, new_garbage) = new.usage_and_garbage(lease);
+        self.garbage = self.garbage + new_garbage - old_garbage;
+
+        // The lease may have passed to another credential, so the ledger gets two separate changes.
+        if new.state == LeaseState::Live {
+            self.ledger.replace(&new.credential, LeaseUsage::default(), new_usage);
         }
         if old.state == LeaseState::Live {
             self.ledger.replace(&old.credential, old_usage, LeaseUsage::default());
         }
-        if *charge == LeaseCharge::ABSENT {
+
+        if *new == LeaseCharge::ABSENT {
             self.leases.remove(lease);
         }
     }

@@ -57,31 +57,33 @@ impl GrantSlot {
 
     /// Updates the counted entry to the currently visible one.
     pub(super) fn recount(&mut self, visibility: &Visibility) {
-        let place = |grant: &CurrentGrant| {
-            self.held
-                .iter()
-                .position(|held| held.grant.id == grant.grant.id)
-                .expect("the grant is in this slot") as u32
-        };
-        let shown = ShownEntry::of(self, visibility);
-        self.counted = shown
-            .map(|shown| CountedEntry { best: place(shown.best), newest: place(shown.newest()) });
+        self.counted = ShownEntry::of(self, visibility).map(|shown| CountedEntry {
+            best: self.index_of(shown.best),
+            newest: self.index_of(shown.newest()),
+        });
+    }
+
+    fn index_of(&self, wanted: &CurrentGrant) -> u32 {
+        let index = self.held.iter().position(|held| held.grant.id == wanted.grant.id);
+        index.expect("the grant is in this slot") as u32
     }
 
     /// Returns the grants that have a lease, except those outranked by another holder's counted
     /// grant. Each comes with the stamp of its last change.
     pub(super) fn unbeaten(&self) -> Vec<(Arc<Grant>, Stamp)> {
         let winner = self.counted().map(|held| &held.grant.holder);
-        let leased = self.held.iter().filter(|held| held.grant.lease.is_some());
-        leased
+        self.held
+            .iter()
+            .filter(|held| held.grant.lease.is_some())
             .filter(|held| winner.is_none_or(|winner| *winner == held.grant.holder))
             .map(|held| (Arc::clone(&held.grant), held.changed()))
             .collect()
     }
 
+    /// Returns whether the slot has grants of different holders, whether they are active or not.
     pub(super) fn is_contested(&self) -> bool {
-        self.held.len() > 1
-            && self.held[1..].iter().any(|held| held.grant.holder != self.held[0].grant.holder)
+        let Some((first, others)) = self.held.split_first() else { return false };
+        others.iter().any(|held| held.grant.holder != first.grant.holder)
     }
 }
 

@@ -224,15 +224,20 @@ impl GrantTable {
         lease: &LeaseId,
         cursor: Option<&str>,
     ) -> impl Iterator<Item = &CurrentGrant> {
+        // Seek close to the cursor, so that a late page of a large lease needs no long scan.
         let first = cursor.and_then(lease::first_after).map(BoundGrant::before);
-        let first = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
-        let bound =
-            self.by_lease.get(lease).map(|bound| bound.all.range((first, Bound::Unbounded)));
-        let is_after = move |holder| {
+        let start = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
+        let range =
+            self.by_lease.get(lease).map(|bound| bound.all.range((start, Bound::Unbounded)));
+
+        let is_after_cursor = move |holder| {
             cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true))
         };
-        let bound = bound.into_iter().flatten().skip_while(move |bound| !is_after(&bound.0.holder));
-        bound.filter_map(|bound| self.current(bound.0.id))
+        range
+            .into_iter()
+            .flatten()
+            .skip_while(move |bound| !is_after_cursor(&bound.0.holder))
+            .filter_map(|bound| self.current(bound.0.id))
     }
 
     /// Returns the leases with grants and without timers.
@@ -244,26 +249,27 @@ impl GrantTable {
     pub fn is_stale(&self) -> bool {
         !self.stale_leases.is_empty()
     }
+}
 
+/// Changes.
+impl GrantTable {
     /// Adds a grant, which must not already exist.
     pub fn insert(&mut self, held: CurrentGrant) {
         let grant = Arc::clone(&held.grant);
-        let former = self
-            .by_incarnation
-            .entry(grant.id.incarnation)
-            .or_default()
-            .insert(grant.id.number, Arc::clone(&grant));
+        let of_incarnation = self.by_incarnation.entry(grant.id.incarnation).or_default();
+        let former = of_incarnation.insert(grant.id.number, Arc::clone(&grant));
         assert!(former.is_none(), "a grant is added once");
+
         if let Some(lease) = &grant.lease {
-            self.by_lease
-                .entry(lease.clone())
-                .or_default()
-                .all
-                .insert(BoundGrant(Arc::clone(&grant)));
+            let bound = self.by_lease.entry(lease.clone()).or_default();
+            bound.all.insert(BoundGrant(Arc::clone(&grant)));
+
+            // A grant can arrive before the first timer of its lease, or after the last has ended.
             if self.visibility.lease(lease) == LeaseState::Absent {
                 self.orphaned.entry(lease.clone()).or_default();
             }
         }
+
         self.change_slot(&grant.holder, |slot, charges| {
             charges.add_grant(&held);
             // Nearly every slot only ever has one grant, so avoid `Vec`'s initial capacity of four.
@@ -279,24 +285,32 @@ impl GrantTable {
         if incarnation.is_empty() {
             self.by_incarnation.remove(&id.incarnation);
         }
-        if let Some(lease) = &grant.lease
-            && let Some(bound) = self.by_lease.get_mut(lease)
-        {
-            bound.all.remove(&BoundGrant(Arc::clone(&grant)));
-            if bound.all.is_empty() {
-                self.by_lease.remove(lease);
-                self.orphaned.remove(lease);
-                self.revoked.remove(lease);
-                self.former_credentials.remove(lease);
-            }
-        }
+
+        self.unbind(&grant);
         self.change_slot(&grant.holder, |slot, charges| {
-            slot.held
-                .extract_if(.., |held| held.grant.id == id)
-                .for_each(|held| charges.remove_grant(&held));
+            for held in slot.held.extract_if(.., |held| held.grant.id == id) {
+                charges.remove_grant(&held);
+            }
         });
+
         self.note_removed(&grant);
         true
+    }
+
+    /// Removes a grant from the index of its lease, and forgets a lease that has no grants left.
+    fn unbind(&mut self, grant: &Arc<Grant>) {
+        let Some(lease) = &grant.lease else { return };
+        let Some(bound) = self.by_lease.get_mut(lease) else { return };
+
+        let was_bound = bound.all.remove(&BoundGrant(Arc::clone(grant)));
+        debug_assert!(was_bound, "grant {} is missing from the index of {lease:?}", grant.id);
+
+        if bound.all.is_empty() {
+            self.by_lease.remove(lease);
+            self.orphaned.remove(lease);
+            self.revoked.remove(lease);
+            self.former_credentials.remove(lease);
+        }
     }
 
     /// Records that a grant was removed, possibly before it arrived.
@@ -314,20 +328,14 @@ impl GrantTable {
             return true;
         }
 
+        // The first change copies the grant without its metadata. No index may keep the original,
+        // or the old metadata would stay in memory without a charge.
         let changed = CurrentGrant::new(Arc::clone(&current.grant), Some(change));
         let grant = Arc::clone(&changed.grant);
-        // The first change copies the grant without its metadata, which no index may keep alive.
         if !Arc::ptr_eq(&grant, &current.grant) {
-            self.by_incarnation
-                .entry(id.incarnation)
-                .or_default()
-                .insert(id.number, Arc::clone(&grant));
-            if let Some(lease) = &grant.lease
-                && let Some(bound) = self.by_lease.get_mut(lease)
-            {
-                bound.all.replace(BoundGrant(Arc::clone(&grant)));
-            }
+            self.replace_in_indexes(&grant);
         }
+
         self.change_slot(&grant.holder, |slot, charges| {
             if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id) {
                 charges.remove_grant(held);
@@ -338,23 +346,47 @@ impl GrantTable {
         true
     }
 
+    /// Points the indexes by incarnation and by lease to a new copy of a grant.
+    fn replace_in_indexes(&mut self, grant: &Arc<Grant>) {
+        let of_incarnation = self.by_incarnation.entry(grant.id.incarnation).or_default();
+        of_incarnation.insert(grant.id.number, Arc::clone(grant));
+
+        if let Some(lease) = &grant.lease
+            && let Some(bound) = self.by_lease.get_mut(lease)
+        {
+            bound.all.replace(BoundGrant(Arc::clone(grant)));
+        }
+    }
+
     /// Sets the state of a lease, which determines whether its grants are active.
     pub(super) fn set_lease(&mut self, lease: &LeaseId, state: LeaseState) {
-        if self.visibility.lease(lease) == state {
+        let former = self.visibility.lease(lease);
+        if former == state {
             return;
         }
+
+        // Lookups consult the visibility, so they reflect the new state immediately.
         self.visibility.set_lease(lease, state);
         self.changes += 1;
-        if self.by_lease.contains_key(lease) {
-            match state {
-                LeaseState::Live | LeaseState::Hidden => self.orphaned.remove(lease),
-                LeaseState::Absent => self.orphaned.insert(lease.clone(), None),
-            };
-            self.revoked.remove(lease);
-            self.former_credentials.remove(lease);
-            self.stale_leases.insert(lease.clone(), Bound::Unbounded);
-            self.recount_some();
+        if !self.by_lease.contains_key(lease) {
+            return;
         }
+
+        debug_assert_eq!(
+            self.orphaned.contains_key(lease),
+            former == LeaseState::Absent,
+            "{lease:?} was {former:?}, and must be orphaned exactly while it is absent"
+        );
+        match state {
+            LeaseState::Live | LeaseState::Hidden => self.orphaned.remove(lease),
+            LeaseState::Absent => self.orphaned.insert(lease.clone(), None),
+        };
+        self.revoked.remove(lease);
+        self.former_credentials.remove(lease);
+
+        // A recount that is under way starts over, because it used the former state.
+        self.stale_leases.insert(lease.clone(), Bound::Unbounded);
+        self.recount_some();
     }
 
     /// Limits the number of grants recounted from now on, so that a large lease does not block
@@ -368,11 +400,13 @@ impl GrantTable {
         while self.budget != Some(0)
             && let Some((lease, after)) = self.stale_leases.pop_first()
         {
-            let next = self
-                .by_lease
-                .get(&lease)
-                .and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
-            let Some(next) = next.cloned() else { continue };
+            // A lease that has no further grants is not put back, so it is no longer stale.
+            let Some(bound) = self.by_lease.get(&lease) else { continue };
+            let Some(next) = bound.all.range((after, Bound::Unbounded)).next().cloned() else {
+                continue;
+            };
+
+            // Every change recounts its slot, even an empty change.
             self.change_slot(&next.0.holder, |_, _| {});
             self.stale_leases.insert(lease, Bound::Excluded(next));
             self.budget = self.budget.map(|left| left - 1);
@@ -406,45 +440,40 @@ impl GrantTable {
         holder: &Holder,
         change: impl FnOnce(&mut GrantSlot, &mut MapCharges),
     ) {
-        let former_payer = self.group_payer(holder);
+        let payer_before = self.group_payer(holder);
         let slot = match holder {
             Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
-            Holder::Member(group, member) => self
-                .groups
-                .entry(group.clone())
-                .or_default()
-                .slots
-                .entry(member.clone())
-                .or_default(),
+            Holder::Member(group, member) => {
+                let members = self.groups.entry(group.clone()).or_default();
+                members.slots.entry(member.clone()).or_default()
+            }
         };
+
+        // Events, totals and digests all follow from how the slot differs before and after.
         self.change_log.note_key(holder, || slot.counted_entry());
-        let before = slot.counted().map(fingerprint);
-        let were_unbeaten = slot.unbeaten();
+        let entry_before = slot.counted().map(fingerprint);
+        let unbeaten_before = slot.unbeaten();
+
         change(slot, &mut self.charges);
         slot.recount(&self.visibility);
-        let after = slot.counted().map(fingerprint);
+
+        let entry_after = slot.counted().map(fingerprint);
+        let unbeaten_after = slot.unbeaten();
         let is_contested = slot.is_contested();
         let is_empty = slot.held.is_empty();
-        let unbeaten = slot.unbeaten();
-        if unbeaten != were_unbeaten {
-            // A grant that is in both lists is toggled twice.
-            for (grant, changed) in were_unbeaten.iter().chain(&unbeaten) {
-                let bound = grant.lease.as_ref().and_then(|lease| self.by_lease.get_mut(lease));
-                bound.into_iter().for_each(|bound| bound.digests.toggle(grant, *changed));
-            }
+
+        self.update_digests(&unbeaten_before, &unbeaten_after);
+        self.update_totals(holder, entry_before, entry_after);
+        if is_contested && let Holder::Owner(name, _) = holder {
+            self.changed_contested.insert(name.clone());
         }
-        self.count(holder, before, after, is_contested);
-        let payer = self.group_payer(holder);
-        self.charges.move_group(former_payer.as_deref(), payer.as_deref());
-        match holder {
-            _ if !is_empty => {}
-            Holder::Owner(name, _) => drop(self.names.remove(name)),
-            Holder::Member(group, _) if self.groups[group].slots.len() == 1 => {
-                drop(self.groups.remove(group))
-            }
-            Holder::Member(group, member) => {
-                drop(self.groups.get_mut(group).map(|all| all.slots.remove(member)))
-            }
+
+        // The group's first grant pays for the group, and that may now be another grant.
+        let payer_after = self.group_payer(holder);
+        self.charges.move_group(payer_before.as_deref(), payer_after.as_deref());
+
+        if is_empty {
+            self.remove_slot(holder);
         }
     }
 
@@ -453,32 +482,56 @@ impl GrantTable {
         self.groups.get(group)?.payer().cloned()
     }
 
-    /// Updates the totals, given the fingerprints of a key's visible entry before and after a
-    /// change.
-    fn count(
-        &mut self,
-        key: &Holder,
-        before: Option<u128>,
-        after: Option<u128>,
-        is_contested: bool,
-    ) {
-        let update =
-            |sum: &mut u64| *sum = *sum + u64::from(after.is_some()) - u64::from(before.is_some());
-        match key {
-            Holder::Owner(name, _) => {
-                update(&mut self.totals.names);
-                self.changed_contested.extend(is_contested.then(|| name.clone()));
-            }
-            Holder::Member(group, _) => {
-                update(&mut self.totals.members);
-                self.groups
-                    .get_mut(group)
-                    .into_iter()
-                    .for_each(|members| update(&mut members.shown));
+    /// Updates the digests of leases, given the unbeaten grants of a key before and after a change.
+    fn update_digests(&mut self, before: &[(Arc<Grant>, Stamp)], after: &[(Arc<Grant>, Stamp)]) {
+        if before == after {
+            return;
+        }
+
+        // A grant that is in both lists is toggled twice, which leaves its digests unchanged.
+        for (grant, changed) in before.iter().chain(after) {
+            if let Some(lease) = &grant.lease
+                && let Some(bound) = self.by_lease.get_mut(lease)
+            {
+                bound.digests.toggle(grant, *changed);
             }
         }
+    }
+
+    /// Updates the totals, given the fingerprints of a key's visible entry before and after a
+    /// change.
+    fn update_totals(&mut self, holder: &Holder, before: Option<u128>, after: Option<u128>) {
+        let adjusted =
+            |count: u64| count + u64::from(after.is_some()) - u64::from(before.is_some());
+        match holder {
+            Holder::Owner(..) => self.totals.names = adjusted(self.totals.names),
+            Holder::Member(group, _) => {
+                self.totals.members = adjusted(self.totals.members);
+                if let Some(members) = self.groups.get_mut(group) {
+                    members.shown = adjusted(members.shown);
+                }
+            }
+        }
+
         self.totals.digest =
             self.totals.digest.wrapping_add(after.unwrap_or(0)).wrapping_sub(before.unwrap_or(0));
+    }
+
+    /// Removes an empty slot, and its group if that has no other members.
+    fn remove_slot(&mut self, holder: &Holder) {
+        match holder {
+            Holder::Owner(name, _) => {
+                self.names.remove(name);
+            }
+            Holder::Member(group, member) => {
+                let Some(members) = self.groups.get_mut(group) else { return };
+                members.slots.remove(member);
+                if members.slots.is_empty() {
+                    debug_assert_eq!(members.shown, 0, "the empty group {group:?} shows members");
+                    self.groups.remove(group);
+                }
+            }
+        }
     }
 }
 
@@ -494,6 +547,13 @@ impl GrantTable {
 
     /// Panics if one of the type's documented invariants is violated. Visits every grant.
     pub(super) fn assert_invariants(&self) {
+        self.assert_indexes();
+        self.assert_orphans();
+        self.assert_totals();
+        self.assert_digests();
+    }
+
+    fn assert_indexes(&self) {
         let grants = || self.slots().flat_map(GrantSlot::all).map(|held| &held.grant);
         let is_indexed =
             |grant: &Arc<Grant>| self.get(grant.id).is_some_and(|known| Arc::ptr_eq(known, grant));
@@ -501,24 +561,30 @@ impl GrantTable {
             grants().count() == self.len() && grants().all(is_indexed),
             "the key and incarnation indexes have the same grants"
         );
+
         let mut changed =
             self.slots().flat_map(GrantSlot::all).filter(|held| held.change.is_some());
         assert!(changed.all(|held| held.grant.meta == Meta::empty()), "replaced metadata is freed");
-        let leased = grants()
-            .filter_map(|grant| Some((grant.lease.as_ref()?, grant.id)))
-            .collect::<BTreeSet<_>>();
+
+        let leased: BTreeSet<_> =
+            grants().filter_map(|grant| Some((grant.lease.as_ref()?, grant.id))).collect();
         let bound = self
             .by_lease
             .iter()
             .flat_map(|(lease, bound)| bound.all.iter().map(move |bound| (lease, bound.0.id)));
         assert_eq!(leased, bound.collect(), "keys and leases have the same grants");
+
         let mut bound = self.by_lease.values().flat_map(|bound| &bound.all);
         assert!(bound.all(|bound| is_indexed(&bound.0)), "no lease has its own copy of a grant");
+
         let has_empty_part = self.slots().any(|slot| slot.held.is_empty())
             || self.groups.values().any(|members| members.slots.is_empty())
             || self.by_incarnation.values().any(BTreeMap::is_empty)
             || self.by_lease.values().any(|bound| bound.all.is_empty());
         assert!(!has_empty_part, "no index has an empty part");
+    }
+
+    fn assert_orphans(&self) {
         let orphaned =
             self.by_lease.keys().filter(|lease| self.visibility.lease(lease) == LeaseState::Absent);
         assert!(
@@ -529,15 +595,15 @@ impl GrantTable {
             self.revoked.keys().all(|lease| self.orphaned.contains_key(lease)),
             "a revoked lease is orphaned"
         );
-        self.assert_counts();
     }
 
-    fn assert_counts(&self) {
+    fn assert_totals(&self) {
         let is_current = |slot: &GrantSlot| slot.counted() == slot.shown(&self.visibility);
         assert!(
             self.is_stale() || self.slots().all(is_current),
             "the counted entries are the shown ones"
         );
+
         let counted = |members: &GroupMembers| {
             members.slots.values().filter_map(GrantSlot::counted).count() as u64
         };
@@ -545,27 +611,23 @@ impl GrantTable {
             self.groups.values().all(|members| members.shown == counted(members)),
             "each group knows its size"
         );
+
+        let fingerprints = self.slots().filter_map(GrantSlot::counted).map(fingerprint);
         let totals = ShownTotals {
             names: self.names.values().filter_map(GrantSlot::counted).count() as u64,
             members: self.groups.values().map(counted).sum(),
-            digest: self
-                .slots()
-                .filter_map(GrantSlot::counted)
-                .map(fingerprint)
-                .fold(0, u128::wrapping_add),
+            digest: fingerprints.fold(0, u128::wrapping_add),
         };
         assert_eq!(self.totals, totals, "the totals match a full recount");
-        let unbeaten = self
-            .slots()
-            .flat_map(GrantSlot::unbeaten)
-            .map(|(grant, _)| grant.id)
-            .collect::<BTreeSet<_>>();
+    }
+
+    fn assert_digests(&self) {
+        let unbeaten: BTreeSet<_> =
+            self.slots().flat_map(GrantSlot::unbeaten).map(|(grant, _)| grant.id).collect();
+
         for (lease, bound) in &self.by_lease {
-            let held = self
-                .bound_to(lease)
-                .filter(|id| unbeaten.contains(id))
-                .filter_map(|id| self.current(id))
-                .collect::<Vec<_>>();
+            let ids = self.bound_to(lease).filter(|id| unbeaten.contains(id));
+            let held: Vec<_> = ids.filter_map(|id| self.current(id)).collect();
             let digests = LeaseDigests {
                 tokens: held.iter().map(|held| Token::Ap(held.grant.token())).collect(),
                 revisions: held.iter().map(|held| revision(held.changed())).collect(),
@@ -575,14 +637,16 @@ impl GrantTable {
     }
 }
 
+/// Hashes the key and holder of an entry, for the digest in [`ShownTotals`].
 fn fingerprint(held: &CurrentGrant) -> u128 {
-    let mut fingerprint = Fingerprint::default();
-    let (kind, key, who) = match &held.grant.holder {
+    let (kind, key, holder) = match &held.grant.holder {
         Holder::Owner(name, owner) => (b"n", name.as_str(), owner.as_str()),
         Holder::Member(group, member) => (b"m", group.as_str(), member.as_str()),
     };
+
+    let mut fingerprint = Fingerprint::default();
     fingerprint.add(kind);
     fingerprint.add(key.as_bytes());
-    fingerprint.add(who.as_bytes());
+    fingerprint.add(holder.as_bytes());
     fingerprint.finish()
 }

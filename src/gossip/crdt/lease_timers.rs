@@ -68,40 +68,60 @@ pub struct TimerTable {
     by_incarnation: BTreeMap<Incarnation, IncarnationTimers>,
     /// The leases of each credential, with how many timers each has.
     by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
-    /// For each process, the TTL and timer number up to which its timers are hidden. All timers of
-    /// an unlisted process are hidden, because they may have expired long ago.
-    hidden_upto: BTreeMap<Incarnation, (u64, u64)>,
+    /// For each process, the position up to which its timers are hidden. All timers of an unlisted
+    /// process are hidden, because they may have expired long ago.
+    hidden_upto: BTreeMap<Incarnation, TtlPosition>,
 }
 
+/// The timers of one process, in two indexes with the same content.
 #[derive(Clone, Debug, Default)]
 struct IncarnationTimers {
     by_number: BTreeMap<u64, Arc<LeaseTimer>>,
-    by_ttl: BTreeSet<(u64, u64)>,
+    by_ttl: BTreeSet<TtlPosition>,
+}
+
+/// A position in the order in which a process's timers are hidden. The operation number breaks
+/// ties, so that a batch can end among timers that have the same TTL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TtlPosition {
+    ttl_ms: u64,
+    number: u64,
+}
+
+impl TtlPosition {
+    fn of(timer: &LeaseTimer) -> Self {
+        Self { ttl_ms: timer.ttl_ms, number: timer.id.number }
+    }
+
+    /// Returns the position after all timers with this TTL.
+    fn after_ttl(ttl_ms: u64) -> Self {
+        Self { ttl_ms, number: u64::MAX }
+    }
 }
 
 impl TimerTable {
     /// Adds a timer, unless it already exists.
     pub fn insert(&mut self, timer: Arc<LeaseTimer>) {
-        let OpId { incarnation, number } = timer.id;
-        let of_incarnation = self.by_incarnation.entry(incarnation).or_default();
-        if of_incarnation.by_number.contains_key(&number) {
+        // A timer can arrive several times: with the end of another timer, in a state transfer, and
+        // in its own operation.
+        let of_incarnation = self.by_incarnation.entry(timer.id.incarnation).or_default();
+        if of_incarnation.by_number.contains_key(&timer.id.number) {
             return;
         }
-        of_incarnation.by_number.insert(number, Arc::clone(&timer));
-        of_incarnation.by_ttl.insert((timer.ttl_ms, number));
+
+        of_incarnation.by_number.insert(timer.id.number, Arc::clone(&timer));
+        let is_new = of_incarnation.by_ttl.insert(TtlPosition::of(&timer));
+        debug_assert!(is_new, "timer {} was indexed by TTL but not by number", timer.id);
+
         if let Some(credential) = &timer.credential {
-            *self
-                .by_credential
-                .entry(credential.clone())
-                .or_default()
-                .entry(timer.lease.clone())
-                .or_default() += 1;
+            let leases = self.by_credential.entry(credential.clone()).or_default();
+            *leases.entry(timer.lease.clone()).or_default() += 1;
         }
-        let of_lease = self.by_lease.entry(timer.lease.clone()).or_default();
+
         // Most leases only ever have one timer, so avoid `Vec`'s initial capacity of four.
+        let of_lease = self.by_lease.entry(timer.lease.clone()).or_default();
         of_lease.reserve_exact(1);
         of_lease.push(timer);
-        // Sort, so that the order does not depend on when the timers arrived.
         of_lease.sort_by_key(|timer| timer.stamp());
     }
 
@@ -109,22 +129,30 @@ impl TimerTable {
     pub fn remove(&mut self, id: OpId) -> Option<Arc<LeaseTimer>> {
         let of_incarnation = self.by_incarnation.get_mut(&id.incarnation)?;
         let timer = of_incarnation.by_number.remove(&id.number)?;
-        of_incarnation.by_ttl.remove(&(timer.ttl_ms, id.number));
+        let was_indexed = of_incarnation.by_ttl.remove(&TtlPosition::of(&timer));
+        debug_assert!(was_indexed, "timer {id} was indexed by number but not by TTL");
         if of_incarnation.by_number.is_empty() {
             self.by_incarnation.remove(&id.incarnation);
         }
-        if let Some(leases) =
-            timer.credential.as_ref().and_then(|credential| self.by_credential.get_mut(credential))
-            && let Some(count @ 2..) = leases.remove(&timer.lease)
+
+        // A credential lists a lease until the last of its timers for that lease is gone.
+        if let Some(credential) = &timer.credential
+            && let Some(leases) = self.by_credential.get_mut(credential)
+            && let Some(count) = leases.get_mut(&timer.lease)
         {
-            leases.insert(timer.lease.clone(), count - 1);
+            *count -= 1;
+            if *count == 0 {
+                leases.remove(&timer.lease);
+            }
         }
+
         let of_lease =
             self.by_lease.get_mut(&timer.lease).expect("both indexes have the same timers");
         of_lease.retain(|timer| timer.id != id);
         if of_lease.is_empty() {
             self.by_lease.remove(&timer.lease);
         }
+
         Some(timer)
     }
 
@@ -155,12 +183,16 @@ impl TimerTable {
     pub fn page<'a>(
         &'a self,
         page: &'a Page,
-        of: Option<&CredentialName>,
+        credential: Option<&CredentialName>,
     ) -> impl Iterator<Item = &'a LeaseId> {
-        let all = of.is_none().then(|| page.of(&self.by_lease).map(|(lease, _)| lease));
-        let own = of
-            .and_then(|of| self.by_credential.get(of))
-            .map(|own| page.of(own).map(|(lease, _)| lease));
+        // The two indexes have different types, so both are chained, and at most one is present.
+        let (all, own) = match credential {
+            None => (Some(&self.by_lease), None),
+            Some(credential) => (None, self.by_credential.get(credential)),
+        };
+
+        let all = all.map(|leases| page.of(leases).map(|(lease, _)| lease));
+        let own = own.map(|leases| page.of(leases).map(|(lease, _)| lease));
         all.into_iter().flatten().chain(own.into_iter().flatten())
     }
 
@@ -179,15 +211,19 @@ impl TimerTable {
         incarnation: Incarnation,
     ) -> impl Iterator<Item = &Arc<LeaseTimer>> {
         let timers = self.by_incarnation.get(&incarnation).into_iter();
-        timers.flat_map(|timers| timers.by_ttl.iter().map(|(_, number)| &timers.by_number[number]))
+        timers.flat_map(|timers| {
+            timers.by_ttl.iter().map(|position| &timers.by_number[&position.number])
+        })
     }
 
+    /// Returns whether a timer is active, as opposed to hidden.
     pub fn is_active(&self, timer: &LeaseTimer) -> bool {
-        (timer.ttl_ms, timer.id.number) > self.threshold(timer.id.incarnation)
+        TtlPosition::of(timer) > self.threshold(timer.id.incarnation)
     }
 
-    fn threshold(&self, incarnation: Incarnation) -> (u64, u64) {
-        self.hidden_upto.get(&incarnation).copied().unwrap_or((u64::MAX, u64::MAX))
+    /// Returns the position up to which the timers of a process are hidden, inclusively.
+    fn threshold(&self, incarnation: Incarnation) -> TtlPosition {
+        self.hidden_upto.get(&incarnation).copied().unwrap_or(TtlPosition::after_ttl(u64::MAX))
     }
 
     /// Returns the timers that keep a lease alive. Those of another credential belong to a later
@@ -198,17 +234,21 @@ impl TimerTable {
         timers.iter().filter(move |timer| Some(&timer.credential) == credential)
     }
 
+    /// Returns the state of a lease on this node. One active timer is enough to make it live.
     pub fn state(&self, lease: &LeaseId) -> LeaseState {
-        match self.supporting(lease).map(|timer| self.is_active(timer)).max() {
-            None => LeaseState::Absent,
-            Some(true) => LeaseState::Live,
-            Some(false) => LeaseState::Hidden,
+        let mut state = LeaseState::Absent;
+        for timer in self.supporting(lease) {
+            if self.is_active(timer) {
+                return LeaseState::Live;
+            }
+            state = LeaseState::Hidden;
         }
+        state
     }
 
     /// Returns the TTL up to which the timers of a process are hidden.
     pub fn hidden_ttl(&self, incarnation: Incarnation) -> u64 {
-        self.threshold(incarnation).0
+        self.threshold(incarnation).ttl_ms
     }
 
     /// Moves the threshold of a process towards a TTL, which hides or shows a batch of timers.
@@ -219,29 +259,39 @@ impl TimerTable {
         ttl_ms: u64,
     ) -> (Vec<LeaseId>, bool) {
         let former = self.threshold(incarnation);
-        let wanted = (ttl_ms, u64::MAX);
+        let wanted = TtlPosition::after_ttl(ttl_ms);
         if former == wanted {
             return (Vec::new(), true);
         }
-        // Set the threshold even if there are no timers, because some may arrive later.
-        let none = IncarnationTimers::default();
-        let timers = self.by_incarnation.get(&incarnation).unwrap_or(&none);
-        let between = timers
-            .by_ttl
-            .range((Excluded(former.min(wanted)), Included(former.max(wanted))))
-            .copied();
-        let changed: Vec<_> = match wanted > former {
-            true => between.take(VIEW_LEN_MAX).collect(),
-            false => between.rev().take(VIEW_LEN_MAX).collect(),
+
+        // The threshold moves even if there are no timers, because some may arrive later.
+        let Some(timers) = self.by_incarnation.get(&incarnation) else {
+            self.hidden_upto.insert(incarnation, wanted);
+            return (Vec::new(), true);
         };
-        let last = changed.get(VIEW_LEN_MAX - 1);
-        let next = last.map_or(wanted, |(ttl_ms, number)| {
-            (*ttl_ms, number.saturating_sub((wanted < former).into()))
-        });
-        let leases =
-            changed.iter().map(|(_, number)| timers.by_number[number].lease.clone()).collect();
-        self.hidden_upto.insert(incarnation, next);
-        (leases, next == wanted)
+
+        // The batch consists of the first timers that the threshold passes on its way.
+        let is_hiding = wanted > former;
+        let batch: Vec<&TtlPosition> = if is_hiding {
+            let passed = timers.by_ttl.range((Excluded(former), Included(wanted)));
+            passed.take(VIEW_LEN_MAX).collect()
+        } else {
+            let passed = timers.by_ttl.range((Excluded(wanted), Included(former)));
+            passed.rev().take(VIEW_LEN_MAX).collect()
+        };
+
+        // After a full batch, the threshold stops as soon as it has passed the last timer. A timer
+        // exactly at the threshold is hidden, so showing that timer takes one more position.
+        let reached = match batch.get(VIEW_LEN_MAX - 1) {
+            None => wanted,
+            Some(&&last) if is_hiding => last,
+            Some(&&last) => TtlPosition { number: last.number.saturating_sub(1), ..last },
+        };
+        debug_assert_ne!(reached, former, "the threshold does not move towards {wanted:?}");
+        self.hidden_upto.insert(incarnation, reached);
+
+        let leases = batch.iter().map(|position| timers.by_number[&position.number].lease.clone());
+        (leases.collect(), reached == wanted)
     }
 
     /// Forgets credentials without timers, and processes that have neither timers nor heartbeats.

@@ -110,38 +110,38 @@ impl LossRecords {
     /// Returns the records after this loser's record, oldest first. Returns all records if the
     /// loser is unknown.
     pub fn after(&self, loser: Option<OpId>) -> impl Iterator<Item = &LossRecord> {
-        let last = loser.and_then(|loser| self.by_loser.get(&loser));
-        let start = last.map_or(Unbounded, |record| Excluded((record.stamp, record.loser())));
+        let start = match loser.and_then(|loser| self.by_loser.get(&loser)) {
+            Some(last) => Excluded((last.stamp, last.loser())),
+            None => Unbounded,
+        };
         self.by_age.range((start, Unbounded)).map(|(_, loser)| &self.by_loser[loser])
     }
 
     /// Adds a record, or merges it with the existing record for the same loser.
     pub fn add(&mut self, mut record: LossRecord) {
         let loser = record.loser();
-        let early = self.early_acks.remove(&loser).map(|ack| ack.by);
-        record.acknowledged = earliest(record.acknowledged, early);
-        let mut is_new_ack = record.acknowledged.is_some();
-        if let Some(known) = self.by_loser.remove(&loser) {
-            is_new_ack &= known.acknowledged.is_none();
+
+        // The acknowledgement may have overtaken the record.
+        let early_ack = self.early_acks.remove(&loser).map(|ack| ack.by);
+        record.acknowledged = earliest(record.acknowledged, early_ack);
+
+        // Several nodes may have withdrawn the same loser. Every node keeps the earliest record,
+        // and an acknowledgement of any of the records counts.
+        let mut was_acknowledged = false;
+        if let Some(known) = self.take(loser) {
+            was_acknowledged = known.acknowledged.is_some();
             record.acknowledged = earliest(record.acknowledged, known.acknowledged);
-            self.by_age.remove(&(known.stamp, loser));
-            self.bytes -= known.bytes();
-            // The two records may refer to different leases.
-            self.stop_reporting(&known);
             if known.stamp < record.stamp {
                 record.stamp = known.stamp;
                 record.defeat = known.defeat;
             }
         }
-        if is_new_ack {
+
+        if record.acknowledged.is_some() && !was_acknowledged {
             self.new_acks.push(loser);
         }
-        if let (Some(lease), None) = (&record.defeat.lease, record.acknowledged) {
-            self.by_lease.entry(lease.clone()).or_default().insert(loser);
-        }
-        self.by_age.insert((record.stamp, loser));
-        self.bytes += record.bytes();
-        self.by_loser.insert(loser, record);
+
+        self.insert(record);
         if self.by_loser.len() > RECORDS_MAX {
             self.remove_oldest();
         }
@@ -154,25 +154,48 @@ impl LossRecords {
     }
 
     pub fn remove(&mut self, loser: OpId) {
-        if let Some(record) = self.by_loser.remove(&loser) {
-            self.by_age.remove(&(record.stamp, loser));
-            self.bytes -= record.bytes();
-            self.stop_reporting(&record);
-        }
+        self.take(loser);
     }
 
-    fn stop_reporting(&mut self, record: &LossRecord) {
-        if let Some(lease) = &record.defeat.lease
-            && let Some(losers) = self.by_lease.get_mut(lease)
+    /// Adds a record to all indexes. Its loser must not have a record yet.
+    fn insert(&mut self, record: LossRecord) {
+        let loser = record.loser();
+        if record.acknowledged.is_none()
+            && let Some(lease) = &record.defeat.lease
         {
-            losers.remove(&record.loser());
-            if losers.is_empty() {
-                self.by_lease.remove(lease);
-            }
+            self.by_lease.entry(lease.clone()).or_default().insert(loser);
+        }
+
+        self.by_age.insert((record.stamp, loser));
+        self.bytes += record.bytes();
+        self.by_loser.insert(loser, record);
+        debug_assert_eq!(self.by_age.len(), self.by_loser.len(), "{loser} has a second record");
+    }
+
+    /// Removes a loser's record from all indexes, and returns it.
+    fn take(&mut self, loser: OpId) -> Option<LossRecord> {
+        let record = self.by_loser.remove(&loser)?;
+        let was_indexed = self.by_age.remove(&(record.stamp, loser));
+        debug_assert!(was_indexed, "the record of {loser} is not indexed at {:?}", record.stamp);
+
+        self.bytes -= record.bytes();
+        self.stop_reporting(&record);
+        Some(record)
+    }
+
+    /// Removes a record from those that the keep-alives of its lease report.
+    fn stop_reporting(&mut self, record: &LossRecord) {
+        let Some(lease) = &record.defeat.lease else { return };
+        let Some(losers) = self.by_lease.get_mut(lease) else { return };
+
+        losers.remove(&record.loser());
+        if losers.is_empty() {
+            self.by_lease.remove(lease);
         }
     }
 
-    /// Acknowledges the record of a loser. `record` is the operation that the record came with.
+    /// Acknowledges the record of a loser. `record` is the operation that the record came with,
+    /// `by` is the acknowledging operation, and `version` is this node's version vector.
     pub fn acknowledge(&mut self, loser: OpId, record: OpId, by: OpId, version: &VersionVector) {
         match self.by_loser.get_mut(&loser) {
             Some(known) if known.acknowledged.is_none() => {
@@ -181,9 +204,14 @@ impl LossRecords {
                 self.new_acks.push(loser);
                 self.stop_reporting(&known);
             }
+
+            // The loser has acknowledged at several nodes, which must all keep the same operation.
             Some(known) => known.acknowledged = earliest(known.acknowledged, Some(by)),
+
             // This node had the record, and has since dropped it.
             None if version.covers(record) => {}
+
+            // The acknowledgement has overtaken the record, and waits for it.
             None => {
                 let ack = self.early_acks.entry(loser).or_insert(EarlyAck { loser, record, by });
                 ack.by = ack.by.min(by);
@@ -200,10 +228,14 @@ impl LossRecords {
         version: &VersionVector,
     ) {
         for record in records {
-            if self.by_loser.contains_key(&record.loser()) || !version.covers(record.stamp.id) {
+            // As with grants, a record that is covered but absent must not come back.
+            let was_dropped =
+                version.covers(record.stamp.id) && !self.by_loser.contains_key(&record.loser());
+            if !was_dropped {
                 self.add(record);
             }
         }
+
         for EarlyAck { loser, record, by } in early_acks {
             self.acknowledge(loser, record, by, version);
         }

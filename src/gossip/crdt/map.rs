@@ -15,7 +15,7 @@ use super::losses::{LossRecord, LossRecords};
 use super::operation::{
     CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
 };
-use super::version_vector::{ClosedIncarnations, Incarnation, OpId, VersionVector};
+use super::version_vector::{ClosedIncarnations, Incarnation, OpId, Stamp, VersionVector};
 use super::visibility::Visibility;
 
 /// Maximum size of a map whose invariants are checked. Without a limit, tests with many entries
@@ -67,54 +67,17 @@ pub enum ApplyResult {
     Gap,
 }
 
+/// The changes to one grant or timer that arrived before the operation that adds it.
+struct EarlyChanges {
+    is_removed: bool,
+    /// Removals by fencing token, which count only if they match the grant.
+    unseen: BTreeSet<UnseenGrant>,
+    meta: Option<MetaChange>,
+}
+
 impl ReplicatedMap {
     pub(crate) fn new(visibility: Visibility) -> Self {
         Self { grants: GrantTable::new(visibility), ..Self::default() }
-    }
-
-    /// Panics if one of the type's documented invariants is violated. Large maps are not checked.
-    pub(crate) fn assert_invariants(&self) {
-        let leases = self.timers.leases();
-        let visibility = &self.grants.visibility;
-        if self.grants.len() + leases.len() + self.awaited().take(CHECKED_LEN_MAX).count()
-            >= CHECKED_LEN_MAX
-        {
-            return;
-        }
-        self.grants.assert_invariants();
-        let is_current = |lease| visibility.lease(lease) == self.timers.state(lease);
-        assert!(
-            visibility.lease_count() == leases.len() && leases.keys().all(is_current),
-            "grants follow timers"
-        );
-        let live = leases.keys().filter(|lease| self.timers.state(lease) == LeaseState::Live);
-        assert_eq!(
-            visibility.live_count(),
-            live.count(),
-            "the number of live leases matches a full recount"
-        );
-        assert!(
-            self.awaited().all(|id| !self.version.covers(id)),
-            "nothing waits for an applied operation"
-        );
-        assert!(
-            self.early_removes.iter().all(|id| self.grants.get(*id).is_none()),
-            "a removed grant stays out"
-        );
-        assert!(self.has_right_charges(), "the charges match a full recount");
-    }
-
-    /// Returns whether the charges match a full recount. Visits every grant and lease.
-    pub(crate) fn has_right_charges(&self) -> bool {
-        let mut charges = MapCharges::default();
-        self.grants.slots().flat_map(|slot| slot.all()).for_each(|held| charges.add_grant(held));
-        for members in self.grants.groups().values() {
-            charges.move_group(None, members.payer().map(Arc::as_ref));
-        }
-        for lease in self.timers.leases().keys() {
-            charges.set_lease(lease, self.timers.state(lease), self.timers.of(lease));
-        }
-        self.grants.charges == charges
     }
 
     /// Returns about how much memory the map takes, in bytes. Conflict records are not included,
@@ -151,83 +114,68 @@ impl ReplicatedMap {
 
     /// Returns an operation that a revision's version vector covers but this map lacks, if any.
     pub fn first_missing(&self, wanted: &VersionVector) -> Option<OpId> {
-        let of_closed = || self.version.first_missing(&self.closed.expand(wanted));
-        self.version.first_missing(wanted).or_else(of_closed)
+        if let Some(missing) = self.version.first_missing(wanted) {
+            return Some(missing);
+        }
+
+        // The revision may omit the incarnations of a published list (protocol A14). It can be
+        // expanded only now that this node is known to have applied the list's operation.
+        self.version.first_missing(&self.closed.expand(wanted))
     }
 
     /// Returns the version vector as a revision for clients.
     pub(crate) fn revision(&self) -> Revision {
         self.version.revision(&self.closed)
     }
+}
 
+/// Applying operations.
+impl ReplicatedMap {
     /// Applies an operation exactly once, and only after all earlier operations of its incarnation.
     pub(crate) fn apply(&mut self, operation: &Operation) -> ApplyResult {
         let id = operation.id();
-        let last = self.version.get(id.incarnation);
-        // During a merge, a late operation must not restore a grant that a page has removed.
-        if id.number <= last || self.merging.covers(id) {
+
+        // A duplicate would restore a grant that has been removed since.
+        if self.version.covers(id) {
             return ApplyResult::Before;
         }
-        if id.number != last + 1 {
+
+        // The state that is being merged includes this operation. If a page has omitted its grant,
+        // the state also includes the removal, which will therefore never be delivered.
+        if self.merging.covers(id) {
+            return ApplyResult::Before;
+        }
+
+        // The vector has one number for each incarnation, so it cannot represent a gap.
+        if id.number != self.version.get(id.incarnation) + 1 {
             return ApplyResult::Gap;
         }
+
         self.version.raise(id.incarnation, id.number);
         self.grants.changes += 1;
-        let removed_early = self.early_removes.remove(&id);
-        let unseen = self.early_unseen.remove(&id).unwrap_or_default();
-        let early_meta = self.early_metas.remove(&id);
+        let early = self.take_early_changes(id);
+
         match operation {
-            Operation::Add(grant) => {
-                for taken in &grant.takes {
-                    self.remove(*taken);
-                }
-                if !removed_early && !unseen.iter().any(|unseen| unseen.is(grant)) {
-                    self.add_grant(Arc::clone(grant), early_meta);
-                } else {
-                    self.grants.note_removed(grant);
-                }
+            Operation::Add(grant) => self.apply_add(grant, early),
+            Operation::SetMeta { grant, change } => self.set_meta(*grant, change),
+            Operation::Remove { stamp, grants, reason } => {
+                self.apply_remove(*stamp, grants, reason)
             }
-            Operation::SetMeta { grant, change } => {
-                if !self.grants.set_meta(*grant, change.clone()) && !self.version.covers(*grant) {
-                    self.add_early_meta(*grant, change.clone());
-                }
-            }
-            Operation::Remove { grants, reason, stamp } => {
-                for removed in grants {
-                    self.remove(*removed);
-                }
-                if let RemoveReason::Conflict(defeat) = reason {
-                    let loser = OpId::of(&defeat.loser.1);
-                    if self.records.get(loser).is_none() {
-                        self.grants.change_log.note_record(loser);
-                    }
-                    self.records.add(LossRecord::new(*stamp, (**defeat).clone()));
-                }
-            }
+            Operation::RemoveUnseen { grant, .. } => self.remove_unseen(grant.clone()),
             Operation::StartTimer(timer) => {
-                if !removed_early {
+                if !early.is_removed {
                     self.add_timer(Arc::clone(timer));
                 }
             }
-            Operation::EndTimers { timers, reason: TimerEnd::Expired { others }, .. } => {
-                others.iter().for_each(|timer| self.add_early_timer(Arc::clone(timer)));
-                timers.iter().for_each(|timer| self.remove(*timer));
+            Operation::EndTimers { timers, reason, .. } => match reason {
+                TimerEnd::Expired { others } => self.apply_expiry(timers, others),
+                TimerEnd::Revoked { grants } => {
+                    self.apply_revocation(timers, grants, id.incarnation)
+                }
+            },
+            Operation::Acknowledge { loser, record, .. } => {
+                self.records.acknowledge(*loser, *record, id, &self.version)
             }
-            Operation::EndTimers { timers, reason: TimerEnd::Revoked { grants }, .. } => {
-                let leases = timers
-                    .iter()
-                    .filter_map(|id| self.timers.get(*id))
-                    .map(|timer| timer.lease.clone());
-                let leases = leases.collect::<Vec<_>>();
-                grants.iter().chain(timers).for_each(|removed| self.remove(*removed));
-                let left =
-                    leases.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
-                self.grants.revoked.extend(left.map(|lease| (lease, id.incarnation)));
-            }
-            Operation::Acknowledge { stamp, loser, record } => {
-                self.records.acknowledge(*loser, *record, stamp.id, &self.version);
-            }
-            Operation::RemoveUnseen { grant, .. } => self.remove_unseen(grant.clone()),
             Operation::CloseRuns { stamp, incarnations } => {
                 self.closed.add(*stamp, incarnations.clone())
             }
@@ -235,18 +183,124 @@ impl ReplicatedMap {
         ApplyResult::Now
     }
 
-    /// Removes a grant or timer, or ensures that it is not added when it arrives.
+    fn apply_add(&mut self, grant: &Arc<Grant>, early: EarlyChanges) {
+        // A takeover removes the grants that it replaces even if it has been removed itself.
+        // Otherwise the result would depend on the order of arrival.
+        for taken in &grant.takes {
+            self.remove(*taken);
+        }
+
+        if early.is_removed || early.unseen.iter().any(|unseen| unseen.is(grant)) {
+            self.grants.note_removed(grant);
+            return;
+        }
+
+        self.add_grant(Arc::clone(grant), early.meta);
+    }
+
+    fn apply_remove(&mut self, stamp: Stamp, grants: &[OpId], reason: &RemoveReason) {
+        for id in grants {
+            self.remove(*id);
+        }
+
+        // Several nodes may remove the same loser, but watchers get one record (protocol A6).
+        if let RemoveReason::Conflict(defeat) = reason {
+            let record = LossRecord::new(stamp, (**defeat).clone());
+            if self.records.get(record.loser()).is_none() {
+                self.grants.change_log.note_record(record.loser());
+            }
+            self.records.add(record);
+        }
+    }
+
+    /// Removes expired timers. `others` are the remaining timers of the same leases.
+    fn apply_expiry(&mut self, expired: &[OpId], others: &[Arc<LeaseTimer>]) {
+        // A lease may have moved to a node whose `StartTimer` has not arrived yet. That timer is
+        // added first, so that the lease is never left without one.
+        for timer in others {
+            self.add_timer_unless_ended(Arc::clone(timer));
+        }
+
+        for id in expired {
+            self.remove(*id);
+        }
+    }
+
+    /// Removes the timers of a revoked lease, and those of its grants that the operation lists.
+    fn apply_revocation(&mut self, timers: &[OpId], grants: &[OpId], revoker: Incarnation) {
+        let present = timers.iter().filter_map(|id| self.timers.get(*id));
+        let leases: Vec<_> = present.map(|timer| timer.lease.clone()).collect();
+
+        for id in grants.iter().chain(timers) {
+            self.remove(*id);
+        }
+
+        // The grants of a large lease do not fit in one operation. The revoker removes the rest
+        // later, and meanwhile events must report them as revoked instead of expired.
+        for lease in leases {
+            if self.grants.orphaned.contains_key(&lease) {
+                self.grants.revoked.insert(lease, revoker);
+            }
+        }
+    }
+}
+
+/// Changes to grants and timers, which operations and state transfers share.
+impl ReplicatedMap {
+    /// Adds a grant. The caller must have checked that the grant was not removed.
+    pub(super) fn add_grant(&mut self, grant: Arc<Grant>, change: Option<MetaChange>) {
+        let id = grant.id;
+        debug_assert!(!self.early_removes.contains(&id), "removed grant {id} is added");
+
+        // A page can deliver a grant before its operation does, and a faulty peer's state may
+        // contain a grant twice.
+        if self.grants.get(id).is_some() {
+            return;
+        }
+
+        self.grants.insert(CurrentGrant::new(grant, change));
+        if let Some(change) = self.early_metas.remove(&id) {
+            self.grants.set_meta(id, change);
+        }
+    }
+
+    /// Changes the metadata of a grant, or keeps the change until the grant arrives.
+    pub(super) fn set_meta(&mut self, id: OpId, change: &MetaChange) {
+        let is_present = self.grants.set_meta(id, change.clone());
+        if is_present {
+            return;
+        }
+
+        let is_removed = self.version.covers(id) || self.early_removes.contains(&id);
+        if is_removed {
+            return;
+        }
+
+        // The last writer wins, as it would if the grant were here.
+        if self.early_metas.get(&id).is_none_or(|known| known.stamp < change.stamp) {
+            self.early_metas.insert(id, change.clone());
+        }
+    }
+
+    /// Removes a grant or timer, and ensures that it is not added again.
     pub(super) fn remove(&mut self, id: OpId) {
-        self.take_out(id);
+        self.remove_if_present(id);
+
+        // The removal has overtaken the operation that adds the item. The version vector will not
+        // keep that operation out, so the removal has to be remembered until it arrives.
         if !self.version.covers(id) {
             self.early_removes.insert(id);
             self.early_metas.remove(&id);
         }
     }
 
+    /// Removes a grant like [`remove`](Self::remove), but only if it matches the client's fencing
+    /// token and key, which may be forged (protocol T5).
     pub(super) fn remove_unseen(&mut self, unseen: UnseenGrant) {
         let id = unseen.id;
-        // A state transfer can deliver a grant before the version vector covers it.
+
+        // Both of these cases can apply, because a state transfer can deliver a grant before the
+        // version vector covers it.
         if self.grants.get(id).is_some_and(|grant| unseen.is(grant)) {
             self.grants.remove(id);
         }
@@ -255,6 +309,86 @@ impl ReplicatedMap {
         }
     }
 
+    /// Removes the grant or timer with this id, without remembering the removal.
+    pub(super) fn remove_if_present(&mut self, id: OpId) {
+        let was_grant = self.grants.remove(id);
+        if was_grant {
+            return;
+        }
+
+        let Some(timer) = self.timers.remove(id) else { return };
+        self.update_lease(&timer.lease);
+
+        // Garbage collection needs to know when the lease was created (protocol A3), and only its
+        // timers have that information.
+        if let Some(origin) = self.grants.orphaned.get_mut(&timer.lease) {
+            *origin = Some(timer.origin.id);
+        }
+    }
+
+    fn add_timer(&mut self, timer: Arc<LeaseTimer>) {
+        debug_assert!(!self.early_removes.contains(&timer.id), "ended timer {} is added", timer.id);
+
+        self.timers.insert(Arc::clone(&timer));
+        self.update_lease(&timer.lease);
+    }
+
+    /// Adds a timer that came with a page or with the end of another timer. Such a copy may be
+    /// outdated, and must not revive a lease.
+    pub(super) fn add_timer_unless_ended(&mut self, timer: Arc<LeaseTimer>) {
+        // The timer's own operation was applied, so the timer is either here or has ended.
+        if self.version.covers(timer.id) {
+            return;
+        }
+
+        // The same holds if the state that is being merged covers the timer, once the lease's page
+        // is merged. A page that is still to come will remove an ended timer itself.
+        let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
+        if is_page_merged && self.merging.covers(timer.id) {
+            return;
+        }
+
+        // The end of the timer has overtaken its start.
+        if self.early_removes.contains(&timer.id) {
+            return;
+        }
+
+        self.add_timer(timer);
+    }
+
+    /// Updates one batch of a process's timers, hiding those up to this TTL and activating the
+    /// others. Returns whether this was the last batch.
+    pub(crate) fn hide_timers(&mut self, incarnation: Incarnation, ttl_ms: u64) -> bool {
+        let (leases, is_done) = self.timers.set_hidden_ttl(incarnation, ttl_ms);
+        for lease in &leases {
+            self.update_lease(lease);
+        }
+        is_done
+    }
+
+    /// Updates the charges and grants of a lease. This must follow every change to its timers.
+    fn update_lease(&mut self, lease: &LeaseId) {
+        let state = self.timers.state(lease);
+        let mut former = self.grants.charges.set_lease(lease, state, self.timers.of(lease));
+        if former.is_none() {
+            former = self.grants.former_credentials.get(lease).cloned();
+        }
+        self.grants.set_lease(lease, state);
+
+        // If two credentials have created the same lease id, the later one must not inherit the
+        // grants of the earlier one (protocol A2). Its timers may arrive after the earlier lease
+        // has ended, so the credential is remembered while the grants are orphaned.
+        let Some(former) = former else { return };
+        if self.grants.orphaned.contains_key(lease) {
+            self.grants.former_credentials.insert(lease.clone(), former);
+        } else if self.timers.credential(lease).is_some_and(|current| current != former) {
+            self.disowned.extend(self.grants.bound_to(lease));
+        }
+    }
+}
+
+/// Changes that wait for an operation that has not arrived.
+impl ReplicatedMap {
     /// Returns whether an operation that has not arrived is mentioned by one that has.
     pub(crate) fn is_mentioned(&self, id: OpId) -> bool {
         self.early_removes.contains(&id)
@@ -273,88 +407,77 @@ impl ReplicatedMap {
             .copied()
     }
 
-    /// Discards the pending changes for an operation that will never arrive.
-    pub(crate) fn stop_waiting(&mut self, id: OpId) {
-        self.early_removes.remove(&id);
-        self.early_unseen.remove(&id);
-        self.early_metas.remove(&id);
-    }
-
     /// Returns the number of grants that were removed by fencing token and have not arrived.
     pub(crate) fn unseen_len(&self) -> usize {
         self.early_unseen.values().map(BTreeSet::len).sum()
     }
 
-    pub(super) fn take_out(&mut self, id: OpId) {
-        if !self.grants.remove(id)
-            && let Some(timer) = self.timers.remove(id)
-        {
-            self.update_lease(&timer.lease);
-            self.grants
-                .orphaned
-                .entry(timer.lease.clone())
-                .and_modify(|origin| *origin = Some(timer.origin.id));
+    /// Discards the pending changes for an operation that will never arrive.
+    pub(crate) fn stop_waiting(&mut self, id: OpId) {
+        self.take_early_changes(id);
+    }
+
+    fn take_early_changes(&mut self, id: OpId) -> EarlyChanges {
+        EarlyChanges {
+            is_removed: self.early_removes.remove(&id),
+            unseen: self.early_unseen.remove(&id).unwrap_or_default(),
+            meta: self.early_metas.remove(&id),
         }
     }
+}
 
-    fn add_timer(&mut self, timer: Arc<LeaseTimer>) {
-        self.timers.insert(Arc::clone(&timer));
-        self.update_lease(&timer.lease);
-    }
-
-    /// Adds a timer whose own operation may not have arrived yet, unless it is known to have ended.
-    pub(super) fn add_early_timer(&mut self, timer: Arc<LeaseTimer>) {
-        // If the lease's page was merged without this timer, the timer has ended. If the page is
-        // still to come, it will remove an ended timer itself.
-        let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
-        let has_arrived =
-            self.version.covers(timer.id) || (is_page_merged && self.merging.covers(timer.id));
-        if !has_arrived && !self.early_removes.contains(&timer.id) {
-            self.add_timer(timer);
-        }
-    }
-
-    fn update_lease(&mut self, lease: &LeaseId) {
-        let state = self.timers.state(lease);
-        let charged = self.grants.charges.set_lease(lease, state, self.timers.of(lease));
-        let former = charged.or_else(|| self.grants.former_credentials.get(lease).cloned());
-        self.grants.set_lease(lease, state);
-
-        let Some(former) = former else { return };
-        if self.grants.orphaned.contains_key(lease) {
-            self.grants.former_credentials.insert(lease.clone(), former);
-        } else if self.timers.credential(lease).is_some_and(|current| current != former) {
-            self.disowned.extend(self.grants.bound_to(lease));
-        }
-    }
-
-    /// Updates one batch of a process's timers, hiding those up to this TTL and activating the
-    /// others. Returns whether this was the last batch.
-    pub(crate) fn hide_timers(&mut self, incarnation: Incarnation, ttl_ms: u64) -> bool {
-        let (leases, is_done) = self.timers.set_hidden_ttl(incarnation, ttl_ms);
-        leases.iter().for_each(|lease| self.update_lease(lease));
-        is_done
-    }
-
-    pub(super) fn add_early_meta(&mut self, id: OpId, change: MetaChange) {
-        if self.early_removes.contains(&id) {
+/// Checks for test builds.
+impl ReplicatedMap {
+    /// Panics if one of the type's documented invariants is violated. Large maps are not checked.
+    pub(crate) fn assert_invariants(&self) {
+        let leases = self.timers.leases();
+        let len = self.grants.len() + leases.len() + self.awaited().take(CHECKED_LEN_MAX).count();
+        if len >= CHECKED_LEN_MAX {
             return;
         }
-        if self.early_metas.get(&id).is_none_or(|known| known.stamp < change.stamp) {
-            self.early_metas.insert(id, change);
-        }
+
+        self.grants.assert_invariants();
+
+        let visibility = &self.grants.visibility;
+        let is_current = |lease| visibility.lease(lease) == self.timers.state(lease);
+        assert!(
+            visibility.lease_count() == leases.len() && leases.keys().all(is_current),
+            "grants follow timers"
+        );
+
+        let live = leases.keys().filter(|lease| self.timers.state(lease) == LeaseState::Live);
+        assert_eq!(
+            visibility.live_count(),
+            live.count(),
+            "the number of live leases matches a full recount"
+        );
+
+        assert!(
+            self.awaited().all(|id| !self.version.covers(id)),
+            "nothing waits for an applied operation"
+        );
+        assert!(
+            self.early_removes.iter().all(|id| self.grants.get(*id).is_none()),
+            "a removed grant stays out"
+        );
+
+        assert!(self.has_right_charges(), "the charges match a full recount");
     }
 
-    pub(super) fn add_grant(&mut self, grant: Arc<Grant>, change: Option<MetaChange>) {
-        let id = grant.id;
-        // A faulty peer's state may contain a grant twice.
-        if self.grants.get(id).is_some() {
-            return;
+    /// Returns whether the charges match a full recount. Visits every grant and lease.
+    pub(crate) fn has_right_charges(&self) -> bool {
+        let mut charges = MapCharges::default();
+        for held in self.grants.slots().flat_map(|slot| slot.all()) {
+            charges.add_grant(held);
         }
-        self.grants.insert(CurrentGrant::new(grant, change));
-        if let Some(change) = self.early_metas.remove(&id) {
-            self.grants.set_meta(id, change);
+        for members in self.grants.groups().values() {
+            charges.move_group(None, members.payer().map(Arc::as_ref));
         }
+        for lease in self.timers.leases().keys() {
+            charges.set_lease(lease, self.timers.state(lease), self.timers.of(lease));
+        }
+
+        self.grants.charges == charges
     }
 }
 

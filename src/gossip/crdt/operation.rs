@@ -177,10 +177,8 @@ impl Defeat {
     /// Returns about how many bytes the conflict record takes in a message.
     pub fn weight(&self) -> usize {
         let owners = self.loser.0.as_str().len() + self.winner.0.as_str().len();
-        self.name.as_str().len()
-            + owners
-            + self.lease.as_ref().map_or(0, |lease| lease.as_str().len())
-            + 4 * ID_LEN
+        let lease = self.lease.as_ref().map_or(0, |lease| lease.as_str().len());
+        self.name.as_str().len() + owners + lease + 4 * ID_LEN
     }
 }
 
@@ -263,7 +261,7 @@ impl Operation {
 
     /// Returns about how many bytes the operation takes in a message.
     pub fn weight(&self) -> usize {
-        let texts = match self {
+        let payload = match self {
             Operation::Add(grant) => grant.weight(),
             Operation::SetMeta { change, .. } => ID_LEN + change.meta.size(),
             Operation::Remove { grants, reason, .. } => match reason {
@@ -272,11 +270,11 @@ impl Operation {
             },
             Operation::StartTimer(timer) => timer.weight(),
             Operation::EndTimers { timers, reason, .. } => {
-                let more = match reason {
+                let details = match reason {
                     TimerEnd::Expired { others } => others.iter().map(|timer| timer.weight()).sum(),
                     TimerEnd::Revoked { grants } => ID_LEN * grants.len(),
                 };
-                ID_LEN * timers.len() + more
+                ID_LEN * timers.len() + details
             }
             Operation::Acknowledge { .. } => 2 * ID_LEN,
             Operation::CloseRuns { incarnations, .. } => incarnations.len() * ID_LEN,
@@ -288,6 +286,6 @@ impl Operation {
                 ID_LEN + key
             }
         };
-        2 * ID_LEN + texts
+        2 * ID_LEN + payload
     }
 }

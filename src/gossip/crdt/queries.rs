@@ -2,66 +2,92 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{Entry, Group, GroupCount, Query, QueryResult, Rejection, Token, truncate_page};
+use quorate_api::{
+    Entry, Group, GroupCount, NodeId, Page, Query, QueryResult, Rejection, Token, truncate_page,
+};
 
-use super::entries::ShownEntry;
+use super::entries::{GrantSlot, ShownEntry};
 use super::grants::GrantTable;
 
 /// Evaluates a query against these grants. Lease queries are handled elsewhere.
 pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> QueryResult {
-    let shown = |slot| {
-        let hidden =
-            || include_hidden.then(|| ShownEntry::of_hidden(slot, &grants.visibility)).flatten();
-        ShownEntry::of(slot, &grants.visibility).or_else(hidden)
-    };
-    let entry = |slot| shown(slot).map(|shown| shown.entry());
+    let view = QueryView { grants, include_hidden };
     match query {
-        Query::Whereis { name, token } => found(grants.names().get(name).and_then(shown), *token),
-        Query::Membership { group, member, token } => found(
-            grants
-                .groups()
-                .get(group)
-                .and_then(|members| members.slots.get(member))
-                .and_then(shown),
-            *token,
-        ),
-        Query::Names { page } => QueryResult::entries(
-            page.of(grants.names()).map(|(name, slot)| (name, entry(slot))),
-            page.limit,
-        ),
-        Query::Members { group, page, node } => {
-            let nobody = BTreeMap::new();
-            let slots = grants.groups().get(group).map_or(&nobody, |members| &members.slots);
-            let is_wanted = |entry: &Entry| node.is_none_or(|node| node == entry.node);
-            QueryResult::entries(
-                page.of(slots).map(|(member, slot)| (member, entry(slot).filter(is_wanted))),
-                page.limit,
-            )
+        Query::Whereis { name, token } => view.look_up(grants.names().get(name), *token),
+        Query::Membership { group, member, token } => {
+            let slot = grants.groups().get(group).and_then(|members| members.slots.get(member));
+            view.look_up(slot, *token)
         }
+        Query::Names { page } => view.list_names(page),
+        Query::Members { group, page, node } => view.list_members(group, page, *node),
+        Query::Groups { page } => view.list_groups(page),
         Query::Lease { .. } => QueryResult::Rejected(Rejection::LeaseUnknown),
         Query::Leases { .. } => QueryResult::Leases { leases: Vec::new(), next: None },
-        Query::Groups { page } => {
-            let count = |group: &Group, count| {
-                (count > 0).then(|| GroupCount { group: group.clone(), count })
-            };
-            let counts = page
-                .of(grants.groups())
-                .map(|(group, members)| (group, count(group, members.shown)));
-            let (groups, next) = truncate_page(counts, page.limit, |_| 0);
-            QueryResult::Groups { groups, next }
-        }
     }
 }
 
-fn found(shown: Option<ShownEntry>, token: Option<Token>) -> QueryResult {
-    match (shown, token) {
-        (Some(shown), None) => QueryResult::Entry(shown.entry()),
-        (Some(shown), Some(Token::Ap(token))) if shown.has(&token) => {
-            QueryResult::Entry(shown.entry())
+/// The entries that one query can see.
+struct QueryView<'a> {
+    grants: &'a GrantTable,
+    include_hidden: bool,
+}
+
+impl QueryView<'_> {
+    /// Returns the entry of a key. A hidden entry never takes the place of a visible one.
+    fn shown<'s>(&self, slot: &'s GrantSlot) -> Option<ShownEntry<'s>> {
+        let visible = ShownEntry::of(slot, &self.grants.visibility);
+        if visible.is_none() && self.include_hidden {
+            return ShownEntry::of_hidden(slot, &self.grants.visibility);
         }
-        (shown, Some(_)) => QueryResult::Rejected(Rejection::TokenStale {
-            current: shown.map(|shown| shown.entry()),
-        }),
-        (None, None) => QueryResult::Rejected(Rejection::NotFound),
+        visible
+    }
+
+    fn entry(&self, slot: &GrantSlot) -> Option<Entry> {
+        self.shown(slot).map(|shown| shown.entry())
+    }
+
+    /// Looks up one key. If the client has sent a fencing token, the token must be that of one of
+    /// the current holder's grants (protocol A7).
+    fn look_up(&self, slot: Option<&GrantSlot>, token: Option<Token>) -> QueryResult {
+        let shown = slot.and_then(|slot| self.shown(slot));
+        match (shown, token) {
+            (None, None) => QueryResult::Rejected(Rejection::NotFound),
+            (Some(shown), None) => QueryResult::Entry(shown.entry()),
+            (Some(shown), Some(Token::Ap(token))) if shown.has(&token) => {
+                QueryResult::Entry(shown.entry())
+            }
+            (shown, Some(_)) => {
+                let current = shown.map(|shown| shown.entry());
+                QueryResult::Rejected(Rejection::TokenStale { current })
+            }
+        }
+    }
+
+    fn list_names(&self, page: &Page) -> QueryResult {
+        let entries = page.of(self.grants.names()).map(|(name, slot)| (name, self.entry(slot)));
+        QueryResult::entries(entries, page.limit)
+    }
+
+    /// Lists the members of a group, or only those that joined through `node`. An unknown group has
+    /// no members.
+    fn list_members(&self, group: &Group, page: &Page, node: Option<NodeId>) -> QueryResult {
+        let no_members = BTreeMap::new();
+        let slots = self.grants.groups().get(group).map_or(&no_members, |members| &members.slots);
+
+        let is_wanted = |entry: &Entry| node.is_none_or(|node| node == entry.node);
+        let entries =
+            page.of(slots).map(|(member, slot)| (member, self.entry(slot).filter(is_wanted)));
+        QueryResult::entries(entries, page.limit)
+    }
+
+    /// Lists the groups that have visible members. Hidden members are never counted.
+    fn list_groups(&self, page: &Page) -> QueryResult {
+        let counts = page.of(self.grants.groups()).map(|(group, members)| {
+            let count = members.shown;
+            (group, (count > 0).then(|| GroupCount { group: group.clone(), count }))
+        });
+
+        let (groups, next) = truncate_page(counts, page.limit, |_| 0);
+        QueryResult::Groups { groups, next }
     }
 }

@@ -1,9 +1,10 @@
 //! The rank of a name's owners (protocol A4): a total order that is the same on every node.
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::str::FromStr;
 
-use super::operation::Grant;
+use super::operation::{Grant, Lineage};
 use super::version_vector::OpId;
 
 /// The cluster's policy for conflicts. All nodes have the same one, and handshakes compare it.
@@ -43,23 +44,39 @@ impl FromStr for RankPolicy {
     }
 }
 
-/// A grant's rank. Smaller is better, and no two grants have the same rank.
+/// A grant's rank. Smaller is better, and the fields are compared in order.
+///
+/// The rank depends only on fields of the grant that never change. So all nodes pick the same
+/// winner among the same grants, regardless of what else they know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rank(u64, u32, u64, OpId);
+pub struct Rank {
+    /// The timestamp that the policy goes by, inverted if later is better.
+    time: u64,
+    /// Within a chain of takeovers, the grant with the most takeovers wins.
+    takeovers: Reverse<u32>,
+    /// Of two concurrent takeovers of the same grant, the earlier one wins.
+    hlc: u64,
+    /// Breaks ties, so that no two grants have the same rank.
+    id: OpId,
+}
 
 impl Rank {
     pub fn of(policy: RankPolicy, grant: &Grant) -> Self {
+        let id = grant.id;
         match policy {
+            // A takeover inherits the root of the grant that it replaces, and increments the count.
+            // So on every node it beats that grant, and loses to any grant that is older than the
+            // chain.
             RankPolicy::Oldest => {
-                let line = grant.lineage();
-                // A takeover inherits the root of the grant that it replaces, and increments the
-                // count. So on every node it ranks above that grant, and below any grant that is
-                // older than the chain.
-                Rank(line.root, u32::MAX - line.takeovers, grant.hlc, grant.id)
+                let Lineage { root, takeovers } = grant.lineage();
+                Rank { time: root, takeovers: Reverse(takeovers), hlc: grant.hlc, id }
             }
-            // A takeover has a later timestamp than every grant that its node knew, including the
-            // one that it replaces.
-            RankPolicy::Newest => Rank(u64::MAX - grant.hlc, 0, 0, grant.id),
+
+            // The lineage is not needed. A takeover has a later timestamp than every grant that its
+            // node knew, including the one that it replaces.
+            RankPolicy::Newest => {
+                Rank { time: u64::MAX - grant.hlc, takeovers: Reverse(0), hlc: 0, id }
+            }
         }
     }
 }

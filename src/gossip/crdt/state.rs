@@ -5,7 +5,7 @@
 //! sender had applied before the first page, and still needs the operations since then.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use quorate_api::{Group, Holder, LeaseId, Member, Name};
@@ -37,6 +37,8 @@ enum StateItem<'a> {
     Record(&'a LossRecord),
     Grants(&'a [CurrentGrant]),
 }
+
+type KeyedItem<'a> = (StateKey, StateItem<'a>);
 
 /// The state of a map, or a page of it, for another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +81,10 @@ impl StateKey {
     fn of_timer(timer: &LeaseTimer) -> Self {
         StateKey::Lease(timer.lease.clone())
     }
+
+    fn of_record(record: &LossRecord) -> Self {
+        StateKey::Loser(record.loser())
+    }
 }
 
 impl MapDelta {
@@ -89,16 +95,72 @@ impl MapDelta {
 
     /// Returns the key and the size of each timer, record and grant in the page.
     fn new_items(&self) -> impl Iterator<Item = (StateKey, usize)> {
-        let timers = self.timers.iter().chain(&self.early_timers);
-        let timers = timers.map(|timer| (StateKey::of_timer(timer), timer.weight()));
-        let records = self.records.iter();
+        let all_timers = self.timers.iter().chain(&self.early_timers);
+        let timers = all_timers.map(|timer| (StateKey::of_timer(timer), timer.weight()));
         let records =
-            records.map(|record| (StateKey::Loser(record.loser()), record.defeat.weight()));
+            self.records.iter().map(|record| (StateKey::of_record(record), record.defeat.weight()));
         let grants = self.fresh.iter().map(|(grant, change)| {
             let change_bytes = change.as_ref().map_or(0, |change| change.meta.size());
             (StateKey::of_grant(grant), grant.weight() + change_bytes)
         });
+
         timers.chain(records).chain(grants).map(|(key, bytes)| (key, KEY_BYTES + bytes))
+    }
+
+    /// Returns the key of the item with which the page reaches `bytes_max` bytes, if it does.
+    fn key_at_size(&self, bytes_max: usize) -> Option<StateKey> {
+        let mut bytes = 0;
+        for (key, item_bytes) in self.new_items() {
+            bytes += item_bytes;
+            if bytes >= bytes_max {
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    /// Returns the ids of the grants and timers that the sender has applied and not removed.
+    fn present_ids(&self) -> BTreeSet<OpId> {
+        let known = self.known.iter().flat_map(|(incarnation, numbers)| {
+            numbers.iter().map(|number| OpId { incarnation: *incarnation, number: *number })
+        });
+        let grants = self.fresh.iter().map(|(grant, _)| grant.id);
+        let timers = self.timers.iter().map(|timer| timer.id);
+
+        known.chain(grants).chain(timers).collect()
+    }
+
+    /// Ends this page at the key `last`, and returns a page for the later keys. At most `metas_max`
+    /// metadata changes stay in this page.
+    fn split_after(&mut self, last: StateKey, metas_max: usize) -> MapDelta {
+        let is_later = |timer: &mut Arc<LeaseTimer>| StateKey::of_timer(timer) > last;
+        let timers = self.timers.extract_if(.., is_later).collect();
+        let early_timers = self.early_timers.extract_if(.., is_later).collect();
+        let records =
+            self.records.extract_if(.., |record| StateKey::of_record(record) > last).collect();
+
+        // A new grant must be merged in the same step as the removal of the grant that it replaced,
+        // or the two would look like a conflict. Splitting by key keeps them together.
+        let fresh =
+            self.fresh.extract_if(.., |(grant, _)| StateKey::of_grant(grant) > last).collect();
+
+        // These changes are for grants that both nodes know, so either part can apply them.
+        let metas = self.metas.split_off(self.metas.len().min(metas_max));
+
+        let upto = self.upto.replace(last.clone());
+        MapDelta {
+            version: self.version.clone(),
+            after: Some(last),
+            upto,
+            fresh,
+            timers,
+            // Ids do not reveal their keys, so both parts need all of them.
+            known: self.known.clone(),
+            early_timers,
+            metas,
+            records,
+            ..MapDelta::default()
+        }
     }
 }
 
@@ -113,62 +175,109 @@ impl StateItem<'_> {
     }
 }
 
-/// Sending.
-impl ReplicatedMap {
-    fn items_after(
-        &self,
-        after: Option<&StateKey>,
-    ) -> impl Iterator<Item = (StateKey, StateItem<'_>)> {
-        // `None` means that the whole table precedes `after`.
-        let leases = match after {
-            None => Some(Unbounded),
-            Some(StateKey::Lease(lease)) => Some(Excluded(lease)),
-            Some(StateKey::Loser(_) | StateKey::Name(_) | StateKey::Member(..)) => None,
-        };
-        let losers = match after {
-            None | Some(StateKey::Lease(_)) => Some(Unbounded),
-            Some(StateKey::Loser(loser)) => Some(Excluded(loser)),
-            Some(StateKey::Name(_) | StateKey::Member(..)) => None,
-        };
-        let names = match after {
-            None | Some(StateKey::Lease(_) | StateKey::Loser(_)) => Some(Unbounded),
-            Some(StateKey::Name(name)) => Some(Excluded(name)),
-            Some(StateKey::Member(..)) => None,
-        };
-        let last = match after {
-            Some(StateKey::Member(group, member)) => Some((group, member)),
-            None | Some(StateKey::Lease(_) | StateKey::Loser(_) | StateKey::Name(_)) => None,
-        };
-        let groups = (last.map_or(Unbounded, |(group, _)| Included(group)), Unbounded);
+/// A page that is being filled, key by key.
+///
+/// The page must mention every grant and timer in its range that the sender has applied and not
+/// removed, because the receiver takes an omission as a removal. Only the id is sent if the
+/// receiver has applied the item too.
+struct PageBuilder {
+    page: MapDelta,
+    /// The numbers for [`MapDelta::known`], by incarnation.
+    known: BTreeMap<Incarnation, Vec<u64>>,
+    /// The approximate size of the page so far.
+    bytes: usize,
+}
 
-        let leases = leases
-            .into_iter()
-            .flat_map(|from| self.timers.leases().range::<LeaseId, _>((from, Unbounded)));
-        let leases = leases
-            .map(|(lease, timers)| (StateKey::Lease(lease.clone()), StateItem::Timers(timers)));
-        let losers = losers
-            .into_iter()
-            .flat_map(|from| self.records.all().range::<OpId, _>((from, Unbounded)));
-        let losers =
-            losers.map(|(loser, record)| (StateKey::Loser(*loser), StateItem::Record(record)));
-        let names = names
-            .into_iter()
-            .flat_map(|from| self.grants.names().range::<Name, _>((from, Unbounded)));
-        let names =
-            names.map(|(name, slot)| (StateKey::Name(name.clone()), StateItem::Grants(slot.all())));
-        let members =
-            self.grants.groups().range::<Group, _>(groups).flat_map(move |(group, members)| {
-                let from = last
-                    .filter(|(last, _)| *last == group)
-                    .map_or(Unbounded, |(_, member)| Excluded(member));
-                let members = members.slots.range::<Member, _>((from, Unbounded));
-                members.map(|(member, slot)| {
-                    (StateKey::Member(group.clone(), member.clone()), StateItem::Grants(slot.all()))
-                })
-            });
-        leases.chain(losers).chain(names).chain(members)
+impl PageBuilder {
+    fn new(sender: &VersionVector, receiver: &VersionVector) -> Self {
+        let page =
+            MapDelta { version: sender.clone(), receiver: receiver.clone(), ..MapDelta::default() };
+        Self { page, known: BTreeMap::new(), bytes: 0 }
     }
 
+    /// Adds the parts of the map that have no key. The early removals are among them, because the
+    /// receiver will count their operations as applied, and so will never apply them itself.
+    fn add_keyless(&mut self, map: &ReplicatedMap) {
+        self.page.early_removes = map.early_removes.iter().copied().collect();
+        self.page.early_unseen = map.early_unseen.values().flatten().cloned().collect();
+        self.page.early_metas =
+            map.early_metas.iter().map(|(id, change)| (*id, change.clone())).collect();
+        self.page.early_acks = map.records.early_acks.values().copied().collect();
+        self.page.closed = map.closed.0.clone().into_iter().collect();
+    }
+
+    fn add_item(&mut self, item: StateItem<'_>) {
+        self.bytes += KEY_BYTES;
+        match item {
+            StateItem::Timers(timers) => timers.iter().for_each(|timer| self.add_timer(timer)),
+            StateItem::Record(record) => self.add_record(record),
+            StateItem::Grants(grants) => grants.iter().for_each(|held| self.add_grant(held)),
+        }
+    }
+
+    fn add_timer(&mut self, timer: &Arc<LeaseTimer>) {
+        // The sender has this timer without its operation, usually from the end of another timer.
+        // The receiver will count that end as applied, and needs this timer to keep the lease live.
+        if !self.page.version.covers(timer.id) {
+            self.bytes += timer.weight();
+            self.page.early_timers.push(Arc::clone(timer));
+            return;
+        }
+
+        if self.page.receiver.covers(timer.id) {
+            self.add_known(timer.id);
+        } else {
+            self.bytes += timer.weight();
+            self.page.timers.push(Arc::clone(timer));
+        }
+    }
+
+    /// Adds a conflict record if the receiver needs it. Unlike a grant, a record can be omitted,
+    /// because each node drops its records by itself.
+    fn add_record(&mut self, record: &LossRecord) {
+        if record.is_new_to(&self.page.receiver) {
+            self.bytes += record.defeat.weight();
+            self.page.records.push(record.clone());
+        }
+    }
+
+    fn add_grant(&mut self, held: &CurrentGrant) {
+        let id = held.grant.id;
+        let change = held.change.as_deref();
+
+        // This grant came from another node's state, and the sender has yet to apply its operation.
+        // The receiver does not take the omission as a removal, because the vector omits it too.
+        if !self.page.version.covers(id) {
+            return;
+        }
+
+        if !self.page.receiver.covers(id) {
+            self.bytes += held.weight();
+            self.page.fresh.push((Arc::clone(&held.grant), change.cloned()));
+            return;
+        }
+
+        // The receiver has applied the grant, but may have missed a change to its metadata.
+        self.add_known(id);
+        if let Some(change) = change
+            && !self.page.receiver.covers(change.stamp.id)
+        {
+            self.bytes += change.meta.size();
+            self.page.metas.push((id, change.clone()));
+        }
+    }
+
+    fn add_known(&mut self, id: OpId) {
+        self.known.entry(id.incarnation).or_default().push(id.number);
+    }
+
+    fn finish(self, after: Option<StateKey>, upto: Option<StateKey>) -> MapDelta {
+        MapDelta { after, upto, known: self.known.into_iter().collect(), ..self.page }
+    }
+}
+
+/// Sending.
+impl ReplicatedMap {
     /// Returns one page of the state for a receiver with this version vector. The page starts after
     /// the key `after`, and has about `bytes_max` bytes.
     pub(crate) fn page_for(
@@ -177,69 +286,23 @@ impl ReplicatedMap {
         after: Option<StateKey>,
         bytes_max: usize,
     ) -> MapDelta {
-        let mut page = MapDelta {
-            version: self.version.clone(),
-            receiver: receiver.clone(),
-            ..MapDelta::default()
-        };
+        let mut builder = PageBuilder::new(&self.version, receiver);
         if after.is_none() {
-            page.early_removes = self.early_removes.iter().copied().collect();
-            page.early_unseen = self.early_unseen.values().flatten().cloned().collect();
-            page.early_metas =
-                self.early_metas.iter().map(|(id, change)| (*id, change.clone())).collect();
-            page.early_acks = self.records.early_acks.values().copied().collect();
-            page.closed = self.closed.0.clone().into_iter().collect();
+            builder.add_keyless(self);
         }
-        let mut known = BTreeMap::<Incarnation, Vec<u64>>::new();
-        let mut bytes = 0;
-        let mut add_known = |id: OpId| known.entry(id.incarnation).or_default().push(id.number);
+
+        // The size is checked after each key, so even a key that is larger than a page gets sent.
+        let mut upto = None;
         for (key, item) in self.items_after(after.as_ref()) {
-            bytes += KEY_BYTES;
-            match item {
-                StateItem::Timers(timers) => timers.iter().for_each(|timer| {
-                    let timers = match (self.version.covers(timer.id), receiver.covers(timer.id)) {
-                        (false, _) => &mut page.early_timers,
-                        (true, false) => &mut page.timers,
-                        (true, true) => return add_known(timer.id),
-                    };
-                    bytes += timer.weight();
-                    timers.push(Arc::clone(timer));
-                }),
-                StateItem::Record(record) => {
-                    if record.is_new_to(receiver) {
-                        bytes += record.defeat.weight();
-                        page.records.push(record.clone());
-                    }
-                }
-                // Skip grants that the version vector does not cover. They come from a state that
-                // this node is still merging.
-                StateItem::Grants(held) => {
-                    held.iter().filter(|held| self.version.covers(held.grant.id)).for_each(|held| {
-                        let id = held.grant.id;
-                        let change = held.change.as_deref();
-                        if !receiver.covers(id) {
-                            bytes += held.weight();
-                            page.fresh.push((Arc::clone(&held.grant), change.cloned()));
-                            return;
-                        }
-                        add_known(id);
-                        if let Some(change) =
-                            change.filter(|change| !receiver.covers(change.stamp.id))
-                        {
-                            bytes += change.meta.size();
-                            page.metas.push((id, change.clone()));
-                        }
-                    })
-                }
-            }
-            if bytes >= bytes_max {
-                page.upto = Some(key);
+            builder.add_item(item);
+            if builder.bytes >= bytes_max {
+                upto = Some(key);
                 break;
             }
         }
-        page.after = after;
-        page.known = known.into_iter().collect();
-        page
+        debug_assert!(upto.is_none() || after < upto, "page after {after:?} ends at {upto:?}");
+
+        builder.finish(after, upto)
     }
 
     /// Returns the whole state, for comparing two maps.
@@ -261,133 +324,191 @@ impl ReplicatedMap {
         self.finish_merge(&version);
     }
 
-    /// Splits off the end of a page that is too much for one step, because it has more than
-    /// `bytes_max` bytes, or because this node has too many keys in its range. A short page can
-    /// imply the removal of a million keys that its sender lacks.
+    /// Splits off the end of a page that is too much work for one step, and returns that end.
     pub(crate) fn split_page(&self, page: &mut MapDelta, bytes_max: usize) -> Option<MapDelta> {
+        // The work depends on the size of the page, but also on this node's keys in its range. A
+        // short page can imply the removal of a million keys that its sender lacks.
         let keys_max = bytes_max / KEY_BYTES / 2;
-        let ours = self.items_after(page.after.as_ref()).nth(keys_max).map(|(key, _)| key);
-        let mut bytes = 0;
-        let theirs = page.new_items().find_map(|(key, item_bytes)| {
-            bytes += item_bytes;
-            (bytes >= bytes_max).then_some(key)
-        });
-        let last = ours.into_iter().chain(theirs).min()?;
-        if page.upto.as_ref().is_some_and(|upto| *upto <= last) {
+        let last_by_keys = self.items_after(page.after.as_ref()).nth(keys_max).map(|(key, _)| key);
+        let last_by_size = page.key_at_size(bytes_max);
+        let last = last_by_keys.into_iter().chain(last_by_size).min()?;
+
+        let ends_within_limits = page.upto.as_ref().is_some_and(|upto| *upto <= last);
+        if ends_within_limits {
             return None;
         }
 
-        let is_later = |timer: &mut Arc<LeaseTimer>| StateKey::of_timer(timer) > last;
-        let timers = page.timers.extract_if(.., is_later).collect();
-        let early_timers = page.early_timers.extract_if(.., is_later).collect();
-        let is_later = |record: &mut LossRecord| StateKey::Loser(record.loser()) > last;
-        let records = page.records.extract_if(.., is_later).collect();
-        // New grants stay with the removals of their keys, or the two would look like a conflict.
-        let fresh =
-            page.fresh.extract_if(.., |(grant, _)| StateKey::of_grant(grant) > last).collect();
-        // These changes are for grants that both nodes know, so any part can apply them.
-        let metas = page.metas.split_off(page.metas.len().min(keys_max + 1));
-        let upto = page.upto.replace(last.clone());
-        Some(MapDelta {
-            version: page.version.clone(),
-            after: Some(last),
-            upto,
-            fresh,
-            timers,
-            known: page.known.clone(),
-            early_timers,
-            metas,
-            records,
-            ..MapDelta::default()
-        })
+        Some(page.split_after(last, keys_max + 1))
     }
 
-    /// Merges a page. The state counts as applied after
+    /// Merges a page. Pages must be merged in order, and the state counts as applied only after
     /// [`finish_merge`](Self::finish_merge), which must follow the last page.
-    ///
-    /// A grant that the sender's vector covers but the page lacks was removed on the sender. A
-    /// grant that this node's vector does not cover is new.
     pub(crate) fn merge_page(&mut self, page: MapDelta) {
-        let MapDelta {
-            version, receiver: _, after, upto, fresh, timers, known, early_timers, ..
-        } = page;
-        let MapDelta {
-            metas,
-            records,
-            early_removes,
-            early_unseen,
-            early_metas,
-            early_acks,
-            closed,
-            ..
-        } = page;
-        closed.into_iter().for_each(|(stamp, incarnations)| self.closed.add(stamp, incarnations));
-        let known = known.iter().flat_map(|(incarnation, numbers)| {
-            numbers.iter().map(|number| OpId { incarnation: *incarnation, number: *number })
-        });
-        let theirs = known
-            .chain(fresh.iter().map(|(grant, _)| grant.id))
-            .chain(timers.iter().map(|timer| timer.id));
-        let theirs = theirs.collect::<BTreeSet<_>>();
-        let is_in_page = |key: &StateKey| upto.as_ref().is_none_or(|upto| key <= upto);
-        let ours = self.items_after(after.as_ref()).take_while(|(key, _)| is_in_page(key));
-        let ours = ours.flat_map(|(_, item)| item.ids());
-        let gone =
-            ours.filter(|id| version.covers(*id) && !theirs.contains(id)).collect::<Vec<_>>();
+        let removed = self.removed_on_sender(&page);
 
-        // Add new timers first, so that a lease that moved to another node is never left without
-        // one.
-        let timers = timers.into_iter().filter(|timer| version.covers(timer.id));
-        timers.chain(early_timers).for_each(|timer| self.add_early_timer(timer));
-        if after.is_none() {
-            self.merging = version.clone();
+        for (stamp, incarnations) in page.closed {
+            self.closed.add(stamp, incarnations);
         }
-        self.unmerged_after =
-            if let Some(StateKey::Lease(last)) = upto { Some(last) } else { None };
-        gone.into_iter().for_each(|id| self.take_out(id));
-        early_removes.into_iter().for_each(|id| self.remove(id));
-        early_unseen.into_iter().for_each(|unseen| self.remove_unseen(unseen));
-        for (grant, change) in fresh.into_iter().filter(|(grant, _)| version.covers(grant.id)) {
-            let id = grant.id;
-            if self.version.covers(id) {
-                // Both nodes have the grant, or it was removed here.
-                if let Some(change) = change {
-                    self.grants.set_meta(id, change);
-                }
-            } else if !self.was_removed_early(&grant) {
-                self.add_grant(grant, change);
+
+        // New timers are added before old ones are removed, so that a lease that has moved to
+        // another node is never left without a timer.
+        let timers = page.timers.into_iter().filter(|timer| page.version.covers(timer.id));
+        for timer in timers.chain(page.early_timers) {
+            self.add_timer_unless_ended(timer);
+        }
+
+        // From here on, late operations must not restore what the page omits. Recording this any
+        // earlier would make the page's own timers look ended.
+        if page.after.is_none() {
+            self.merging = page.version.clone();
+        }
+        self.unmerged_after = match page.upto {
+            Some(StateKey::Lease(last)) => Some(last),
+            None | Some(StateKey::Loser(_) | StateKey::Name(_) | StateKey::Member(..)) => None,
+        };
+
+        // Repeat the sender's removals, including those of grants that it has not received yet.
+        for id in removed {
+            self.remove_if_present(id);
+        }
+        for id in page.early_removes {
+            self.remove(id);
+        }
+        for unseen in page.early_unseen {
+            self.remove_unseen(unseen);
+        }
+
+        // A correct sender includes only grants that its own vector covers.
+        for (grant, change) in page.fresh {
+            if page.version.covers(grant.id) {
+                self.merge_grant(grant, change);
             }
         }
-        for (id, change) in metas.into_iter().chain(early_metas) {
-            if !self.grants.set_meta(id, change.clone()) && !self.version.covers(id) {
-                self.add_early_meta(id, change);
-            }
+        for (id, change) in page.metas.iter().chain(&page.early_metas) {
+            self.set_meta(*id, change);
         }
-        let losers = records
-            .iter()
-            .map(|record| record.loser())
-            .filter(|loser| self.records.get(*loser).is_none());
-        let losers = losers.collect::<Vec<_>>();
-        self.records.merge(records, early_acks, &self.version);
-        for loser in losers.into_iter().filter(|loser| self.records.get(*loser).is_some()) {
-            self.grants.change_log.note_record(loser);
-        }
+
+        self.merge_records(page.records, page.early_acks);
         self.grants.changes += 1;
     }
 
+    /// Returns this node's grants and timers in the range of a page that the sender has removed.
+    ///
+    /// If the sender's vector covers an id, the sender has applied the operation that added the
+    /// item. So if the page does not mention that item, the sender must have removed it since.
+    fn removed_on_sender(&self, page: &MapDelta) -> Vec<OpId> {
+        let present_on_sender = page.present_ids();
+
+        self.items_after(page.after.as_ref())
+            .take_while(|(key, _)| page.upto.as_ref().is_none_or(|upto| key <= upto))
+            .flat_map(|(_, item)| item.ids())
+            .filter(|id| page.version.covers(*id) && !present_on_sender.contains(id))
+            .collect()
+    }
+
+    /// Adds a grant that the sender has, unless this node knows that it was removed.
+    fn merge_grant(&mut self, grant: Arc<Grant>, change: Option<MetaChange>) {
+        // This node has applied the grant since it requested the page. Either the grant is still
+        // here, or it was removed and must stay removed. Only its metadata can be news.
+        if self.version.covers(grant.id) {
+            if let Some(change) = change {
+                self.grants.set_meta(grant.id, change);
+            }
+            return;
+        }
+
+        if !self.was_removed_early(&grant) {
+            self.add_grant(grant, change);
+        }
+    }
+
+    /// Returns whether a removal of this grant has arrived before the grant's own operation.
     fn was_removed_early(&self, grant: &Grant) -> bool {
         let mut unseen = self.early_unseen.get(&grant.id).into_iter().flatten();
         self.early_removes.contains(&grant.id) || unseen.any(|unseen| unseen.is(grant))
     }
 
-    /// Records that every operation covered by this vector has been applied.
+    /// Merges the sender's conflict records, and reports the new ones to watchers.
+    fn merge_records(&mut self, records: Vec<LossRecord>, early_acks: Vec<EarlyAck>) {
+        let losers = records.iter().map(LossRecord::loser);
+        let unknown: Vec<_> = losers.filter(|loser| self.records.get(*loser).is_none()).collect();
+
+        self.records.merge(records, early_acks, &self.version);
+
+        // An unknown record is not always new. The merge skips those that this node has dropped.
+        for loser in unknown {
+            if self.records.get(loser).is_some() {
+                self.grants.change_log.note_record(loser);
+            }
+        }
+    }
+
+    /// Completes a merge: every operation that `version` covers now counts as applied. This must be
+    /// the vector of the first page, because earlier pages may lack what a later vector covers.
     pub(crate) fn finish_merge(&mut self, version: &VersionVector) {
         self.version.merge(version);
         self.merging = VersionVector::default();
         self.grants.changes += 1;
+
+        // The newly covered operations will never be applied here, so nothing may wait for them.
         self.early_removes.retain(|id| !self.version.covers(*id));
         self.early_unseen.retain(|id, _| !self.version.covers(*id));
         self.early_metas.retain(|id, _| !self.version.covers(*id));
         self.records.early_acks.retain(|_, ack| !self.version.covers(ack.record));
     }
+}
+
+/// The tables of the map as one sequence, in the order of [`StateKey`].
+impl ReplicatedMap {
+    /// Returns the items after a key, or all items if there is no key.
+    fn items_after(&self, after: Option<&StateKey>) -> impl Iterator<Item = KeyedItem<'_>> {
+        // Where to start in each table. `None` skips a table that lies entirely before the key.
+        let (leases, records, names) = match after {
+            None => (Some(Unbounded), Some(Unbounded), Some(Unbounded)),
+            Some(StateKey::Lease(key)) => (Some(Excluded(key)), Some(Unbounded), Some(Unbounded)),
+            Some(StateKey::Loser(key)) => (None, Some(Excluded(key)), Some(Unbounded)),
+            Some(StateKey::Name(key)) => (None, None, Some(Excluded(key))),
+            Some(StateKey::Member(..)) => (None, None, None),
+        };
+        let last_member = match after {
+            Some(StateKey::Member(group, member)) => Some((group, member)),
+            None | Some(StateKey::Lease(_) | StateKey::Loser(_) | StateKey::Name(_)) => None,
+        };
+
+        let leases = range_from(self.timers.leases(), leases)
+            .map(|(lease, timers)| (StateKey::Lease(lease.clone()), StateItem::Timers(timers)));
+        let records = range_from(self.records.all(), records)
+            .map(|(loser, record)| (StateKey::Loser(*loser), StateItem::Record(record)));
+        let names = range_from(self.grants.names(), names)
+            .map(|(name, slot)| (StateKey::Name(name.clone()), StateItem::Grants(slot.all())));
+
+        leases.chain(records).chain(names).chain(self.members_after(last_member))
+    }
+
+    /// Returns the remaining members of the last member's group, and then those of later groups.
+    fn members_after(
+        &self,
+        last: Option<(&Group, &Member)>,
+    ) -> impl Iterator<Item = KeyedItem<'_>> {
+        let first_group = last.map_or(Unbounded, |(group, _)| Included(group));
+        let groups = self.grants.groups().range::<Group, _>((first_group, Unbounded));
+
+        groups.flat_map(move |(group, members)| {
+            let start = match last {
+                Some((last_group, last_member)) if last_group == group => Excluded(last_member),
+                _ => Unbounded,
+            };
+            members.slots.range::<Member, _>((start, Unbounded)).map(|(member, slot)| {
+                (StateKey::Member(group.clone(), member.clone()), StateItem::Grants(slot.all()))
+            })
+        })
+    }
+}
+
+/// Returns the rows of a table from `start` on, or no rows if there is no start.
+fn range_from<'a, K: Ord, V>(
+    table: &'a BTreeMap<K, V>,
+    start: Option<Bound<&K>>,
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    start.into_iter().flat_map(|start| table.range::<K, _>((start, Unbounded)))
 }

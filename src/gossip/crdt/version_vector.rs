@@ -72,8 +72,10 @@ impl OpId {
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(|part| u64::from_str_radix(part, 16).ok());
         let mut next = || parts.next().flatten();
-        let id =
-            Self { incarnation: Incarnation { node: next()?, bits: next()? }, number: next()? };
+        let incarnation = Incarnation { node: next()?, bits: next()? };
+        let id = Self { incarnation, number: next()? };
+
+        // `from_str_radix` also accepts other spellings, such as `01` and `+1`.
         (parts.next().is_none() && id.to_string() == text).then_some(id)
     }
 }
@@ -139,9 +141,8 @@ impl VersionVector {
     /// Finds the first incarnation in which `other` is ahead, and returns its last operation in
     /// `other`.
     pub fn first_missing(&self, other: &VersionVector) -> Option<OpId> {
-        let mut missing =
-            other.iter().filter(|(incarnation, number)| *number > self.get(*incarnation));
-        missing.next().map(|(incarnation, number)| OpId { incarnation, number })
+        let mut last_ids = other.iter().map(|(incarnation, number)| OpId { incarnation, number });
+        last_ids.find(|id| !self.covers(*id))
     }
 
     fn incarnations_mut(&mut self) -> &mut BTreeMap<Incarnation, u64> {
@@ -151,7 +152,9 @@ impl VersionVector {
 
     /// Sets this vector to the element-wise maximum of the two.
     pub fn merge(&mut self, other: &VersionVector) {
-        other.iter().for_each(|(incarnation, number)| self.raise(incarnation, number));
+        for (incarnation, number) in other.iter() {
+            self.raise(incarnation, number);
+        }
     }
 
     /// Raises the number of one incarnation to at least `number`.
@@ -178,35 +181,52 @@ impl VersionVector {
 
     /// Returns the vector as a revision, which is opaque to clients.
     pub(crate) fn revision(&self, closed: &ClosedIncarnations) -> Revision {
-        let write = || {
-            let short = closed.last_in(self).map(|closed| self.differences_from(closed));
-            let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self))
-                .expect("a version vector always encodes");
-            let text = BASE64URL_NOPAD.encode(&bytes);
-            let fits = text.len() <= TEXT_LEN_MAX;
-            Revision::Ap(if fits { text.into() } else { UNREACHABLE_REVISION.into() })
-        };
-        self.text.get_or_init(write).clone()
+        self.text.get_or_init(|| self.encode(closed)).clone()
+    }
+
+    fn encode(&self, closed: &ClosedIncarnations) -> Revision {
+        // The vector grows with every restart, so omit what a published list has (protocol A14).
+        let short = closed.last_in(self).map(|list| self.differences_from(list));
+        let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self))
+            .expect("a version vector always encodes");
+
+        let text = BASE64URL_NOPAD.encode(&bytes);
+        if text.len() > TEXT_LEN_MAX {
+            return Revision::Ap(UNREACHABLE_REVISION.into());
+        }
+        Revision::Ap(text.into())
     }
 
     /// Returns the number of incarnations in the vector's revision.
     pub(crate) fn revision_len(&self, closed: &ClosedIncarnations) -> usize {
-        closed.last_in(self).map_or(self.len(), |closed| self.differences_from(closed).len())
+        match closed.last_in(self) {
+            Some(list) => self.differences_from(list).len(),
+            None => self.len(),
+        }
     }
 
-    /// Returns the incarnations whose number differs from the other vector's, including those at 0.
-    fn differences_from(&self, other: &VersionVector) -> Self {
+    /// Returns the incarnations in which this vector differs from a list, with their numbers here.
+    /// An incarnation that only the list has gets the number 0, which overrides the list's number
+    /// in [`ClosedIncarnations::expand`].
+    fn differences_from(&self, list: &VersionVector) -> Self {
         let mut differences = Self::default();
-        let mut theirs = other.iter().peekable();
+
+        // Both vectors are sorted by incarnation, so one pass over each is enough.
+        let mut listed = list.iter().peekable();
         for (incarnation, number) in self.iter() {
-            while let Some((lacking, _)) = theirs.next_if(|(next, _)| *next < incarnation) {
-                differences.raise(lacking, 0);
+            while let Some((only_listed, _)) = listed.next_if(|(next, _)| *next < incarnation) {
+                differences.raise(only_listed, 0);
             }
-            if theirs.next_if(|(next, _)| *next == incarnation) != Some((incarnation, number)) {
+
+            let in_list = listed.next_if(|(next, _)| *next == incarnation);
+            if in_list != Some((incarnation, number)) {
                 differences.raise(incarnation, number);
             }
         }
-        theirs.for_each(|(lacking, _)| differences.raise(lacking, 0));
+
+        for (only_listed, _) in listed {
+            differences.raise(only_listed, 0);
+        }
         differences
     }
 
@@ -267,15 +287,19 @@ pub struct Fingerprint(u128);
 
 impl Default for Fingerprint {
     fn default() -> Self {
-        Self(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d)
+        Self(Self::FNV_OFFSET_BASIS)
     }
 }
 
 impl Fingerprint {
+    const FNV_OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    const FNV_PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
+
+    /// Adds a part with its length, so that the parts `ab`, `c` differ from `a`, `bc`.
     pub fn add(&mut self, part: &[u8]) {
-        for byte in (part.len() as u32).to_le_bytes().iter().chain(part) {
-            self.0 = (self.0 ^ u128::from(*byte))
-                .wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+        let len = (part.len() as u32).to_le_bytes();
+        for byte in len.iter().chain(part) {
+            self.0 = (self.0 ^ u128::from(*byte)).wrapping_mul(Self::FNV_PRIME);
         }
     }
 
