@@ -28,6 +28,7 @@ const ROUNDING_MS: u64 = 2;
 /// only counted operations, the grants of a less busy node would look older.
 #[derive(Clone, Debug, Default)]
 pub struct HybridClock {
+    /// The highest timestamp so far. It never decreases, even if the wall clock does.
     last: u64,
     /// The monotonic time at which `last` was set.
     at_ms: u64,
@@ -45,12 +46,13 @@ impl HybridClock {
         self.set(next.max(Self::time_of(now.wall_ms)), now)
     }
 
-    /// Observes a timestamp that another node has issued.
+    /// Observes a timestamp that another node has issued. The timestamp is capped, so that a faulty
+    /// peer cannot push this clock to the end of its range.
     pub fn observe(&mut self, stamp: u64, now: Now) {
         self.set(self.last.max(stamp.min(TIME_MAX)), now);
     }
 
-    /// Advances the clock to `stamp`, or by the elapsed time if that leads further.
+    /// Advances the clock to at least `stamp`, and returns its new value.
     fn set(&mut self, stamp: u64, now: Now) -> u64 {
         debug_assert!(stamp >= self.last, "the clock goes back from {} to {stamp}", self.last);
 

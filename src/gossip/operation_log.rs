@@ -15,12 +15,19 @@ const OPERATION_BYTES: usize = 300;
 const EARLY_LEN_MAX: usize = 16_384;
 const EARLY_BYTES_MAX: usize = 16 << 20;
 
-/// For each incarnation, a contiguous range of operations that ends at the last one applied. The
-/// oldest operations overall are dropped first.
+/// The operations that this node has applied most recently, for peers that lack them.
+///
+/// Invariants:
+/// - The valid operations of an incarnation have consecutive numbers. A peer cannot apply anything
+///   after a gap, so it must get the state instead.
+/// - `order` has one item for each operation, so its first item names the incarnation that has the
+///   oldest operation. That operation is dropped first.
+/// - No incarnation is listed without operations, or every restart would leak memory.
+/// - The log never exceeds `len_max` operations or `bytes_max` bytes, however far a peer lags.
 #[derive(Clone, Debug, Default)]
 pub struct OperationLog {
     incarnations: BTreeMap<Incarnation, IncarnationLog>,
-    /// The order in which the operations arrived.
+    /// The incarnation of each operation, in the order in which the operations were applied.
     order: VecDeque<Incarnation>,
     /// How many operations were dropped so far.
     dropped: u64,
@@ -30,8 +37,10 @@ pub struct OperationLog {
     bytes_max: usize,
 }
 
+/// The retained operations of one incarnation, oldest first.
 #[derive(Clone, Debug, Default)]
 struct IncarnationLog {
+    /// The number that corresponds to index 0 of `operations`.
     first: u64,
     /// Operations below this number are from before a state transfer, and only wait to be dropped.
     valid_from: u64,
@@ -116,13 +125,14 @@ impl OperationLog {
         self.drop_while(|log| log.order.len() > log.len_max || log.bytes > log.bytes_max);
     }
 
-    /// Drops the operations that are too old.
+    /// Drops the operations that are too old. A small log is kept regardless of its age.
     pub fn expire(&mut self, now_ms: u64) {
         let pushed = self.dropped + self.order.len() as u64;
         let first_young = self.age.first_young(now_ms, pushed);
         self.drop_while(|log| log.dropped < first_young && log.bytes > AGELESS_BYTES);
     }
 
+    /// Drops the oldest operations of all incarnations while the condition holds.
     fn drop_while(&mut self, has_too_many: impl Fn(&Self) -> bool) {
         while has_too_many(self)
             && let Some(incarnation) = self.order.pop_front()
@@ -188,6 +198,9 @@ impl OperationLog {
 }
 
 /// Operations that arrived before an earlier operation of the same incarnation.
+///
+/// The buffer is bounded in length and in bytes, because the gap may never be filled: the node that
+/// had the missing operation may have died, or a faulty peer may have made up the numbers.
 #[derive(Debug, Default)]
 pub struct EarlyOperations {
     by_id: BTreeMap<OpId, Operation>,

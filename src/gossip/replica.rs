@@ -31,9 +31,12 @@ pub struct Replica {
     pub map: ReplicatedMap,
     pub log: OperationLog,
     pub clock: HybridClock,
+    /// The operations that wait for an earlier operation of their incarnation.
     pub early: EarlyOperations,
     pub events: EventQueue,
+    /// The names that this node has reserved as their arbiter (protocol A16).
     pub reservations: Reservations,
+    /// This node's requests that wait for a name, and the grants that they have lost to.
     pub competitors: Competitors,
 }
 
@@ -44,8 +47,10 @@ impl Replica {
         log: OperationLog,
         clock: HybridClock,
     ) -> Self {
+        // The timers of a process are hidden until it is heard from, but this process is alive.
         let mut map = ReplicatedMap::new(visibility);
         map.hide_timers(incarnation, 0);
+
         Self {
             incarnation,
             map,
@@ -105,7 +110,8 @@ impl Replica {
         }
     }
 
-    /// Applies an operation of this process.
+    /// Applies an operation of this process, whose stamp must come from
+    /// [`next_stamp`](Self::next_stamp).
     pub fn commit(&mut self, operation: Operation) {
         debug_assert_eq!(operation.id().incarnation, self.incarnation, "committed {operation:?}");
         observe!(self, Created(&operation));
@@ -127,6 +133,8 @@ impl Replica {
     /// Acknowledges a loser's conflict record. Returns whether there is one.
     pub fn acknowledge(&mut self, loser: OpId, now: Now) -> bool {
         let Some(record) = self.map.records.get(loser) else { return false };
+
+        // A repeated acknowledgement changes nothing, so it needs no operation.
         if record.acknowledged.is_none() {
             let record = record.stamp.id;
             let stamp = self.next_stamp(now);
@@ -140,6 +148,8 @@ impl Replica {
         for operation in operations {
             let stamp = operation.stamp();
             if self.apply(operation) == ApplyResult::Now {
+                // Later operations of this node must get higher timestamps, or a metadata change
+                // could lose to the change that it overwrites.
                 self.clock.observe(stamp.hlc, now);
                 self.apply_early(stamp.id.incarnation, now);
             }
@@ -198,6 +208,8 @@ impl Replica {
     /// Merges a page of a peer's state.
     pub fn merge_page(&mut self, page: MapDelta) {
         observe!(self, Merging);
+
+        // Earlier changes get their own events, separate from those of the page.
         self.events.make(&mut self.map, None);
         self.map.merge_page(page);
     }
@@ -206,6 +218,8 @@ impl Replica {
     /// first page.
     pub fn finish_merge(&mut self, version: &VersionVector, now: Now) {
         self.map.finish_merge(version);
+
+        // The state may have filled the gaps that buffered operations were waiting for.
         for (incarnation, _) in version.iter() {
             self.apply_early(incarnation, now);
         }

@@ -5,7 +5,7 @@
 //! | an operation | an entry, a change | wait for that operation, at any node |
 //! | a version vector | a change not caused by an operation | wait for all of it, at any node |
 //! | an incarnation and its next event number | the `id` of an event | resume at that process |
-//! | one of the first two, `~`, and the third | a response | do both |
+//! | `<operations>~<event position>` | a response | both wait and resume |
 
 use std::fmt::Write;
 
@@ -78,12 +78,14 @@ fn parse_applied(text: &str) -> Option<VersionVector> {
 /// Returns the revision for a response.
 pub fn of_result(map: &ReplicatedMap, position: EventPosition) -> Revision {
     let applied = map.revision();
+
     // Until a large lease has been recounted, responses are ahead of the events, so no position
     // matches them. If the lease reappears in the meantime, its remaining entries get no events at
     // all.
     if map.grants.is_stale() {
         return applied;
     }
+
     let mut text = String::with_capacity(TEXT_LEN_USUAL);
     write!(text, "{applied}~{}", position.as_id()).expect("writing to a string cannot fail");
     Revision::Ap(text.into())

@@ -9,6 +9,11 @@ use super::version_vector::OpId;
 
 /// The changes since the log was last drained. Without watchers, it records only whether there were
 /// any.
+///
+/// Invariants:
+/// - A key keeps the entry that it had before its first change, however often it changes before the
+///   log is drained. An event is the difference between that entry and the current one.
+/// - A key is in at most one of `keys` and `waiting`, or one change would be reported twice.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeLog {
     is_watched: bool,
@@ -36,6 +41,8 @@ impl ChangeLog {
         self.has_changes
     }
 
+    /// Records that the entry of a holder's key is about to change. `before` returns the current
+    /// entry, and is called only if that entry is needed.
     pub(super) fn note_key(&mut self, holder: &Holder, before: impl FnOnce() -> Option<Entry>) {
         self.has_changes = true;
         if !self.is_watched {
@@ -52,6 +59,7 @@ impl ChangeLog {
         self.keys.entry(key).or_insert_with(|| earlier.unwrap_or_else(before));
     }
 
+    /// Records that this loser has a new conflict record.
     pub(super) fn note_record(&mut self, loser: OpId) {
         self.has_changes = true;
         if self.is_watched {
@@ -60,7 +68,8 @@ impl ChangeLog {
     }
 
     /// Drains the changes, if there are any. Until the end of the step, keys for which `waits`
-    /// returns true stay in the log. Its result may change only when the key does.
+    /// returns true stay in the log. `waits` is not called again for such a key until the key
+    /// changes, so its result must depend on nothing else.
     pub(super) fn take(
         &mut self,
         is_end_of_step: bool,
@@ -69,12 +78,14 @@ impl ChangeLog {
         if !self.has_changes {
             return None;
         }
+
         let mut waiting = std::mem::take(&mut self.waiting);
         if is_end_of_step {
             self.keys.append(&mut waiting);
         } else {
             waiting.extend(self.keys.extract_if(.., |key, _| waits(key)));
         }
+
         let rest = Self {
             is_watched: self.is_watched,
             has_changes: !waiting.is_empty(),

@@ -46,25 +46,38 @@ fn timer_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> 
     TIMER_BYTES + (id_len + credential_len) * 5 / 4
 }
 
-/// The memory of all grants, groups and leases. Each byte is in exactly one of the public fields.
+/// The memory of all grants, groups and leases.
+///
+/// Invariants:
+/// - Each byte is in exactly one of the public fields, so their sum is the size of the map.
+/// - A credential is charged only for its live leases and their grants. It can free that memory,
+///   whereas it could do nothing about garbage.
+/// - The charges equal a recount of the map, regardless of the order of changes. Each change
+///   subtracts exactly what was added before, or an error would stay until the process restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapCharges {
+    /// The bytes of grants without a lease, and of the groups that they pay for.
     pub unleased: usize,
+    /// The bytes of live leases and their grants, by credential.
     pub ledger: LeaseLedger,
+    /// The bytes that no credential is charged for.
     pub garbage: usize,
     /// The leases that have timers or grants.
     leases: BTreeMap<LeaseId, LeaseCharge>,
 }
 
+/// Everything that determines how much memory a lease takes, and who is charged for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LeaseCharge {
     state: LeaseState,
     credential: Option<CredentialName>,
     timers: u32,
+    /// The bytes of the lease's grants, and of the groups that they pay for.
     grant_bytes: usize,
 }
 
 impl LeaseCharge {
+    /// A lease with neither timers nor grants, which is not stored and takes no memory.
     const ABSENT: Self =
         Self { state: LeaseState::Absent, credential: None, timers: 0, grant_bytes: 0 };
 
@@ -73,12 +86,15 @@ impl LeaseCharge {
         if *self == Self::ABSENT {
             return (LeaseUsage::default(), 0);
         }
+
         let credential = self.credential.as_ref();
         let bytes = lease_bytes(Some(lease), credential) + self.grant_bytes;
+
         // A keep-alive can start a timer, and is never rejected. If its credential were charged for
         // that timer, the credential could exceed its share and take the reserve from the others.
         let spare_timers = self.timers.saturating_sub(1) as usize;
         let spare_bytes = spare_timers * timer_bytes(Some(lease), credential);
+
         match self.state {
             LeaseState::Live => (LeaseUsage { leases: 1, bytes }, spare_bytes),
             LeaseState::Hidden | LeaseState::Absent => (LeaseUsage::default(), bytes + spare_bytes),
@@ -105,9 +121,11 @@ impl MapCharges {
     /// Moves the charge for a group from one grant to another. `None` means that the group did not
     /// exist before, or no longer exists.
     pub fn move_group(&mut self, from: Option<&Grant>, to: Option<&Grant>) {
+        // Charges are kept by lease, so nothing moves between two grants of the same lease.
         if from.map(|payer| &payer.lease) == to.map(|payer| &payer.lease) {
             return;
         }
+
         if let Some(payer) = from {
             self.change_bytes(payer.lease.as_ref(), |sum| *sum -= GROUP_BYTES);
         }
@@ -116,6 +134,7 @@ impl MapCharges {
         }
     }
 
+    /// Changes the bytes of a lease's grants, or of the grants that have no lease.
     fn change_bytes(&mut self, lease: Option<&LeaseId>, change: impl FnOnce(&mut usize)) {
         match lease {
             None => change(&mut self.unleased),

@@ -9,6 +9,12 @@ use super::version_vector::{OpId, Stamp};
 use super::visibility::Visibility;
 
 /// All grants of one name, or of one member of one group, in the order in which they arrived.
+///
+/// A key has several grants if it was registered concurrently, for example on both sides of a
+/// partition, or while an earlier grant was inactive. Lookups show only the best active grant.
+///
+/// `counted` refers to `held` by index, so [`GrantSlot::recount`] must follow every change to
+/// `held`. Otherwise events would describe the wrong grant.
 #[derive(Clone, Debug, Default)]
 pub struct GrantSlot {
     pub(super) held: Vec<CurrentGrant>,
@@ -20,6 +26,7 @@ pub struct GrantSlot {
 /// The indexes, within a slot, of the grants that make up an entry.
 #[derive(Clone, Copy, Debug)]
 struct CountedEntry {
+    /// The best-ranked active grant, which provides the holder, lease and fencing token.
     best: u32,
     /// The grant that has the latest metadata.
     newest: u32,
@@ -45,6 +52,7 @@ impl GrantSlot {
         visibility.best(self.held.iter().filter(is_hidden))
     }
 
+    /// Returns the grant that totals and events currently treat as the visible one.
     pub(super) fn counted(&self) -> Option<&CurrentGrant> {
         Some(&self.held[self.counted?.best as usize])
     }
@@ -98,8 +106,10 @@ pub struct ShownEntry<'a> {
 }
 
 impl<'a> ShownEntry<'a> {
+    /// Returns the visible entry of a slot, or `None` if none of its grants is active.
     pub fn of(slot: &'a GrantSlot, visibility: &Visibility) -> Option<Self> {
         let best = slot.shown(visibility)?;
+
         let is_sibling = |held: &&CurrentGrant| {
             held.grant.holder == best.grant.holder && visibility.is_active(&held.grant)
         };
@@ -107,6 +117,7 @@ impl<'a> ShownEntry<'a> {
             [only] => vec![only],
             all => all.iter().filter(is_sibling).collect(),
         };
+
         Some(Self { best, siblings, hidden: false })
     }
 
@@ -127,7 +138,7 @@ impl<'a> ShownEntry<'a> {
         Entry { hidden: self.hidden, ..entry(self.best, self.newest()) }
     }
 
-    /// Returns whether one of the holder's grants has this token.
+    /// Returns whether one of the holder's grants has this fencing token.
     pub fn has(&self, token: &ApToken) -> bool {
         self.siblings.iter().any(|held| held.grant.token() == *token)
     }

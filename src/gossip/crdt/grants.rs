@@ -27,7 +27,8 @@ use super::visibility::Visibility;
 pub struct ShownTotals {
     pub names: u64,
     pub members: u64,
-    /// The sum of the fingerprints of all visible entries.
+    /// The sum of the fingerprints of all visible entries. A sum does not depend on the order of
+    /// changes, so nodes that show the same holders have the same digest.
     pub digest: u128,
 }
 
@@ -35,6 +36,7 @@ pub struct ShownTotals {
 #[derive(Clone, Debug, Default)]
 pub struct GroupMembers {
     pub slots: BTreeMap<Member, GrantSlot>,
+    /// The number of slots that have a counted entry.
     pub shown: u64,
 }
 
@@ -61,11 +63,14 @@ pub struct LeaseDigests {
 }
 
 impl LeaseDigests {
+    /// Adds a grant that is not in the digests, or removes one that is. `changed` is the stamp of
+    /// the grant's last change.
     fn toggle(&mut self, grant: &Grant, changed: Stamp) {
         let of_token = TokenDigest::from_iter([Token::Ap(grant.token())]);
         self.tokens.toggle_all(of_token);
+
+        // The first revision of a grant has the text of its fencing token, so the hash is reused.
         if changed.id == grant.id && changed.hlc == grant.hlc {
-            // The first revision of a grant has the text of its fencing token.
             self.revisions.toggle_all(of_token);
         } else {
             self.revisions.toggle(revision(changed));
@@ -135,15 +140,17 @@ pub struct GrantTable {
     pub changes: u64,
     /// Covers every grant of a name that this process has removed (protocol A16).
     pub removed_names: VersionVector,
+    /// The index by key, for lookups. Only its slots have the grants' latest metadata.
     names: BTreeMap<Name, GrantSlot>,
     groups: BTreeMap<Group, GroupMembers>,
+    /// The index by id, because operations refer to grants by their ids.
     by_incarnation: BTreeMap<Incarnation, BTreeMap<u64, Arc<Grant>>>,
     by_lease: BTreeMap<LeaseId, BoundGrants>,
     /// Leases with grants and without timers, each with the operation that created it, if known.
     pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
     /// The credentials that orphaned leases had.
     pub(super) former_credentials: BTreeMap<LeaseId, CredentialName>,
-    /// Names with several owners that have changed since they were last taken.
+    /// Names with several owners that have changed since [`GrantTable::take_contested`].
     changed_contested: BTreeSet<Name>,
     totals: ShownTotals,
     pub(super) charges: MapCharges,
@@ -156,6 +163,7 @@ pub struct GrantTable {
     budget: Option<usize>,
 }
 
+/// Lookups.
 impl GrantTable {
     pub fn new(visibility: Visibility) -> Self {
         Self { visibility, ..Self::default() }
@@ -173,6 +181,7 @@ impl GrantTable {
         &self.groups
     }
 
+    /// Returns the grants of this holder's key, including those of other owners of the name.
     pub fn slot(&self, holder: &Holder) -> Option<&GrantSlot> {
         match holder {
             Holder::Owner(name, _) => self.names.get(name),
@@ -197,6 +206,7 @@ impl GrantTable {
         ShownEntry::of(self.slot_of(key)?, &self.visibility)
     }
 
+    /// Returns a grant by its id. Use [`current`](Self::current) for its metadata.
     pub fn get(&self, id: OpId) -> Option<&Arc<Grant>> {
         self.by_incarnation.get(&id.incarnation)?.get(&id.number)
     }
@@ -313,7 +323,8 @@ impl GrantTable {
         }
     }
 
-    /// Records that a grant was removed, possibly before it arrived.
+    /// Records that a grant was removed, possibly before it arrived. An arbiter passes this on, so
+    /// that no node grants the name again and then receives the old grant alone (protocol A16).
     pub fn note_removed(&mut self, grant: &Grant) {
         if let Holder::Owner(..) = grant.holder {
             self.removed_names.raise(grant.id.incarnation, grant.id.number);
@@ -324,6 +335,8 @@ impl GrantTable {
     /// exists.
     pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
         let Some(current) = self.current(id) else { return false };
+
+        // Changes from different nodes arrive in any order, and the highest stamp wins everywhere.
         if change.stamp <= current.changed() {
             return true;
         }

@@ -17,7 +17,9 @@ use super::version_vector::{ID_LEN, Incarnation, OpId, Stamp};
 /// that node knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTimer {
+    /// The operation that started the timer. Its incarnation is the process that runs the timer.
     pub id: OpId,
+    /// The timestamp of that operation.
     pub hlc: u64,
     pub lease: LeaseId,
     pub ttl_ms: u64,
@@ -62,11 +64,20 @@ pub enum LeaseState {
 pub const VIEW_LEN_MAX: usize = 1_000;
 
 /// All timers, by lease, process and credential.
+///
+/// Invariants:
+/// - The indexes by lease and by process have the same timers, and no empty collections. So a lease
+///   or process is listed exactly while it has a timer.
+/// - The timers of a lease are sorted by stamp, so that their order is the same on every node,
+///   regardless of when they arrived.
+/// - A timer is hidden exactly if it is at or below the threshold of its process. No timer has a
+///   flag of its own, so one that arrives late is hidden along with the others.
 #[derive(Clone, Debug, Default)]
 pub struct TimerTable {
     by_lease: BTreeMap<LeaseId, Vec<Arc<LeaseTimer>>>,
     by_incarnation: BTreeMap<Incarnation, IncarnationTimers>,
-    /// The leases of each credential, with how many timers each has.
+    /// The leases of each credential, with how many timers each has. A credential without leases
+    /// stays until [`TimerTable::forget_idle`].
     by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
     /// For each process, the position up to which its timers are hidden. All timers of an unlisted
     /// process are hidden, because they may have expired long ago.

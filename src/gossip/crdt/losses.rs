@@ -17,6 +17,7 @@ pub const RECORDS_MAX: usize = 100_000;
 /// The approximate memory of a record, excluding its strings.
 const RECORD_BYTES: usize = 384;
 
+/// The record of a grant that lost its name in a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LossRecord {
     /// The stamp of the operation that withdrew the loser.
@@ -29,8 +30,11 @@ pub struct LossRecord {
 /// An acknowledgement that arrived before its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlyAck {
+    /// The losing grant.
     pub loser: OpId,
+    /// The operation that will bring the record.
     pub record: OpId,
+    /// The acknowledging operation.
     pub by: OpId,
 }
 
@@ -61,6 +65,7 @@ impl LossRecord {
             token: Token::Ap(*token),
             node: token.node,
         };
+
         ConflictRecord {
             id: self.loser().to_string().parse().expect("an operation's id is visible ASCII"),
             name: self.defeat.name.clone(),
@@ -72,13 +77,25 @@ impl LossRecord {
     }
 }
 
+/// The conflict records on this node. Each node drops old records by itself, without an operation.
+///
+/// Invariants:
+/// - A loser has at most one record: the earliest that has arrived, with the lowest acknowledging
+///   operation. Neither depends on the order of arrival, so nodes agree on both.
+/// - `by_age` has exactly the records of `by_loser`, and `bytes` is their total size.
+/// - `by_lease` has exactly the unacknowledged records that have a lease. So keep-alives report a
+///   loss until the loser acknowledges it, even if a response is lost.
+/// - No loser has both a record and an early acknowledgement, because the record absorbs it.
 #[derive(Clone, Debug, Default)]
 pub struct LossRecords {
     by_loser: BTreeMap<OpId, LossRecord>,
+    /// The stamp and loser of each record, in the order in which records are listed and dropped.
     by_age: BTreeSet<(Stamp, OpId)>,
     /// The unacknowledged losers of each lease, which keep-alive responses report.
     by_lease: BTreeMap<LeaseId, BTreeSet<OpId>>,
+    /// The acknowledgements that wait for their records, by loser.
     pub(super) early_acks: BTreeMap<OpId, EarlyAck>,
+    /// The losers whose records were acknowledged since [`LossRecords::take_new_acks`].
     new_acks: Vec<OpId>,
     bytes: usize,
 }
@@ -247,6 +264,7 @@ impl LossRecords {
     }
 }
 
+/// Returns the lower of two optional ids. The order is arbitrary, but the same on every node.
 fn earliest(a: Option<OpId>, b: Option<OpId>) -> Option<OpId> {
     a.into_iter().chain(b).min()
 }

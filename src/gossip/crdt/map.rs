@@ -1,6 +1,34 @@
 //! The add-wins observed-remove map: applies operations.
 //!
-//! There are no tombstones: see [`state`](super::state) for how nodes tell what was removed.
+//! An entry consists of [grants](Grant). A removal lists the ids of the grants that its node had
+//! observed. A concurrent registration has another id, and so it survives.
+//!
+//! # Why a deleted entry cannot return
+//!
+//! There are no tombstones. A grant has the id of the operation that added it, and the version
+//! vector records every operation that was applied. So **a grant that the vector covers but the map
+//! lacks has been removed**. If a removal arrives before the vector covers its grant, the map
+//! remembers it as an *early removal* until the vector does. Timers follow the same rules.
+//!
+//! A removed grant or timer can reach a node in five ways, and a check stops each of them:
+//!
+//! 1. Its operation arrives a second time. [`apply`] ignores operations that the vector covers.
+//! 2. Its operation arrives after the removal, which came from another process. [`remove`] has left
+//!    an early removal for it, so [`apply_add`] skips the grant.
+//! 3. It is in the state of a peer that has missed the removal. [`merge_grant`] skips grants that
+//!    the vector covers or that have an early removal.
+//! 4. Its operation arrives after a peer's state that omits it. The state's vector covers the
+//!    operation, and [`apply`] consults that vector from the first merged page on.
+//! 5. It is a timer, and the end of another timer lists it as still running.
+//!    [`add_timer_unless_ended`] makes the checks above for such a timer.
+//!
+//! [`state`](super::state) explains how a removal reaches a node that never gets its operation.
+//!
+//! [`apply`]: ReplicatedMap::apply
+//! [`remove`]: ReplicatedMap::remove
+//! [`apply_add`]: ReplicatedMap::apply_add
+//! [`merge_grant`]: ReplicatedMap::merge_grant
+//! [`add_timer_unless_ended`]: ReplicatedMap::add_timer_unless_ended
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +62,8 @@ const CHECKED_LEN_MAX: usize = 100;
 ///   transfer or in its own operation.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedMap {
-    /// The operations that were applied.
+    /// The operations that were applied. It never shrinks, because a node that forgot an
+    /// incarnation would apply its operations again, and restore removed grants (protocol A14).
     pub(crate) version: VersionVector,
     pub(crate) grants: GrantTable,
     pub(crate) timers: TimerTable,
@@ -43,7 +72,8 @@ pub struct ReplicatedMap {
     /// The grants of leases whose ids have passed to another credential. This node has to remove
     /// them, or that credential could keep them alive (protocol A2).
     pub(crate) disowned: Vec<OpId>,
-    /// The version of the state whose pages are being merged.
+    /// The sender's vector in the first page of the state that is being merged. It is empty outside
+    /// of a merge, and becomes part of `version` after the last page.
     pub(super) merging: VersionVector,
     /// Leases after this one are in pages that have not been merged yet. `None` if there are no
     /// such leases.
@@ -60,8 +90,9 @@ pub struct ReplicatedMap {
 /// The result of an attempt to apply an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyResult {
+    /// This attempt has applied the operation.
     Now,
-    /// The operation had already been applied.
+    /// The operation had already been applied, or is part of the state that is being merged.
     Before,
     /// An earlier operation of the same incarnation has not arrived yet.
     Gap,

@@ -5,7 +5,7 @@
 //!
 //! - [`version_vector`]: incarnations, operation ids and version vectors
 //! - [`operation`]: the changes that nodes send each other
-//! - [`map`]: applies operations
+//! - [`map`]: applies operations, and explains why a deleted entry cannot return
 //! - [`state`]: state transfer between nodes
 //! - [`grants`], [`lease_timers`], [`losses`]: the tables of the map
 //! - [`visibility`], [`rank`]: which of several grants a node shows

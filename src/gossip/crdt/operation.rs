@@ -12,50 +12,38 @@ use super::version_vector::{ID_LEN, OpId, Stamp, VersionVector};
 /// The nominal size of a removal in bytes, which limits a batch to 500 removals.
 const REMOVAL_COST: usize = 250;
 
+/// One change to the replicated state.
+///
+/// Operations of different incarnations arrive in any order, so an operation may refer to a grant,
+/// timer or record that has not arrived yet. The map then keeps the change until it does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
+    /// Registers a name or joins a group, and removes the grants that the new grant takes over.
     Add(Arc<Grant>),
-    SetMeta {
-        grant: OpId,
-        change: MetaChange,
-    },
-    Remove {
-        stamp: Stamp,
-        grants: Vec<OpId>,
-        reason: RemoveReason,
-    },
+    /// Replaces the metadata of a grant.
+    SetMeta { grant: OpId, change: MetaChange },
+    /// Removes the listed grants. Concurrent grants of the same keys are not affected.
+    Remove { stamp: Stamp, grants: Vec<OpId>, reason: RemoveReason },
     /// The issuing node has created a lease or received a keep-alive for it, and runs a timer from
     /// now on.
     StartTimer(Arc<LeaseTimer>),
     /// Ends timers. A lease ends with its last timer.
-    EndTimers {
-        stamp: Stamp,
-        timers: Vec<OpId>,
-        reason: TimerEnd,
-    },
+    EndTimers { stamp: Stamp, timers: Vec<OpId>, reason: TimerEnd },
     /// The loser of a conflict has seen its record. `record` is the operation that the record came
     /// with.
-    Acknowledge {
-        stamp: Stamp,
-        loser: OpId,
-        record: OpId,
-    },
+    Acknowledge { stamp: Stamp, loser: OpId, record: OpId },
     /// Removes a grant that the issuing node had not received yet, if such a grant exists.
-    RemoveUnseen {
-        stamp: Stamp,
-        grant: UnseenGrant,
-    },
-    /// Publishes a version vector, so that revisions can omit what it has (protocol A14).
-    CloseRuns {
-        stamp: Stamp,
-        incarnations: Arc<VersionVector>,
-    },
+    RemoveUnseen { stamp: Stamp, grant: UnseenGrant },
+    /// Publishes a version vector, so that revisions can omit its incarnations (protocol A14).
+    CloseRuns { stamp: Stamp, incarnations: Arc<VersionVector> },
 }
 
 /// One registration or membership, from its creation to its removal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
+    /// The operation that added the grant.
     pub id: OpId,
+    /// The timestamp of that operation. Together with the id, it forms the fencing token.
     pub hlc: u64,
     /// Set if the grant took over others.
     pub lineage: Option<Lineage>,
@@ -95,8 +83,8 @@ impl CurrentGrant {
         self.change.as_ref().map_or(&self.grant.meta, |change| &change.meta)
     }
 
-    /// Returns about how many bytes the grant takes in a message, or in memory if nothing else
-    /// holds it.
+    /// Returns about how many bytes the grant takes with its current metadata, in a message or in
+    /// the map.
     pub fn weight(&self) -> usize {
         self.grant.weight() - self.grant.meta.size() + self.meta().size()
     }
@@ -142,6 +130,7 @@ pub struct MetaChange {
     pub meta: Meta,
 }
 
+/// The reason for a [`Remove`](Operation::Remove), which determines the events that watchers get.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemoveReason {
     /// Somebody unregistered the name or left the group.
@@ -152,6 +141,7 @@ pub enum RemoveReason {
     Conflict(Box<Defeat>),
 }
 
+/// The reason for an [`EndTimers`](Operation::EndTimers).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimerEnd {
     /// The timers expired. The operation includes the other timers of the same leases, so that no
@@ -183,6 +173,7 @@ impl Defeat {
 }
 
 impl Grant {
+    /// Returns the grant's chain of takeovers. A grant that took over nothing is its own root.
     pub fn lineage(&self) -> Lineage {
         self.lineage.unwrap_or(Lineage { root: self.hlc, takeovers: 0 })
     }
@@ -256,6 +247,7 @@ impl Operation {
             Operation::EndTimers { timers, .. } => timers.len(),
             _ => 0,
         };
+
         self.weight() + removed * REMOVAL_COST
     }
 
@@ -286,6 +278,7 @@ impl Operation {
                 ID_LEN + key
             }
         };
+
         2 * ID_LEN + payload
     }
 }

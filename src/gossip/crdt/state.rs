@@ -1,8 +1,36 @@
 //! State transfer: a map's state goes from one node to another in pages, by key.
 //!
+//! A node gets a peer's state if the peer no longer has the operations that the node is missing.
+//! The sender builds each page with [`page_for`]. The receiver cuts it into small parts with
+//! [`split_page`], merges those with [`merge_page`], and calls [`finish_merge`] after the last one.
+//!
+//! # How removals are transferred without tombstones
+//!
+//! A page lists what the sender has in a range of keys, and comes with the sender's version vector.
+//! If only one of the two nodes has a grant or timer, the vector of the other node shows why:
+//!
+//! | has the grant | the other node's vector | so the other node | and the receiver |
+//! |---|---|---|---|
+//! | the receiver | covers it | has removed it | removes it ([`removed_on_sender`]) |
+//! | the receiver | does not cover it | has not received it | keeps it |
+//! | the sender | covers it | has removed it | skips it ([`merge_grant`]) |
+//! | the sender | does not cover it | has not received it | adds it, unless removed early |
+//!
+//! So a transfer neither restores a removed grant nor loses a new one. [`map`](super::map) has the
+//! whole argument for why a deleted entry cannot return.
+//!
+//! # Changes during a transfer
+//!
 //! The pages of a state are built one after the other, while the map changes. Each page is correct
 //! for its keys when it is built. So a node that has merged all pages has everything that the
 //! sender had applied before the first page, and still needs the operations since then.
+//!
+//! [`page_for`]: ReplicatedMap::page_for
+//! [`split_page`]: ReplicatedMap::split_page
+//! [`merge_page`]: ReplicatedMap::merge_page
+//! [`finish_merge`]: ReplicatedMap::finish_merge
+//! [`removed_on_sender`]: ReplicatedMap::removed_on_sender
+//! [`merge_grant`]: ReplicatedMap::merge_grant
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -22,7 +50,7 @@ use super::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 const KEY_BYTES: usize = 50;
 
 /// A position in a state transfer. Leases come first, so that the entries bound to them are active
-/// as soon as they are merged.
+/// as soon as they are merged. The derived order is the order of the transfer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StateKey {
     Lease(LeaseId),
@@ -32,6 +60,7 @@ pub enum StateKey {
     Member(Group, Member),
 }
 
+/// The data that a map has under one [`StateKey`].
 enum StateItem<'a> {
     Timers(&'a [Arc<LeaseTimer>]),
     Record(&'a LossRecord),
@@ -43,9 +72,10 @@ type KeyedItem<'a> = (StateKey, StateItem<'a>);
 /// The state of a map, or a page of it, for another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapDelta {
-    /// The sender's version vector.
+    /// The sender's version vector when it built the page.
     pub version: VersionVector,
-    /// The receiver's version vector when it asked.
+    /// The receiver's version vector when it requested the page. The page omits data that this
+    /// vector covers, so only a node that covers the vector may merge the page.
     pub receiver: VersionVector,
     /// The page contains the keys after this one. `None` for the first page.
     pub after: Option<StateKey>,
@@ -55,18 +85,26 @@ pub struct MapDelta {
     pub fresh: Vec<(Arc<Grant>, Option<MetaChange>)>,
     /// Timers that the receiver had not applied.
     pub timers: Vec<Arc<LeaseTimer>>,
-    /// Other current grants and timers, by number.
+    /// The numbers of the sender's other grants and timers, which the receiver had applied. They
+    /// are listed only so that they do not look removed.
     pub known: Vec<(Incarnation, Vec<u64>)>,
-    /// Timers that the sender has not applied: they arrived with the end of another timer.
+    /// Timers that the sender has, although it has not applied their own operations.
     pub early_timers: Vec<Arc<LeaseTimer>>,
     /// Metadata changes that the receiver had not applied, for grants that it knows.
     pub metas: Vec<(OpId, MetaChange)>,
+    /// Conflict records that the receiver lacked, or whose acknowledgement it lacked.
     pub records: Vec<LossRecord>,
-    /// This field and the following ones have no key, so they are sent in the first page.
+
+    // The remaining fields have no key, so they are sent in the first page.
+    /// Removals of grants and timers that have not reached the sender.
     pub early_removes: Vec<OpId>,
+    /// Removals by fencing token of grants that have not reached the sender.
     pub early_unseen: Vec<UnseenGrant>,
+    /// Metadata changes for grants that have not reached the sender.
     pub early_metas: Vec<(OpId, MetaChange)>,
+    /// Acknowledgements of conflict records that have not reached the sender.
     pub early_acks: Vec<EarlyAck>,
+    /// The published lists that revisions refer to (protocol A14).
     pub closed: Vec<(Stamp, Arc<VersionVector>)>,
 }
 

@@ -13,14 +13,15 @@ use serde::{Deserialize, Serialize};
 
 /// About how many bytes an encoded id or stamp has.
 pub const ID_LEN: usize = 20;
-/// Maximum number of incarnations in a list of closed ones, and maximum number of lists retained.
-/// Together they fit in one frame.
+/// Maximum number of incarnations in a list of closed ones.
 pub const CLOSED_INCARNATIONS_MAX: usize = 20_000;
+/// Maximum number of lists retained. All lists together fit in one frame.
 const CLOSED_LISTS_MAX: usize = 16;
 /// Maximum length of a version vector in a revision. nginx allows 4 KiB for all response headers.
 const TEXT_LEN_MAX: usize = 2 * 1024;
-/// Replaces a longer vector. It is a position of an incarnation that does not exist, so a read
-/// that waits for it fails. A part of the vector would let the read succeed too early.
+/// The revision that replaces a longer vector. It is a position of an incarnation that does not
+/// exist, so a read that waits for it fails. A truncated vector would let the read succeed too
+/// early.
 const UNREACHABLE_REVISION: &str = "0.0.0";
 
 /// An incarnation: one lifetime of a node's process. The ordering of incarnations is arbitrary, not
@@ -94,7 +95,11 @@ pub struct Stamp {
     pub id: OpId,
 }
 
-/// A set of operations: for each incarnation, all operations up to a number.
+/// A set of operations: for each incarnation, all operations up to a number. The vector is said to
+/// *cover* these operations.
+///
+/// One number is enough, because every node applies an incarnation's operations in order and
+/// without gaps. A restarted node is a new incarnation, so no number is ever used twice.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct VersionVector {
@@ -104,6 +109,7 @@ pub struct VersionVector {
     text: OnceLock<Revision>,
 }
 
+// Not derived, because the cached text must not affect equality.
 impl PartialEq for VersionVector {
     fn eq(&self, other: &Self) -> bool {
         self.incarnations == other.incarnations
@@ -145,6 +151,8 @@ impl VersionVector {
         last_ids.find(|id| !self.covers(*id))
     }
 
+    /// Returns the numbers for a change. Every change must go through here, or responses would
+    /// carry an outdated cached revision.
     fn incarnations_mut(&mut self) -> &mut BTreeMap<Incarnation, u64> {
         self.text.take();
         &mut self.incarnations
@@ -230,8 +238,8 @@ impl VersionVector {
         differences
     }
 
-    /// Parses the text of a [revision](Self::revision). [`ClosedIncarnations::expand`] adds the
-    /// rest.
+    /// Parses the text of a [revision](Self::revision). The result may be a shortened vector, which
+    /// [`ClosedIncarnations::expand`] completes.
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (version, rest) = postcard::take_from_bytes::<VersionVector>(&bytes).ok()?;
@@ -256,6 +264,7 @@ impl FromIterator<(Incarnation, u64)> for VersionVector {
 pub struct ClosedIncarnations(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
 
 impl ClosedIncarnations {
+    /// Adds a list. The lowest stamp is dropped first, so all nodes retain the same lists.
     pub fn add(&mut self, stamp: Stamp, incarnations: Arc<VersionVector>) {
         self.0.insert(stamp, incarnations);
         if self.0.len() > CLOSED_LISTS_MAX {

@@ -7,6 +7,11 @@ use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant};
 use super::rank::{Rank, RankPolicy};
 
+/// The state of each lease on this node, and the policy that chooses among active grants.
+///
+/// The states are a copy of what the timers imply, so that a lookup need not examine any timers.
+/// The map updates the copy after every change to a lease's timers. An absent lease is never
+/// stored, so ended leases take no memory here.
 #[derive(Clone, Debug, Default)]
 pub struct Visibility {
     pub policy: RankPolicy,
@@ -35,10 +40,12 @@ impl Visibility {
         grant.lease.as_ref().is_some_and(|lease| self.lease(lease) == LeaseState::Hidden)
     }
 
+    /// Returns the state of a lease. A lease that this node has never heard of is absent.
     pub fn lease(&self, lease: &LeaseId) -> LeaseState {
         self.leases.get(lease).copied().unwrap_or(LeaseState::Absent)
     }
 
+    /// Returns the number of leases that are live or hidden.
     pub(super) fn lease_count(&self) -> usize {
         self.leases.len()
     }
@@ -52,11 +59,12 @@ impl Visibility {
             LeaseState::Live | LeaseState::Hidden => self.leases.insert(lease.clone(), state),
             LeaseState::Absent => self.leases.remove(lease),
         };
+
         self.live_count += usize::from(state == LeaseState::Live);
         self.live_count -= usize::from(former == Some(LeaseState::Live));
     }
 
-    /// Returns the best of several grants.
+    /// Returns the best-ranked of several grants (protocol A4).
     pub(super) fn best<'a>(
         &self,
         held: impl Iterator<Item = &'a CurrentGrant>,
@@ -65,6 +73,7 @@ impl Visibility {
         if let Some(bug) = self.bug {
             return bug.best(self.policy, held);
         }
+
         held.min_by_key(|held| Rank::of(self.policy, &held.grant))
     }
 }
