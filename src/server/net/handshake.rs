@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use quorate_api::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::Error::AlertReceived;
 
-use super::cluster_key::KeyProof;
 use super::fault::Direction;
-use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose, describe};
+use super::identity::{NO_ID, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
 use super::links::{AdmittedPeer, DialError, Shared};
 use super::peers::{Admission, ForeignMember, PeerRejection};
@@ -28,7 +27,8 @@ use super::unproven::{UnprovenConnections, UnprovenPlace};
 use crate::env::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 use crate::panics::contained;
 
-const MAGIC: [u8; 4] = *b"QRT1";
+pub use super::hello::{Hello, HelloReply};
+
 /// Maximum length of the first frame, which is read before the peer is authenticated.
 const HELLO_LEN_MAX: usize = 1024;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,66 +51,7 @@ const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: applicatio
     \"detail\":\"this port is for other servers (--peer): clients use the HTTP port \
     (--http)\",\"outcome\":\"not_applied\",\"retryable\":false}\n";
 
-/// The first frame on a connection, sent by the dialling node. This frame and its reply have the
-/// same format in all protocol versions, because they negotiate the version.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
-    magic: [u8; 4],
-    pub from: NodeIdentity,
-    pub to: NodeId,
-    pub purpose: Purpose,
-    pub info: NodeInfo,
-    /// The last incarnation of the receiver that the sender knows (protocol T9).
-    pub known_start: Option<u64>,
-    /// Proves that the sender has the cluster key, if the cluster has one.
-    pub proof: Option<KeyProof>,
-}
-
-/// The response to a [`Hello`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HelloReply {
-    Accepted {
-        incarnation: u64,
-        info: NodeInfo,
-        proof: Option<KeyProof>,
-        /// True if the accepting node's data directory lists the incarnation that the [`Hello`]
-        /// names.
-        has_start: bool,
-    },
-    /// Rejected, with a message for the operator of the dialling node.
-    Rejected {
-        reason: String,
-        /// True if the dialling node was permanently removed from this cluster.
-        removed: bool,
-    },
-    /// Asks whether the dialling node's data directory lists this incarnation. The dialling node
-    /// responds with a `bool`, and then receives another reply.
-    HasStart(u64),
-}
-
 impl Hello {
-    pub fn new(from: NodeIdentity, to: NodeId, purpose: Purpose, info: NodeInfo) -> Self {
-        Self { magic: MAGIC, from, to, purpose, info, known_start: None, proof: None }
-    }
-
-    /// Returns the bytes that the dialling node authenticates with the cluster key. They include
-    /// its name, so only the owner of its certificate can use the proof.
-    fn statement(&self) -> Vec<u8> {
-        to_payload(&("hello", &self.from, self.to, self.purpose, &self.info))
-    }
-
-    /// Returns the bytes that the accepting node authenticates in its response.
-    fn reply_statement(&self, incarnation: u64, info: &NodeInfo) -> Vec<u8> {
-        to_payload(&("accepted", &self.from, self.to, incarnation, info))
-    }
-
-    fn decode(payload: &[u8]) -> io::Result<Self> {
-        if !payload.starts_with(&MAGIC) {
-            return Err(invalid("this is not a Quorate server's handshake".to_owned()));
-        }
-        from_payload(payload)
-    }
-
     /// Returns the reason why this node must reject the sender, if there is one.
     fn mismatch(&self, shared: &Shared) -> Option<String> {
         let own = &shared.identity;

@@ -6,21 +6,22 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use quorate_api::NodeId;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::advice::older_copy_may_lead;
 use super::cluster_key::KeyProof;
 use super::dialer::Dialer;
 use super::fault::{Direction, FaultTable};
 use super::handshake;
 use super::identity::describe;
+use super::incoming::IncomingLinks;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
 use super::link_responder;
 use super::link_table::LinkTable;
@@ -31,14 +32,11 @@ use super::peers::{
 use super::security::{PeerEvidence, PeerSecurity};
 use crate::env::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
+pub use super::advice::{
+    REPLACE_NODE, choose_history, older_copy, removed_from_cluster, running_twice,
+};
 pub use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
 pub use super::peers::LEAVE_TIMEOUT;
-
-/// The advice for a node whose data directory is lost or damaged. Restoring an earlier copy of the
-/// directory does not help: the node would forget writes that it has acknowledged since, and those
-/// writes could be lost.
-pub const REPLACE_NODE: &str = "start the server with an empty --data, with --replace, and with \
-    other servers as --seeds. If no majority of the servers is left, see `quorate restore --help`";
 
 /// The timeout of a dial. With TLS, a dial takes three round trips of up to 400 ms.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,6 +47,8 @@ const ACCEPTED_MAX: usize = 64;
 const INCARNATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of rejected copies that are remembered.
 const COPIES_MAX: usize = 256;
+/// Maximum frame length on a connection for short messages. It fits the addresses of 1,000 nodes.
+const BRIEF_LEN_MAX: usize = 256 * 1024;
 
 /// The connections of one node to its peers. Clones share them.
 #[derive(Clone)]
@@ -561,109 +561,4 @@ impl Shared {
         }
         Ok(admission)
     }
-}
-
-/// Maximum frame length on a connection for short messages. It fits the addresses of 1,000 nodes.
-const BRIEF_LEN_MAX: usize = 256 * 1024;
-/// Maximum number of short-message connections per purpose that are read concurrently. The limit
-/// applies to each member, and to all non-members together.
-const BRIEF_MAX: usize = 64;
-/// Maximum number of other connections per purpose that are read for all non-members together.
-const GUESTS_MAX: usize = 4;
-
-/// Connections in order of arrival, each with the signal that closes it.
-type LinksInOrder = BTreeMap<u64, Weak<Notify>>;
-
-/// The connections that peers have opened. Each may buffer a large incomplete frame, so only a
-/// peer's newest connections are read (protocol T7).
-#[derive(Default)]
-pub(super) struct IncomingLinks {
-    arrived: AtomicU64,
-    /// The connections that are being read, by member and purpose. Non-members share the key
-    /// `None`.
-    read: Mutex<BTreeMap<(Option<NodeId>, Purpose), LinksInOrder>>,
-}
-
-impl IncomingLinks {
-    /// Returns the sequence number of a new connection. It is assigned on arrival, because the
-    /// handshake of an abandoned connection may finish after that of a newer one.
-    pub(super) fn arrive(&self) -> u64 {
-        self.arrived.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// Adds a connection from a member, or from a non-member if `member` is `None`. Returns a
-    /// signal that fires when a newer connection replaces this one.
-    pub(super) fn add(&self, place: u64, member: Option<NodeId>, purpose: Purpose) -> Arc<Notify> {
-        let max = match member {
-            _ if purpose.is_brief() => BRIEF_MAX,
-            Some(_) => 1,
-            None => GUESTS_MAX,
-        };
-        let replaced = Arc::new(Notify::new());
-        let mut all = self.read.lock().expect("no panic while held");
-        let links = all.entry((member, purpose)).or_default();
-        links.retain(|_, link| link.strong_count() > 0);
-        links.insert(place, Arc::downgrade(&replaced));
-        if links.len() > max
-            && let Some(oldest) = links.pop_first().and_then(|(_, oldest)| oldest.upgrade())
-        {
-            oldest.notify_one();
-        }
-        replaced
-    }
-
-    fn close(&self, member: NodeId, purpose: Purpose) {
-        let links = self.read.lock().expect("no panic while held").remove(&(Some(member), purpose));
-        links
-            .unwrap_or_default()
-            .values()
-            .filter_map(Weak::upgrade)
-            .for_each(|link| link.notify_one());
-    }
-}
-
-/// Returns the message for the operator of a node that was removed.
-pub fn removed_from_cluster(node: NodeId) -> String {
-    format!(
-        "server {node} was removed from this cluster permanently: start it with an empty --data to \
-         join as a new server"
-    )
-}
-
-/// Returns the message for the operator of a node whose data directory was rolled back.
-pub fn older_copy(node: NodeId) -> String {
-    format!(
-        "server {node} runs on an older copy of its data directory, or has run on one, and may \
-         have lost writes that it acknowledged: {REPLACE_NODE}"
-    )
-}
-
-/// Returns the message about a rolled-back node that may be the leader, or may have elected the
-/// leader. Wiping that node would cost the serving nodes their quorum.
-fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
-    format!(
-        "server {node} runs on an older copy of its data directory, and server {me} has no leader \
-         without it, so acknowledged writes may be lost. Keep all data directories, and start the \
-         servers that are down. If this message remains, you have to choose. {}",
-        choose_history(me)
-    )
-}
-
-/// Returns the advice for a cluster whose leader may lack writes that the node `me` has.
-pub fn choose_history(me: NodeId) -> String {
-    format!(
-        "To keep the writes that server {me} has, stop all servers and use `quorate restore \
-         --from` with the directory of server {me}. To keep the writes of the servers that still \
-         serve instead, run `quorate cluster remove {me}` at one of them, and restart server {me} \
-         with an empty --data"
-    )
-}
-
-/// Returns the message about a process that runs on a copy of a running node's data directory.
-pub fn running_twice(node: NodeId, address: &str) -> String {
-    format!(
-        "server {node} is still running at {address}, so a second process on a copy of its data \
-         directory is rejected: stop the copy, and leave the running server as it is. For a drill, \
-         turn the copy into a separate cluster with `quorate restore --from`"
-    )
 }

@@ -8,8 +8,10 @@
 //! - [`dialer`]: host names, and their last known addresses
 //! - [`links`]: all connections of a node, dialled and accepted
 //! - [`unproven`]: the limit on unauthenticated connections
-//! - [`handshake`]: the first frames of a connection, in which two nodes identify each other
+//! - [`hello`], [`handshake`]: the first frames, in which two nodes identify each other
+//! - [`incoming`]: the limit on accepted connections
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
+//! - [`advice`]: what the operator of a rejected node should do
 //! - [`security`]: closes the links whose CA or key is withdrawn
 //! - [`tls`]: certificates, and mutual TLS between nodes
 //! - [`cluster_key`]: the key that all nodes share
@@ -17,12 +19,15 @@
 //! - [`rpc`]: requests and responses, multiplexed over one connection
 //! - [`batch_timer`]: when pending requests are sent as one batch
 
+mod advice;
 pub mod batch_timer;
 pub mod cluster_key;
 mod dialer;
 pub mod fault;
 pub mod handshake;
+mod hello;
 pub mod identity;
+mod incoming;
 pub mod link;
 pub mod link_monitor;
 mod link_responder;

@@ -3,7 +3,8 @@
 use futures_util::FutureExt;
 
 use super::rpc::links;
-use crate::net::links::{IncomingLinks, NodeInfo, Purpose};
+use crate::net::incoming::IncomingLinks;
+use crate::net::links::{NodeInfo, Purpose};
 use crate::net::peers::RejectionLog;
 
 /// The handshake of an abandoned connection may finish after that of a newer one.

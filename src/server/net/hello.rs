@@ -1,0 +1,73 @@
+//! The messages of the handshake (protocol T1).
+
+use std::io;
+
+use quorate_api::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::cluster_key::KeyProof;
+use super::identity::{NodeIdentity, NodeInfo, Purpose};
+use super::link::{from_payload, invalid, to_payload};
+
+const MAGIC: [u8; 4] = *b"QRT1";
+
+/// The first frame on a connection, sent by the dialling node. This frame and its reply have the
+/// same format in all protocol versions, because they negotiate the version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    magic: [u8; 4],
+    pub from: NodeIdentity,
+    pub to: NodeId,
+    pub purpose: Purpose,
+    pub info: NodeInfo,
+    /// The last incarnation of the receiver that the sender knows (protocol T9).
+    pub known_start: Option<u64>,
+    /// Proves that the sender has the cluster key, if the cluster has one.
+    pub proof: Option<KeyProof>,
+}
+
+/// The response to a [`Hello`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HelloReply {
+    Accepted {
+        incarnation: u64,
+        info: NodeInfo,
+        proof: Option<KeyProof>,
+        /// True if the accepting node's data directory lists the incarnation that the [`Hello`]
+        /// names.
+        has_start: bool,
+    },
+    /// Rejected, with a message for the operator of the dialling node.
+    Rejected {
+        reason: String,
+        /// True if the dialling node was permanently removed from this cluster.
+        removed: bool,
+    },
+    /// Asks whether the dialling node's data directory lists this incarnation. The dialling node
+    /// responds with a `bool`, and then receives another reply.
+    HasStart(u64),
+}
+
+impl Hello {
+    pub fn new(from: NodeIdentity, to: NodeId, purpose: Purpose, info: NodeInfo) -> Self {
+        Self { magic: MAGIC, from, to, purpose, info, known_start: None, proof: None }
+    }
+
+    /// Returns the bytes that the dialling node authenticates with the cluster key. They include
+    /// its name, so only the owner of its certificate can use the proof.
+    pub(super) fn statement(&self) -> Vec<u8> {
+        to_payload(&("hello", &self.from, self.to, self.purpose, &self.info))
+    }
+
+    /// Returns the bytes that the accepting node authenticates in its response.
+    pub(super) fn reply_statement(&self, incarnation: u64, info: &NodeInfo) -> Vec<u8> {
+        to_payload(&("accepted", &self.from, self.to, incarnation, info))
+    }
+
+    pub(super) fn decode(payload: &[u8]) -> io::Result<Self> {
+        if !payload.starts_with(&MAGIC) {
+            return Err(invalid("this is not a Quorate server's handshake".to_owned()));
+        }
+        from_payload(payload)
+    }
+}

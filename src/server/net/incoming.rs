@@ -1,0 +1,67 @@
+//! The limit on how many of the connections that peers have opened are read (protocol T7).
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use quorate_api::NodeId;
+use tokio::sync::Notify;
+
+use super::identity::Purpose;
+
+/// Maximum number of short-message connections per purpose that are read concurrently. The limit
+/// applies to each member, and to all non-members together.
+const BRIEF_MAX: usize = 64;
+/// Maximum number of other connections per purpose that are read for all non-members together.
+const GUESTS_MAX: usize = 4;
+
+/// Connections in order of arrival, each with the signal that closes it.
+type LinksInOrder = BTreeMap<u64, Weak<Notify>>;
+
+/// The connections that peers have opened. Each may buffer a large incomplete frame, so only a
+/// peer's newest connections are read (protocol T7).
+#[derive(Default)]
+pub(super) struct IncomingLinks {
+    arrived: AtomicU64,
+    /// The connections that are being read, by member and purpose. Non-members share the key
+    /// `None`.
+    read: Mutex<BTreeMap<(Option<NodeId>, Purpose), LinksInOrder>>,
+}
+
+impl IncomingLinks {
+    /// Returns the sequence number of a new connection. It is assigned on arrival, because the
+    /// handshake of an abandoned connection may finish after that of a newer one.
+    pub(super) fn arrive(&self) -> u64 {
+        self.arrived.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Adds a connection from a member, or from a non-member if `member` is `None`. Returns a
+    /// signal that fires when a newer connection replaces this one.
+    pub(super) fn add(&self, place: u64, member: Option<NodeId>, purpose: Purpose) -> Arc<Notify> {
+        let max = match member {
+            _ if purpose.is_brief() => BRIEF_MAX,
+            Some(_) => 1,
+            None => GUESTS_MAX,
+        };
+        let replaced = Arc::new(Notify::new());
+        let mut all = self.read.lock().expect("no panic while held");
+        let links = all.entry((member, purpose)).or_default();
+        links.retain(|_, link| link.strong_count() > 0);
+        links.insert(place, Arc::downgrade(&replaced));
+        if links.len() > max
+            && let Some(oldest) = links.pop_first().and_then(|(_, oldest)| oldest.upgrade())
+        {
+            oldest.notify_one();
+        }
+        replaced
+    }
+
+    pub(super) fn close(&self, member: NodeId, purpose: Purpose) {
+        let links = self.read.lock().expect("no panic while held").remove(&(Some(member), purpose));
+        links
+            .unwrap_or_default()
+            .values()
+            .filter_map(Weak::upgrade)
+            .for_each(|link| link.notify_one());
+    }
+}
