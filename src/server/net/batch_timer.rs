@@ -10,14 +10,14 @@ pub struct BatchTimer {
     interval_ms: u64,
     /// The start of the interval in which requests are counted.
     counted_from_ms: u64,
-    calls: usize,
+    requests: usize,
     /// The time at which the open batch is sent.
     batch_due_ms: Option<u64>,
 }
 
 impl BatchTimer {
     pub fn new(interval_ms: u64) -> Self {
-        Self { interval_ms, counted_from_ms: 0, calls: 0, batch_due_ms: None }
+        Self { interval_ms, counted_from_ms: 0, requests: 0, batch_due_ms: None }
     }
 
     /// Counts a new request, and returns the time at which to send it.
@@ -27,10 +27,12 @@ impl BatchTimer {
         }
         if now_ms >= self.counted_from_ms + self.interval_ms {
             self.counted_from_ms = now_ms;
-            self.calls = 0;
+            self.requests = 0;
         }
-        self.calls += 1;
-        if self.calls > SINGLE_REQUESTS_MAX {
+
+        debug_assert!(self.requests <= SINGLE_REQUESTS_MAX, "{} requests, no batch", self.requests);
+        self.requests += 1;
+        if self.requests > SINGLE_REQUESTS_MAX {
             self.batch_due_ms = Some(self.counted_from_ms + self.interval_ms);
         }
         self.batch_due_ms.unwrap_or(now_ms)
@@ -40,7 +42,7 @@ impl BatchTimer {
     pub fn end_batch(&mut self, count: usize, now_ms: u64) {
         if self.batch_due_ms.is_some() {
             self.counted_from_ms = now_ms;
-            self.calls = 0;
+            self.requests = 0;
             // A client that sends requests sequentially must not wait for a batch of one.
             self.batch_due_ms = (count > 1).then_some(now_ms + self.interval_ms);
         }

@@ -27,16 +27,13 @@ impl ClusterKeys {
     /// Parses one key per line. Empty lines and lines that begin with `#` are skipped.
     pub fn parse(text: &str) -> Result<Self, ClusterKeysError> {
         let mut keys = Vec::new();
-        for (line, text) in text.lines().enumerate().map(|(at, text)| (at + 1, text.trim())) {
-            if text.is_empty() || text.starts_with('#') {
+        for (index, line) in text.lines().map(str::trim).enumerate() {
+            if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let bytes = HEXLOWER_PERMISSIVE
-                .decode(text.as_bytes())
-                .or_else(|_| BASE64.decode(text.as_bytes()));
-            let key = bytes.ok().and_then(|bytes| bytes.try_into().ok());
-            keys.push(key.ok_or(ClusterKeysError::Malformed { line })?);
+            keys.push(decode_key(line).ok_or(ClusterKeysError::Malformed { line: index + 1 })?);
         }
+
         match keys.len() {
             0 => Err(ClusterKeysError::Empty),
             1 | 2 => Ok(Self(keys)),
@@ -56,6 +53,15 @@ impl ClusterKeys {
             .iter()
             .any(|key| hmac::verify(&hmac::Key::new(HMAC_SHA256, key), statement, proof).is_ok())
     }
+}
+
+/// Decodes a key from hex or base64. Returns `None` if it is malformed or has the wrong length.
+fn decode_key(text: &str) -> Option<[u8; KEY_LEN]> {
+    let bytes = match HEXLOWER_PERMISSIVE.decode(text.as_bytes()) {
+        Ok(bytes) => bytes,
+        Err(_) => BASE64.decode(text.as_bytes()).ok()?,
+    };
+    bytes.try_into().ok()
 }
 
 /// A message authentication code under the cluster's key.

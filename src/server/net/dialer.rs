@@ -37,19 +37,26 @@ impl Dialer {
         Ok(stream)
     }
 
+    /// Returns the host for a name, and starts to refresh its addresses.
     fn host(&self, name: &str) -> Host {
-        let mut hosts = self.hosts.lock().expect("no panic while held");
-        let host = hosts.get(name).cloned().unwrap_or_else(|| {
-            let host = Host::with_service(name, self.transport.name_service());
-            if hosts.len() < HOSTS_MAX {
-                hosts.insert(name.to_owned(), host.clone());
-            }
-            host
-        });
-        drop(hosts);
+        let host = self.get_or_insert(name);
 
         // Peers keep their connections open, so a dial usually follows a failure.
         host.refresh_after_failure();
+        host
+    }
+
+    fn get_or_insert(&self, name: &str) -> Host {
+        let mut hosts = self.hosts.lock().expect("no panic while held");
+        if let Some(host) = hosts.get(name) {
+            return host.clone();
+        }
+
+        // Beyond the limit, a name can still be dialled, but its addresses are not remembered.
+        let host = Host::with_service(name, self.transport.name_service());
+        if hosts.len() < HOSTS_MAX {
+            hosts.insert(name.to_owned(), host.clone());
+        }
         host
     }
 }

@@ -71,10 +71,12 @@ impl FaultTable {
     pub(super) fn effect(&self, peer: NodeId, direction: Direction) -> FaultEffect {
         let fault = self.faults.borrow().get(&(peer, direction)).copied().unwrap_or_default();
         if fault.drop {
-            FaultEffect::Partition
-        } else if fault.loss > 0.0
-            && self.rng.lock().expect("no panic while held").random_bool(fault.loss.clamp(0.0, 1.0))
-        {
+            return FaultEffect::Partition;
+        }
+
+        let loss = fault.loss.clamp(0.0, 1.0);
+        let is_lost = loss > 0.0 && self.rng.lock().expect("no panic while held").random_bool(loss);
+        if is_lost {
             FaultEffect::Delay(fault.delay + RETRANSMISSION_DELAY)
         } else if !fault.delay.is_zero() {
             FaultEffect::Delay(fault.delay)

@@ -1,5 +1,13 @@
-//! The handshake that begins every connection (protocol T1). The dialling node identifies itself.
-//! The listening node accepts it, or rejects it with a reason that both nodes log.
+//! The handshake that begins every connection (protocol T1).
+//!
+//! 1. If the cluster uses TLS, both nodes present their certificates.
+//! 2. The dialling node identifies itself with a [`Hello`].
+//! 3. If the dialling node has restarted, the accepting node asks whether its data directory lists
+//!    the previous incarnation (protocol T9).
+//! 4. The accepting node identifies itself, or rejects the hello with a reason that both nodes log.
+//! 5. The dialling node checks the accepting node in turn.
+//!
+//! [`dial`] is one side of this exchange, and [`accept`] is the other.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
@@ -11,11 +19,12 @@ use bytes::BytesMut;
 use quorate_api::NodeId;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::Error::AlertReceived;
 
+use super::cluster_key::KeyProof;
 use super::fault::Direction;
 use super::identity::{NO_ID, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
@@ -51,55 +60,11 @@ const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: applicatio
     \"detail\":\"this port is for other servers (--peer): clients use the HTTP port \
     (--http)\",\"outcome\":\"not_applied\",\"retryable\":false}\n";
 
-impl Hello {
-    /// Returns the reason why this node must reject the sender, if there is one.
-    fn mismatch(&self, shared: &Shared) -> Option<String> {
-        let own = &shared.identity;
-        let them = describe(self.from.node, &self.info.name);
-        let me = shared.describe_me();
-        if self.purpose != Purpose::Bootstrap {
-            // The message does not reveal this cluster's id, because the sender could be anybody.
-            if self.from.cluster != own.cluster {
-                return Some(format!(
-                    "{them} and {me} belong to different clusters: check the peer addresses"
-                ));
-            }
-            if self.to != own.node {
-                return Some(format!(
-                    "{them} expected server {} at this address, but {me} listens here",
-                    self.to
-                ));
-            }
-            if self.from.node == own.node {
-                return Some(format!(
-                    "{them} has dialled a server with its own id: ids have to be unique"
-                ));
-            }
-        }
-        if self.from.policy != own.policy {
-            let p = &self.from.policy;
-            let q = &own.policy;
-            return Some(format!(
-                "{them} resolves conflicts by {p}, but {me} by {q}: start all servers with the \
-                 same --conflicts"
-            ));
-        }
-        None
-    }
-}
-
-/// Returns the highest version that both nodes support, or an error message for both operators.
-fn choose_version(shared: &Shared, them: &str, theirs: &NodeInfo) -> Result<u16, String> {
-    let own = shared.own_info().versions;
-    own.common(theirs.versions).ok_or_else(|| {
-        let me = shared.describe_me();
-        let older = if own.max < theirs.versions.max { &me } else { them };
-        format!(
-            "{them} supports {} of the protocol, but {me} supports {own}: start {older} with a \
-             newer release",
-            theirs.versions
-        )
-    })
+/// A stream after the TLS handshake, or a plain stream if this node does not use TLS.
+struct PeerStream {
+    certificate: Option<PeerCertificate>,
+    writer: WriteHalf,
+    reader: ReadHalf,
 }
 
 /// Performs the handshake on a stream that this node has opened to a peer.
@@ -110,298 +75,518 @@ pub(super) async fn dial(
     stream: (ReadHalf, WriteHalf),
     purpose: Purpose,
 ) -> Result<Link, DialError> {
-    let them = &describe(to, address);
-    let (certificate, reader, mut writer) = dial_tls(shared, to, them, stream).await?;
+    let label = &describe(to, address);
+    let PeerStream { certificate, reader, mut writer } =
+        dial_tls(shared, to, label, stream).await?;
+
     let mut hello = Hello::new(shared.identity.clone(), to, purpose, shared.own_info());
     hello.known_start = shared.last_start(to, purpose);
     hello.proof = shared.prove(&hello.statement());
     send_message(&mut writer, &hello).await?;
-    let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
+
     // In TLS 1.3, a client learns only on its first read that its certificate was rejected.
-    let reply = reader.recv().await.map_err(|e| dial_error(shared, to, them, e))?;
-    let mut reply = from_payload::<HelloReply>(&reply)?;
+    let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
+    let payload = reader.recv().await.map_err(|e| classify_error(shared, to, label, e))?;
+    let mut reply = from_payload::<HelloReply>(&payload)?;
+
+    // A peer that knows another incarnation of this node checks for a rolled-back data directory.
     if let HelloReply::HasStart(start) = reply {
         send_message(&mut writer, &shared.has_start(start)).await?;
         reply = from_payload(&reader.recv().await?)?;
     }
+
+    let handshake = OutgoingHandshake { shared, hello, label, certificate };
     match reply {
-        HelloReply::HasStart(_) => {
-            Err(invalid("the peer asked about a second incarnation".to_owned()).into())
-        }
         HelloReply::Accepted { incarnation, info, proof, has_start } => {
-            let rejected = |reason: String| {
-                shared.rejections.add_by_me(to, &reason);
-                DialError::Rejected(reason)
-            };
-            let statement = hello.reply_statement(incarnation, &info);
-            let mismatch = certificate_mismatch(them, &info.name, certificate.as_ref())
-                .or_else(|| shared.key_mismatch(them, &statement, proof));
-            let version = mismatch
-                .map_or_else(|| choose_version(shared, them, &info), Err)
-                .map_err(rejected)?;
-            let admission = shared.admission(to, &info, purpose);
-            if let Admission::Rejected(reason) =
-                shared.admit_start(admission, to, &info, hello.known_start, has_start)?
-            {
-                return Err(rejected(reason));
-            }
-            let name = info.name.clone();
-            let evidence = PeerEvidence::of(certificate, statement, proof);
-            let peer =
-                AdmittedPeer { id: to, incarnation, name, memory: info.memory, version, evidence };
-            if to != NO_ID {
-                shared.set_info(to, info);
-            }
-            shared.rejections.clear(to);
+            let peer = handshake.admit(incarnation, info, proof, has_start)?;
             Ok(shared.link(peer, purpose, reader, writer))
         }
-        HelloReply::Rejected { reason, removed } => {
-            // A report of removal can make this node leave the cluster, so it counts only if the
-            // certificate proves that it comes from this peer.
-            let is_peer = |certificate: PeerCertificate| {
-                shared.name(to).is_some_and(|name| certificate.is_of(&name))
-            };
-            let as_removed = removed && certificate.is_none_or(is_peer);
-            shared.rejections.add_by_peer(to, PeerRejection { reason: reason.clone(), as_removed });
-            Err(DialError::Rejected(reason))
+        HelloReply::Rejected { reason, removed } => Err(handshake.note_rejection(reason, removed)),
+        HelloReply::HasStart(_) => {
+            Err(invalid("the peer asked about a second incarnation".to_owned()).into())
         }
     }
 }
 
+/// The dialling side of a handshake, after the peer has replied.
+struct OutgoingHandshake<'a> {
+    shared: &'a Shared,
+    /// The hello that this node has sent.
+    hello: Hello,
+    /// The peer, as error messages name it.
+    label: &'a str,
+    certificate: Option<PeerCertificate>,
+}
+
+impl OutgoingHandshake<'_> {
+    /// Checks a peer that has accepted this node. The arguments are the fields of its reply.
+    fn admit(
+        self,
+        incarnation: u64,
+        info: NodeInfo,
+        proof: Option<KeyProof>,
+        has_start: bool,
+    ) -> Result<AdmittedPeer, DialError> {
+        let Self { shared, hello, label, certificate } = self;
+        let peer = hello.to;
+        let reject = |reason| reject_dialled_peer(shared, peer, reason);
+
+        // Anybody could listen at the peer's address, so the reply is authenticated first.
+        let statement = hello.reply_statement(incarnation, &info);
+        check_certificate(label, &info.name, certificate.as_ref()).map_err(reject)?;
+        shared.check_key(label, &statement, proof).map_err(reject)?;
+
+        let version = choose_version(shared, label, &info).map_err(reject)?;
+
+        // The peer may have lost its data directory, or may run on an older copy (protocol T9).
+        let admission = shared.admission(peer, &info, hello.purpose);
+        let admission = shared.admit_start(admission, peer, &info, hello.known_start, has_start)?;
+        if let Admission::Rejected(reason) = admission {
+            return Err(reject(reason));
+        }
+
+        let admitted = AdmittedPeer {
+            id: peer,
+            incarnation,
+            name: info.name.clone(),
+            memory: info.memory,
+            version,
+            evidence: PeerEvidence::new(certificate, statement, proof),
+        };
+        if peer != NO_ID {
+            shared.set_info(peer, info);
+        }
+        shared.rejections.clear(peer);
+        Ok(admitted)
+    }
+
+    /// Records that the peer has rejected this node, and returns the error of the dial.
+    fn note_rejection(self, reason: String, removed: bool) -> DialError {
+        // A report of removal can make this node leave the cluster (protocol T3), so it must not
+        // come from some other node that listens at the peer's address.
+        let as_removed = removed && self.is_intended_peer();
+
+        let rejection = PeerRejection { reason: reason.clone(), as_removed };
+        self.shared.rejections.add_by_peer(self.hello.to, rejection);
+        DialError::Rejected(reason)
+    }
+
+    /// Returns whether the certificate is that of the dialled member. Without TLS, that is assumed.
+    fn is_intended_peer(&self) -> bool {
+        let Some(certificate) = &self.certificate else { return true };
+        self.shared.name(self.hello.to).is_some_and(|name| certificate.is_of(&name))
+    }
+}
+
+/// Performs the TLS handshake on a dialled stream, if this node uses TLS.
 async fn dial_tls(
     shared: &Shared,
     to: NodeId,
-    them: &str,
+    label: &str,
     (reader, writer): (ReadHalf, WriteHalf),
-) -> Result<(Option<PeerCertificate>, ReadHalf, WriteHalf), DialError> {
+) -> Result<PeerStream, DialError> {
     let Some(PeerSecurity { tls, .. }) = &shared.security else {
-        return Ok((None, reader, writer));
+        return Ok(PeerStream { certificate: None, reader, writer });
     };
+
     match Arc::clone(&tls.load()).dial((reader, writer)).await {
-        Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
+        Ok((certificate, reader, writer)) => {
+            Ok(PeerStream { certificate: Some(certificate), reader, writer })
+        }
+        // A node without TLS takes the TLS handshake for a malformed frame, and disconnects.
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
             let reason = format!(
-                "{them} did not complete the TLS handshake: unless it has just stopped, start all \
+                "{label} did not complete the TLS handshake: unless it has just stopped, start all \
                  servers with --peer-cert, or none"
             );
-            shared.rejections.add_by_me(to, &reason);
-            Err(DialError::Rejected(reason))
+            Err(reject_dialled_peer(shared, to, reason))
         }
-        Err(e) => Err(dial_error(shared, to, them, e)),
+        Err(e) => Err(classify_error(shared, to, label, e)),
     }
 }
 
 /// Distinguishes a broken connection from two nodes that do not trust each other.
-fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> DialError {
+fn classify_error(shared: &Shared, to: NodeId, label: &str, error: io::Error) -> DialError {
     let me = shared.describe_me();
     let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
-    let reason = format!("{them} and {me} do not trust each other's certificates: {cause}");
-    match cause {
-        AlertReceived(_) => shared
-            .rejections
-            .add_by_peer(to, PeerRejection { reason: reason.clone(), as_removed: false }),
-        _ => shared.rejections.add_by_me(to, &reason),
+    let reason = format!("{label} and {me} do not trust each other's certificates: {cause}");
+
+    // The side that rejects a certificate sends an alert to the other side.
+    if let AlertReceived(_) = cause {
+        let rejection = PeerRejection { reason: reason.clone(), as_removed: false };
+        shared.rejections.add_by_peer(to, rejection);
+        return DialError::Rejected(reason);
     }
-    DialError::Rejected(reason)
+    reject_dialled_peer(shared, to, reason)
 }
 
-/// Returns an error message if a peer's certificate lacks the name that the peer claims. Without
-/// TLS, nothing is checked.
-fn certificate_mismatch(
-    them: &str,
-    name: &str,
-    certificate: Option<&PeerCertificate>,
-) -> Option<String> {
-    if certificate?.is_of(name) {
-        return None;
-    }
-    let name = certificate_name(&name.escape_debug().to_string());
-    Some(format!(
-        "{them} presented a certificate that does not have the DNS name {name}: give each server \
-         its own certificate"
-    ))
+/// Records that this node rejects the peer that it has dialled, and returns the error of the dial.
+fn reject_dialled_peer(shared: &Shared, peer: NodeId, reason: String) -> DialError {
+    shared.rejections.add_by_me(peer, &reason);
+    DialError::Rejected(reason)
 }
 
 /// Accepts connections from peers until the task is aborted. That also ends the handshakes in
 /// progress, in which a peer would otherwise wait for its timeout.
 pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn StreamListener>>) {
     let mut streams = streams.lock().await;
+
+    // A flood on the peer port must leave file descriptors for clients and for the disk.
     let descriptors = shared.transport.descriptors_max() / DESCRIPTOR_PARTS;
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX.min(descriptors)));
     let unproven = UnprovenConnections::new(UNPROVEN_MAX.min(descriptors));
+
     let mut handshakes = JoinSet::new();
     loop {
         while handshakes.try_join_next().is_some() {}
-        match streams.accept().await {
-            Ok(stream) => {
-                let place = unproven.add(stream.from.ip()).await;
-                let evicted = place.evicted.clone();
-                let permits = permits.clone();
-                let shared = shared.clone();
-                handshakes.spawn(contained(async move {
-                    let handshake = Box::pin(accept(&shared, stream, place, &permits));
-                    let result = tokio::select! {
-                        biased;
-                        () = evicted.notified() => return,
-                        result = timeout(HANDSHAKE_TIMEOUT, handshake) => result,
-                    };
-                    match result {
-                        Ok(Ok(())) => {}
-                        Ok(Err(e)) => tracing::debug!("a handshake failed: {e}"),
-                        Err(_) => tracing::debug!("a handshake timed out"),
-                    }
-                }));
-            }
+
+        let stream = match streams.accept().await {
+            Ok(stream) => stream,
             // The process has probably run out of file descriptors. Wait for connections to close.
             Err(e) => {
                 tracing::warn!("cannot accept a connection: {e}");
                 sleep(Duration::from_millis(100)).await;
+                continue;
             }
-        }
+        };
+
+        let place = unproven.add(stream.from.ip()).await;
+        handshakes.spawn(contained(accept_in_time(shared.clone(), stream, place, permits.clone())));
     }
 }
 
-/// Performs the handshake on a stream that a peer has opened, and passes the link to its acceptor.
+/// Runs [`accept`] until it ends, times out, or is evicted in favour of a newer connection.
+async fn accept_in_time(
+    shared: Arc<Shared>,
+    stream: IncomingStream,
+    place: UnprovenPlace,
+    permits: Arc<Semaphore>,
+) {
+    let evicted = place.evicted.clone();
+    let handshake = Box::pin(accept(&shared, stream, place, &permits));
+    let result = tokio::select! {
+        biased;
+        () = evicted.notified() => return,
+        result = timeout(HANDSHAKE_TIMEOUT, handshake) => result,
+    };
+
+    match result {
+        Ok(Ok(())) => {}
+        Ok(Err(e)) => tracing::debug!("a handshake failed: {e}"),
+        Err(_) => tracing::debug!("a handshake timed out"),
+    }
+}
+
+/// Performs the handshake on a stream that a peer has opened, and passes the connection to the
+/// acceptor for its purpose. The order of the checks matters for security.
 async fn accept(
     shared: &Shared,
     stream: IncomingStream,
     unproven: UnprovenPlace,
     permits: &Semaphore,
 ) -> io::Result<()> {
-    let from = stream.from;
-    let place = shared.incoming.arrive();
-    let Some((certificate, mut reader, mut writer)) = accept_tls(shared, stream).await? else {
+    let arrival = shared.incoming.arrive();
+    let Some(mut handshake) = IncomingHandshake::read_hello(shared, stream).await? else {
         return Ok(());
     };
-    let mut buffer = BytesMut::with_capacity(HELLO_LEN_MAX);
-    let payload = match read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
-        Ok(payload) => payload,
-        Err(e) => {
-            if shared.security.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
-                let error = "it uses TLS, but this server does not: start all servers with \
-                    --peer-cert, or none";
-                shared.rejected.add(from, error);
-            }
-            return end_garbage(e, &buffer, reader, writer).await;
-        }
-    };
-    let me = &shared.identity;
-    let hello = Hello::decode(&payload)?;
-    let peer = hello.from.node;
-    let them = &describe(hello.from.node, &hello.info.name);
-    // Authenticate first: without a valid certificate and key, nothing in the hello can be trusted.
-    let mismatch = certificate_mismatch(them, &hello.info.name, certificate.as_ref())
-        .or_else(|| shared.key_mismatch(them, &hello.statement(), hello.proof));
+
+    // Nothing in the hello can be trusted before the peer has proved who it is.
+    if let Err(reason) = handshake.authenticate() {
+        return handshake.fail(AcceptError::Rejected(reason)).await;
+    }
+
     // An authenticated node may have to wait below, and must not be evicted meanwhile.
-    let _permit = if mismatch.is_none() {
-        drop(unproven);
-        Some(
-            permits
-                .try_acquire()
-                .map_err(|_| io::Error::other("too many handshakes are in progress"))?,
-        )
-    } else {
-        None
+    drop(unproven);
+    let Ok(_permit) = permits.try_acquire() else {
+        return Err(io::Error::other("too many handshakes are in progress"));
     };
-    if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Bootstrap {
-        shared.rejections.set_claimed(peer);
-        // Hold the connection until this node knows its cluster and restarts its listener. The peer
-        // would take a rejection as a statement about its own membership.
+
+    // The peer takes this node for a member, but this node has no cluster yet. The peer would take
+    // a rejection as a statement about its own membership, so hold the connection until this node
+    // knows its cluster and restarts its listener.
+    if shared.identity.cluster.is_empty() && handshake.hello.purpose != Purpose::Bootstrap {
+        shared.rejections.set_claimed(handshake.hello.from.node);
         let _ = shared.acceptors.subscribe().wait_for(BTreeMap::is_empty).await;
         return Ok(());
     }
-    if mismatch.is_none() && hello.from.cluster != me.cluster && hello.purpose != Purpose::Bootstrap
-    {
-        let NodeInfo { name, peer: address, .. } = hello.info.clone();
-        let cluster = hello.from.cluster.clone();
-        shared.rejections.set_foreign(ForeignMember { cluster, name, address });
+
+    match handshake.admit().await {
+        Ok(terms) => handshake.complete(terms, arrival).await,
+        Err(error) => handshake.fail(error).await,
     }
-    let mismatch = mismatch.or_else(|| hello.mismatch(shared));
-    // Removals apply only within this cluster. A node of another cluster may have the same id.
-    let is_of_cluster = mismatch.is_none() && hello.from.cluster == me.cluster;
-    let removal = if is_of_cluster { shared.removal(peer) } else { None };
-    let is_removed = removal.is_some();
-    let (version, admission) =
-        match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err) {
-            Ok(version) => (version, wait_for_admission(shared, &hello).await),
-            Err(error) => (0, Admission::Rejected(error)),
-        };
-    let known = match admission {
-        Admission::Rejected(_) => None,
-        _ => shared.last_start(peer, hello.purpose),
-    };
-    let has_known = match known.zip(hello.info.start) {
-        // This costs a few round trips, but only in the first handshakes after a restart.
-        Some((known, start)) if start != known => {
-            // The member itself may be healthy, so these rejections are not recorded under its id.
-            match shared.check_succession(peer, known, start).await {
-                Ok(()) => {}
-                Err(DialError::Rejected(error)) => {
-                    shared.rejected.add(from, &error);
-                    return reject(&mut writer, error, false).await;
+}
+
+/// The accepting side of a handshake, after the hello has arrived.
+struct IncomingHandshake<'a> {
+    shared: &'a Shared,
+    hello: Hello,
+    /// The peer, as error messages name it.
+    label: String,
+    from: SocketAddr,
+    stream: PeerStream,
+    /// Bytes that were read beyond the last frame.
+    buffer: BytesMut,
+}
+
+/// The terms on which a dialling node is admitted.
+struct AdmissionTerms {
+    version: u16,
+    is_member: bool,
+}
+
+/// The reason why a dialling node is not admitted.
+enum AcceptError {
+    /// The node has failed a check.
+    Rejected(String),
+    /// The node was permanently removed from this cluster.
+    Removed(String),
+    /// The process runs on a copy of the data directory of a member that is still running.
+    RunningTwice(String),
+    /// The handshake cannot be finished now. The connection is closed without a reply.
+    Io(io::Error),
+}
+
+impl From<io::Error> for AcceptError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl<'a> IncomingHandshake<'a> {
+    /// Performs the TLS handshake, and reads the hello. Returns `None` after responding to an HTTP
+    /// client, or to a node that lacks the TLS that this node requires.
+    async fn read_hello(shared: &'a Shared, stream: IncomingStream) -> io::Result<Option<Self>> {
+        let from = stream.from;
+        let Some(mut stream) = accept_tls(shared, stream).await? else { return Ok(None) };
+
+        let mut buffer = BytesMut::with_capacity(HELLO_LEN_MAX);
+        let payload = match read_frame(&mut stream.reader, &mut buffer, HELLO_LEN_MAX).await {
+            Ok(payload) => payload,
+            Err(e) => {
+                if shared.security.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
+                    let reason = "it uses TLS, but this server does not: start all servers with \
+                        --peer-cert, or none";
+                    shared.rejected.add(from, reason);
                 }
-                Err(DialError::Unreachable(error)) => {
-                    shared.rejected.add(from, &error.to_string());
-                    return Err(error);
-                }
+                close_non_peer(e, &buffer, stream.reader, stream.writer).await?;
+                return Ok(None);
             }
-            send_message(&mut writer, &HelloReply::HasStart(known)).await?;
-            from_payload(&read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await?)?
+        };
+
+        let hello = Hello::decode(&payload)?;
+        let label = describe(hello.from.node, &hello.info.name);
+        Ok(Some(Self { shared, hello, label, from, stream, buffer }))
+    }
+
+    /// Checks that the peer has a certificate for its name, and has the cluster key.
+    fn authenticate(&self) -> Result<(), String> {
+        let Self { shared, hello, label, stream, .. } = self;
+        check_certificate(label, &hello.info.name, stream.certificate.as_ref())?;
+        shared.check_key(label, &hello.statement(), hello.proof)
+    }
+
+    /// Decides whether to admit a peer that has been authenticated.
+    async fn admit(&mut self) -> Result<AdmissionTerms, AcceptError> {
+        let shared = self.shared;
+        let hello = &self.hello;
+        let is_same_cluster = hello.from.cluster == shared.identity.cluster;
+
+        // A node that bootstraps or joins knows neither the cluster nor this node's id.
+        if hello.purpose != Purpose::Bootstrap {
+            // Another cluster counts this node as a member, so this node may have formed its own
+            // cluster by accident (protocol T11).
+            if !is_same_cluster {
+                shared.rejections.set_foreign(ForeignMember {
+                    cluster: hello.from.cluster.clone(),
+                    name: hello.info.name.clone(),
+                    address: hello.info.peer.clone(),
+                });
+            }
+            self.check_recipient().map_err(AcceptError::Rejected)?;
         }
-        Some(_) | None => true,
-    };
-    let admission = shared.admit_start(admission, peer, &hello.info, known, has_known)?;
-    if let Admission::Rejected(error) = admission {
-        shared.rejections.add_by_me(peer, &error);
-        return reject(&mut writer, error, is_removed).await;
+        self.check_policy().map_err(AcceptError::Rejected)?;
+
+        // A removal counts only within this cluster, because another cluster may use the same ids.
+        if is_same_cluster && let Some(reason) = shared.removal(hello.from.node) {
+            return Err(AcceptError::Removed(reason));
+        }
+
+        let version =
+            choose_version(shared, &self.label, &hello.info).map_err(AcceptError::Rejected)?;
+
+        let admission = wait_for_admission(shared, hello).await;
+        if let Admission::Rejected(reason) = admission {
+            return Err(AcceptError::Rejected(reason));
+        }
+
+        // A peer on an older copy of its data directory may have forgotten votes and writes.
+        match self.check_incarnation(admission).await? {
+            Admission::Rejected(reason) => Err(AcceptError::Rejected(reason)),
+            admission => Ok(AdmissionTerms { version, is_member: admission == Admission::Member }),
+        }
     }
-    // Across a real partition, neither the first packet nor the response would have arrived.
-    shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
-    // This node may still be starting. Waiting is safe, because the dialling node has a deadline.
-    let mut acceptors = shared.acceptors.subscribe();
-    let waiting = acceptors.wait_for(|acceptors| acceptors.contains_key(&hello.purpose)).await;
-    let acceptor = waiting.ok().and_then(|acceptors| acceptors.get(&hello.purpose).cloned());
-    let Some(acceptor) = acceptor else { return Ok(()) };
-    // Anybody may open a bootstrap connection, and could use the disk id to impersonate this node.
-    let is_anybody = hello.purpose == Purpose::Bootstrap;
-    let mut info = shared.own_info();
-    if is_anybody {
-        info = NodeInfo { name: info.name, versions: info.versions, ..NodeInfo::default() };
+
+    /// Checks that the hello is meant for this node, and comes from another node of its cluster.
+    fn check_recipient(&self) -> Result<(), String> {
+        let Self { shared, hello, label, .. } = self;
+        let own = &shared.identity;
+        let me = shared.describe_me();
+
+        // The message does not reveal this cluster's id, because the sender could be anybody.
+        if hello.from.cluster != own.cluster {
+            return Err(format!(
+                "{label} and {me} belong to different clusters: check the peer addresses"
+            ));
+        }
+        if hello.to != own.node {
+            return Err(format!(
+                "{label} expected server {} at this address, but {me} listens here",
+                hello.to
+            ));
+        }
+        if hello.from.node == own.node {
+            return Err(format!(
+                "{label} has dialled a server with its own id: ids have to be unique"
+            ));
+        }
+        Ok(())
     }
-    let admitted = AdmittedPeer {
-        id: peer,
-        incarnation: hello.from.incarnation,
-        name: hello.info.name.clone(),
-        memory: hello.info.memory,
-        version,
-        evidence: PeerEvidence::of(certificate, hello.statement(), hello.proof),
-    };
-    let proof = shared.prove(&hello.reply_statement(me.incarnation, &info));
-    let member = (admission == Admission::Member && !is_anybody).then_some(peer);
-    if member.is_some() {
-        shared.set_dialler_info(peer, hello.info);
+
+    /// Checks that both nodes resolve `ap` conflicts alike, so that they choose the same winners.
+    fn check_policy(&self) -> Result<(), String> {
+        let theirs = &self.hello.from.policy;
+        let own = &self.shared.identity.policy;
+        if theirs == own {
+            return Ok(());
+        }
+
+        let label = &self.label;
+        let me = self.shared.describe_me();
+        Err(format!(
+            "{label} resolves conflicts by {theirs}, but {me} by {own}: start all servers with the \
+             same --conflicts"
+        ))
     }
-    let has_start = hello.known_start.is_none_or(|start| shared.has_start(start));
-    send_message(
-        &mut writer,
-        &HelloReply::Accepted { incarnation: me.incarnation, info, proof, has_start },
-    )
-    .await?;
-    let replaced = shared.incoming.add(place, member, hello.purpose);
-    let reader = shared.reader(peer, hello.purpose, reader, buffer).until(replaced);
-    let _ = acceptor.send(shared.link(admitted, hello.purpose, reader, writer)).await;
-    Ok(())
+
+    /// Checks that the peer is the incarnation that this node knows, or a successor of that
+    /// incarnation (protocol T9). Returns the final admission.
+    async fn check_incarnation(&mut self, admission: Admission) -> Result<Admission, AcceptError> {
+        let shared = self.shared;
+        let peer = self.hello.from.node;
+        let known = shared.last_start(peer, self.hello.purpose);
+
+        // This costs a few round trips, but only in the first handshakes after a restart.
+        let has_known = match (known, self.hello.info.start) {
+            (Some(known), Some(start)) if start != known => {
+                self.check_succession(known, start).await?;
+                self.ask_has_start(known).await?
+            }
+            _ => true,
+        };
+
+        Ok(shared.admit_start(admission, peer, &self.hello.info, known, has_known)?)
+    }
+
+    /// Checks that the `known` incarnation has stopped, so that the `new` one may replace it.
+    async fn check_succession(&mut self, known: u64, new: u64) -> Result<(), AcceptError> {
+        match self.shared.check_succession(self.hello.from.node, known, new).await {
+            Ok(()) => Ok(()),
+            Err(DialError::Rejected(reason)) => Err(AcceptError::RunningTwice(reason)),
+            Err(DialError::Unreachable(error)) => {
+                self.shared.rejected.add(self.from, &error.to_string());
+                Err(AcceptError::Io(error))
+            }
+        }
+    }
+
+    /// Asks the peer whether its data directory lists an incarnation.
+    async fn ask_has_start(&mut self, start: u64) -> io::Result<bool> {
+        send_message(&mut self.stream.writer, &HelloReply::HasStart(start)).await?;
+        let payload = read_frame(&mut self.stream.reader, &mut self.buffer, HELLO_LEN_MAX).await?;
+        from_payload(&payload)
+    }
+
+    /// Replies to an admitted peer, and passes the connection to the acceptor for its purpose.
+    async fn complete(self, terms: AdmissionTerms, arrival: u64) -> io::Result<()> {
+        let Self { shared, hello, stream, buffer, .. } = self;
+        let PeerStream { certificate, reader, mut writer } = stream;
+        let peer = hello.from.node;
+        let purpose = hello.purpose;
+
+        // Across a real partition, neither the first packet nor the response would have arrived.
+        shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
+
+        // This node may still be starting. The dialling node has a deadline, so waiting is safe.
+        let Some(acceptor) = wait_for_acceptor(shared, purpose).await else { return Ok(()) };
+
+        // Anybody may open a bootstrap connection, and could use this node's disk id to impersonate
+        // it. For the same reason, such a connection never counts as a member's.
+        let mut info = shared.own_info();
+        let mut member = terms.is_member.then_some(peer);
+        if purpose == Purpose::Bootstrap {
+            info = NodeInfo { name: info.name, versions: info.versions, ..NodeInfo::default() };
+            member = None;
+        }
+
+        let admitted = AdmittedPeer {
+            id: peer,
+            incarnation: hello.from.incarnation,
+            name: hello.info.name.clone(),
+            memory: hello.info.memory,
+            version: terms.version,
+            evidence: PeerEvidence::new(certificate, hello.statement(), hello.proof),
+        };
+        let incarnation = shared.identity.incarnation;
+        let proof = shared.prove(&hello.reply_statement(incarnation, &info));
+
+        // A member may have moved, and its hello has the current address (protocol T8).
+        if member.is_some() {
+            shared.set_dialler_info(peer, hello.info);
+        }
+
+        // The peer checks this node for a rolled-back data directory too.
+        let has_start = hello.known_start.is_none_or(|start| shared.has_start(start));
+        let reply = HelloReply::Accepted { incarnation, info, proof, has_start };
+        send_message(&mut writer, &reply).await?;
+
+        let replaced = shared.incoming.add(arrival, member, purpose);
+        let reader = shared.reader(peer, purpose, reader, buffer).until(replaced);
+        let _ = acceptor.send(shared.link(admitted, purpose, reader, writer)).await;
+        Ok(())
+    }
+
+    /// Records why the peer is not admitted, and sends the reason to the peer.
+    async fn fail(&mut self, error: AcceptError) -> io::Result<()> {
+        let peer = self.hello.from.node;
+        let reply = match error {
+            AcceptError::Rejected(reason) => {
+                self.shared.rejections.add_by_me(peer, &reason);
+                HelloReply::Rejected { reason, removed: false }
+            }
+            AcceptError::Removed(reason) => {
+                self.shared.rejections.add_by_me(peer, &reason);
+                HelloReply::Rejected { reason, removed: true }
+            }
+            // The member itself may be healthy, so this rejection is not recorded under its id.
+            AcceptError::RunningTwice(reason) => {
+                self.shared.rejected.add(self.from, &reason);
+                HelloReply::Rejected { reason, removed: false }
+            }
+            AcceptError::Io(error) => return Err(error),
+        };
+        send_message(&mut self.stream.writer, &reply).await
+    }
 }
 
 /// Performs the TLS handshake, if this node uses TLS. Returns `None` if the peer was rejected
 /// because it does not use TLS.
-async fn accept_tls(
-    shared: &Shared,
-    IncomingStream { mut reader, writer, from }: IncomingStream,
-) -> io::Result<Option<(Option<PeerCertificate>, ReadHalf, WriteHalf)>> {
+async fn accept_tls(shared: &Shared, stream: IncomingStream) -> io::Result<Option<PeerStream>> {
+    let IncomingStream { mut reader, writer, from } = stream;
     let Some(PeerSecurity { tls, .. }) = &shared.security else {
-        return Ok(Some((None, reader, writer)));
+        return Ok(Some(PeerStream { certificate: None, reader, writer }));
     };
+
+    // Peek at the first bytes, because a node without TLS could not read a TLS alert.
     let mut first = [0; TLS_HANDSHAKE.len()];
     reader.read_exact(&mut first).await?;
     let reader = Box::new(Cursor::new(first).chain(reader));
@@ -409,8 +594,11 @@ async fn accept_tls(
         reject_without_tls(shared, reader, writer, from).await?;
         return Ok(None);
     }
+
     match Arc::clone(&tls.load()).accept((reader, writer)).await {
-        Ok((certificate, reader, writer)) => Ok(Some((Some(certificate), reader, writer))),
+        Ok((certificate, reader, writer)) => {
+            Ok(Some(PeerStream { certificate: Some(certificate), reader, writer }))
+        }
         Err(e) => {
             // A peer that rejects this node's certificate may disconnect before its alert arrives.
             let reason = match tls_error(&e) {
@@ -421,6 +609,13 @@ async fn accept_tls(
             Err(e)
         }
     }
+}
+
+/// Waits until some part of this node accepts connections for a purpose.
+async fn wait_for_acceptor(shared: &Shared, purpose: Purpose) -> Option<mpsc::Sender<Link>> {
+    let mut changes = shared.acceptors.subscribe();
+    let acceptors = changes.wait_for(|acceptors| acceptors.contains_key(&purpose)).await.ok()?;
+    acceptors.get(&purpose).cloned()
 }
 
 /// Decides whether to admit a peer. For a peer that is not a member yet, the decision is repeated
@@ -443,40 +638,75 @@ async fn reject_without_tls(
     from: SocketAddr,
 ) -> io::Result<()> {
     shared.rejected.add(from, "it does not use TLS: start all servers with --peer-cert, or none");
+
     // Read the whole frame. Closing a connection with unread bytes resets it, which could lose the
     // response.
     let mut buffer = BytesMut::new();
     if let Err(e) = read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
-        return end_garbage(e, &buffer, reader, writer).await;
+        return close_non_peer(e, &buffer, reader, writer).await;
     }
+
     let me = shared.describe_me();
     let reason =
         format!("{me} requires TLS from its peers: start all servers with --peer-cert, or none");
-    reject(&mut writer, reason, false).await
+    send_message(&mut writer, &HelloReply::Rejected { reason, removed: false }).await
 }
 
 /// Closes a connection that did not begin with a handshake. Only HTTP clients get a response.
-async fn end_garbage(
+async fn close_non_peer(
     error: io::Error,
-    begun: &[u8],
+    received: &[u8],
     mut reader: ReadHalf,
     mut writer: WriteHalf,
 ) -> io::Result<()> {
-    if !HTTP_METHODS.iter().any(|method| begun.starts_with(method)) {
+    if !HTTP_METHODS.iter().any(|method| received.starts_with(method)) {
         return Err(error);
     }
+
     writer.write_all(WRONG_PORT).await?;
     writer.shutdown().await?;
+
     // Read until the client disconnects or the handshake times out, because a reset could lose the
     // response.
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
 }
 
-async fn reject(writer: &mut WriteHalf, reason: String, removed: bool) -> io::Result<()> {
-    send_message(writer, &HelloReply::Rejected { reason, removed }).await
+/// Checks that a peer's certificate has the name that the peer claims. Without TLS, nothing is
+/// checked.
+fn check_certificate(
+    label: &str,
+    name: &str,
+    certificate: Option<&PeerCertificate>,
+) -> Result<(), String> {
+    if certificate.is_none_or(|certificate| certificate.is_of(name)) {
+        return Ok(());
+    }
+
+    // The name is the peer's input, and ends up in the log.
+    let name = certificate_name(&name.escape_debug().to_string());
+    Err(format!(
+        "{label} presented a certificate that does not have the DNS name {name}: give each server \
+         its own certificate"
+    ))
 }
 
-/// Sends one message over a connection that is not a link yet.
+/// Returns the highest version that both nodes support, or an error message for both operators.
+fn choose_version(shared: &Shared, label: &str, theirs: &NodeInfo) -> Result<u16, String> {
+    let own = shared.own_info().versions;
+    if let Some(version) = own.common(theirs.versions) {
+        return Ok(version);
+    }
+
+    let me = shared.describe_me();
+    let older = if own.max < theirs.versions.max { &me } else { label };
+    Err(format!(
+        "{label} supports {} of the protocol, but {me} supports {own}: start {older} with a newer \
+         release",
+        theirs.versions
+    ))
+}
+
+/// Sends one message of the handshake.
 async fn send_message<T: Serialize>(writer: &mut WriteHalf, message: &T) -> io::Result<()> {
     let mut out = BytesMut::new();
     encode_frame(&to_payload(message), &mut out)?;

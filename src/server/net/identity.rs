@@ -35,7 +35,9 @@ impl Default for Versions {
 impl Versions {
     /// Returns the highest version that is in both ranges.
     pub fn common(self, other: Self) -> Option<u16> {
-        Some(self.max.min(other.max)).filter(|version| *version >= self.min.max(other.min))
+        let lowest = self.min.max(other.min);
+        let highest = self.max.min(other.max);
+        (lowest <= highest).then_some(highest)
     }
 }
 

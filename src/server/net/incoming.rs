@@ -16,7 +16,7 @@ const BRIEF_MAX: usize = 64;
 const GUESTS_MAX: usize = 4;
 
 /// Connections in order of arrival, each with the signal that closes it.
-type LinksInOrder = BTreeMap<u64, Weak<Notify>>;
+type SignalsByArrival = BTreeMap<u64, Weak<Notify>>;
 
 /// The connections that peers have opened. Each may buffer a large incomplete frame, so only a
 /// peer's newest connections are read (protocol T7).
@@ -25,7 +25,7 @@ pub(super) struct IncomingLinks {
     arrived: AtomicU64,
     /// The connections that are being read, by member and purpose. Non-members share the key
     /// `None`.
-    read: Mutex<BTreeMap<(Option<NodeId>, Purpose), LinksInOrder>>,
+    read: Mutex<BTreeMap<(Option<NodeId>, Purpose), SignalsByArrival>>,
 }
 
 impl IncomingLinks {
@@ -37,31 +37,43 @@ impl IncomingLinks {
 
     /// Adds a connection from a member, or from a non-member if `member` is `None`. Returns a
     /// signal that fires when a newer connection replaces this one.
-    pub(super) fn add(&self, place: u64, member: Option<NodeId>, purpose: Purpose) -> Arc<Notify> {
+    pub(super) fn add(
+        &self,
+        arrival: u64,
+        member: Option<NodeId>,
+        purpose: Purpose,
+    ) -> Arc<Notify> {
         let max = match member {
             _ if purpose.is_brief() => BRIEF_MAX,
             Some(_) => 1,
             None => GUESTS_MAX,
         };
         let replaced = Arc::new(Notify::new());
+
+        // A connection that has closed has dropped its signal, and no longer counts.
         let mut all = self.read.lock().expect("no panic while held");
-        let links = all.entry((member, purpose)).or_default();
-        links.retain(|_, link| link.strong_count() > 0);
-        links.insert(place, Arc::downgrade(&replaced));
-        if links.len() > max
-            && let Some(oldest) = links.pop_first().and_then(|(_, oldest)| oldest.upgrade())
+        let signals = all.entry((member, purpose)).or_default();
+        signals.retain(|_, signal| signal.strong_count() > 0);
+        signals.insert(arrival, Arc::downgrade(&replaced));
+
+        // The oldest connection may be the one just added, if its handshake was slow.
+        if signals.len() > max
+            && let Some((_, oldest)) = signals.pop_first()
+            && let Some(oldest) = oldest.upgrade()
         {
             oldest.notify_one();
         }
+        debug_assert!(signals.len() <= max, "{} connections for {purpose:?}", signals.len());
+
         replaced
     }
 
+    /// Stops reading the connections that a member has opened for a purpose.
     pub(super) fn close(&self, member: NodeId, purpose: Purpose) {
-        let links = self.read.lock().expect("no panic while held").remove(&(Some(member), purpose));
-        links
-            .unwrap_or_default()
-            .values()
-            .filter_map(Weak::upgrade)
-            .for_each(|link| link.notify_one());
+        let key = (Some(member), purpose);
+        let signals = self.read.lock().expect("no panic while held").remove(&key);
+        for signal in signals.unwrap_or_default().values().filter_map(Weak::upgrade) {
+            signal.notify_one();
+        }
     }
 }

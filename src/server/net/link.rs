@@ -120,8 +120,14 @@ pub struct LinkReader {
     replaced: Arc<Notify>,
     faults: FaultTable,
     guard: LinkGuard,
-    /// Frames that were read, each with the time until which a fault holds it back.
-    held: VecDeque<(io::Result<Bytes>, Instant)>,
+    /// Frames that were read and that a fault holds back, in order of arrival.
+    held: VecDeque<DelayedFrame>,
+}
+
+/// The result of a read, and the time until which a fault holds it back.
+struct DelayedFrame {
+    result: io::Result<Bytes>,
+    due: Instant,
 }
 
 impl LinkReader {
@@ -172,7 +178,7 @@ impl LinkReader {
         }
         // Read ahead so that frames are delayed concurrently, as on a link with high latency.
         // Otherwise their delays would add up.
-        let due = self.held[0].1;
+        let due = self.held[0].due;
         while self.has_room()
             && let Ok(frame) = timeout_at(due, self.read()).await
         {
@@ -180,7 +186,7 @@ impl LinkReader {
         }
         sleep_until(due).await;
         self.faults.wait_until_healed(self.peer, &[Direction::Incoming]).await;
-        self.held.pop_front().expect("it is not empty").0
+        self.held.pop_front().expect("it is not empty").result
     }
 
     async fn read(&mut self) -> io::Result<Bytes> {
@@ -193,22 +199,22 @@ impl LinkReader {
         Ok(payload)
     }
 
-    fn hold(&mut self, frame: io::Result<Bytes>, effect: FaultEffect) {
+    fn hold(&mut self, result: io::Result<Bytes>, effect: FaultEffect) {
         let delay = if let FaultEffect::Delay(by) = effect { by } else { Duration::ZERO };
-        self.held.push_back((frame, Instant::now() + delay));
+        self.held.push_back(DelayedFrame { result, due: Instant::now() + delay });
     }
 
     /// Returns whether to keep reading while the first frame is delayed. Reading stops after an
     /// error.
     fn has_room(&self) -> bool {
-        let bytes = self
-            .held
-            .iter()
-            .map(|(frame, _)| frame.as_ref().ok().map(Bytes::len))
-            .sum::<Option<usize>>();
-        self.held[0].1 > Instant::now()
-            && self.held.len() < READ_AHEAD_LEN_MAX
-            && bytes.is_some_and(|bytes| bytes < HELD_BYTES_MAX)
+        let mut bytes = 0;
+        for frame in &self.held {
+            let Ok(payload) = &frame.result else { return false };
+            bytes += payload.len();
+        }
+
+        let is_delayed = self.held[0].due > Instant::now();
+        is_delayed && self.held.len() < READ_AHEAD_LEN_MAX && bytes < HELD_BYTES_MAX
     }
 }
 
@@ -303,7 +309,10 @@ impl LinkWriter {
         }
         held.bytes += self.out.len();
         held.frames.push_back((self.out.split().freeze(), due));
+
+        // The first held frame starts the draining task, which takes over the socket.
         if let Some(writer) = writer {
+            debug_assert!(!held.is_draining, "two tasks would write to server {}", self.peer);
             held.is_draining = true;
             tokio::spawn(drain(self.held.clone(), writer, self.peer, self.faults.clone()));
         }
@@ -322,6 +331,7 @@ async fn drain(
         let (frame, due) = {
             let mut held = held.lock().expect("no panic while held");
             let Some(next) = held.frames.pop_front() else {
+                debug_assert_eq!(held.bytes, 0, "bytes are counted, but no frame is held");
                 held.is_draining = false;
                 held.writer = Some(writer);
                 return;

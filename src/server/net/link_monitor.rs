@@ -46,8 +46,10 @@ impl Links {
     /// Probes the link to a peer soon.
     pub fn suspect(&self, peer: NodeId) {
         self.shared.table.send_if_modified(|table| {
-            let peer = table.peers.get_mut(&peer);
-            peer.is_some_and(|peer| !std::mem::replace(&mut peer.is_suspected, true))
+            let Some(peer) = table.peers.get_mut(&peer) else { return false };
+            let is_new = !peer.is_suspected;
+            peer.is_suspected = true;
+            is_new
         });
     }
 
@@ -67,18 +69,24 @@ impl Links {
             self.suspect(peer);
             return request.await;
         };
-        result.inspect_err(|_| self.suspect(peer))
+
+        if result.is_err() {
+            self.suspect(peer);
+        }
+        result
     }
 
     /// Records that a message of this length has passed to or from a peer.
     pub fn note_message(&self, peer: NodeId, direction: Direction, len: usize) {
-        if len >= LARGE_LEN {
-            self.update_peer(peer, |peer| {
-                if let Some(control) = &mut peer.probe {
-                    control.large_messages[direction as usize] = true;
-                }
-            });
+        if len < LARGE_LEN {
+            return;
         }
+
+        self.update_peer(peer, |peer| {
+            if let Some(control) = &mut peer.probe {
+                control.large_messages[direction as usize] = true;
+            }
+        });
     }
 
     /// Tries a link once, and raises `reached` at each stage. The caller must apply a timeout.
@@ -130,8 +138,10 @@ impl LinkMonitor {
     /// Measures the links to exactly these members, which have these addresses.
     pub fn set_members(&mut self, mut addresses: BTreeMap<NodeId, String>) {
         addresses.remove(&self.links.identity().node);
-        let removed = self.by_peer.extract_if(.., |peer, _| !addresses.contains_key(peer));
-        removed.for_each(|(_, task)| task.abort());
+
+        for (_, task) in self.by_peer.extract_if(.., |peer, _| !addresses.contains_key(peer)) {
+            task.abort();
+        }
         while self.tasks.try_join_next().is_some() {}
 
         self.links.shared.table.send_modify(|table| table.set_peers(&addresses));
@@ -155,12 +165,12 @@ impl PeerMonitor {
     async fn detect_silence(&self) {
         loop {
             self.wait_for(|_, peer| peer.is_heard).await;
-            let silence = self.links.table().peers.get(&self.peer).map(|it| it.heard_at.elapsed());
-            match SILENCE_MAX.saturating_sub(silence.unwrap_or_default()) {
-                Duration::ZERO => {
-                    self.links.shared.table.send_modify(|it| it.note_silence(self.peer))
-                }
-                left => sleep(left).await,
+
+            let silence = self.read_peer(|peer| peer.heard_at.elapsed()).unwrap_or_default();
+            if silence < SILENCE_MAX {
+                sleep(SILENCE_MAX - silence).await;
+            } else {
+                self.links.shared.table.send_modify(|table| table.note_silence(self.peer));
             }
         }
     }
@@ -248,16 +258,23 @@ impl PeerMonitor {
     async fn wait_for_exchanges(&self, count: u32) -> bool {
         let is_due = |control: ProbeControl| control.exchanges.iter().any(|done| *done >= count);
         self.wait_for(|_, peer| peer.probe.is_none_or(is_due)).await;
-        self.links.table().peers.get(&self.peer).is_some_and(|peer| peer.probe.is_some())
+        self.read_peer(|peer| peer.probe.is_some()).unwrap_or(false)
     }
 
+    /// Waits until the table and its entry for the peer meet a condition.
     async fn wait_for(&self, condition: impl Fn(&LinkTable, &PeerLinks) -> bool) {
-        let holds =
-            |table: &LinkTable| table.peers.get(&self.peer).is_some_and(|it| condition(table, it));
+        let holds = |table: &LinkTable| {
+            table.peers.get(&self.peer).is_some_and(|peer| condition(table, peer))
+        };
         let _ = self.links.shared.table.subscribe().wait_for(holds).await;
     }
 
     fn address(&self) -> String {
-        self.links.table().peers.get(&self.peer).map(|it| it.address.clone()).unwrap_or_default()
+        self.read_peer(|peer| peer.address.clone()).unwrap_or_default()
+    }
+
+    /// Reads from the peer's entry in the table. Returns `None` if the peer is no longer a member.
+    fn read_peer<T>(&self, read: impl FnOnce(&PeerLinks) -> T) -> Option<T> {
+        self.links.table().peers.get(&self.peer).map(read)
     }
 }

@@ -134,23 +134,28 @@ impl LinkTable {
 
     /// Returns the failures among these nodes.
     pub fn broken_links(&self, nodes: &[NodeId]) -> Vec<BrokenLink> {
-        let broken = |from, to| {
-            let lost = match (self.link(from, to), self.link(to, from)) {
-                (Measurement::Silent, _) => LostTraffic::Everything,
-                (Measurement::NoConnection, _) => LostTraffic::NewConnections,
-                (Measurement::MessageLost, _) | (_, Measurement::EchoLost) => {
-                    LostTraffic::LargePackets
+        let mut broken = Vec::new();
+        for &from in nodes {
+            for &to in nodes {
+                if let Some(lost) = self.lost_traffic(from, to) {
+                    broken.push(BrokenLink { from, to, lost });
                 }
-                (Measurement::Unknown | Measurement::EchoLost | Measurement::Works, _) => {
-                    return None;
-                }
-            };
-            Some(BrokenLink { from, to, lost })
-        };
-        nodes
-            .iter()
-            .flat_map(|from| nodes.iter().filter_map(move |to| broken(*from, *to)))
-            .collect()
+            }
+        }
+        broken
+    }
+
+    /// Returns the traffic that the link from one node to another is known to lose.
+    fn lost_traffic(&self, from: NodeId, to: NodeId) -> Option<LostTraffic> {
+        match (self.link(from, to), self.link(to, from)) {
+            (Measurement::Silent, _) => Some(LostTraffic::Everything),
+            (Measurement::NoConnection, _) => Some(LostTraffic::NewConnections),
+            // The echo of a probe in the opposite direction travels over this link.
+            (Measurement::MessageLost, _) | (_, Measurement::EchoLost) => {
+                Some(LostTraffic::LargePackets)
+            }
+            (Measurement::Unknown | Measurement::EchoLost | Measurement::Works, _) => None,
+        }
     }
 
     fn heard(&self, node: NodeId) -> Option<&PeerLinks> {
@@ -213,15 +218,20 @@ impl LinkTable {
     }
 
     pub(super) fn report_for(&self, receiver: NodeId) -> LinkReport {
-        // A node that has just started presumes that all peers are alive, which proves nothing.
-        let is_presumed = |peer: &PeerLinks| peer.is_heard && peer.report.is_none();
-        let known = self.peers.iter().filter(|(_, peer)| !is_presumed(peer)).map(|(node, _)| *node);
-        let links_with = |node| Some((node, self.links_of(self.me, node)?));
+        let mut links = BTreeMap::new();
+        for (&node, peer) in &self.peers {
+            // A node that has just started presumes that all peers are alive, which proves nothing.
+            let is_presumed = peer.is_heard && peer.report.is_none();
+            if !is_presumed && let Some(measurements) = self.links_of(self.me, node) {
+                links.insert(node, measurements);
+            }
+        }
+
         LinkReport {
             from: self.me,
             round: self.round,
             is_probing: self.peers.get(&receiver).is_some_and(|peer| peer.probe.is_some()),
-            links: known.filter_map(links_with).collect(),
+            links,
         }
     }
 
@@ -277,6 +287,7 @@ impl LinkTable {
 
     /// Records the stage that a probe has reached, unless the peer has been silent meanwhile.
     pub(super) fn end_probe(&mut self, node: NodeId, began_in: u64, reached: Measurement) {
+        debug_assert!(began_in <= self.round, "probed in round {began_in} of {}", self.round);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let Some(control) = peer.probe.take() else { return };
         let has_passed = |direction: Direction| control.large_messages[direction as usize];
@@ -289,7 +300,10 @@ impl LinkTable {
         if began_in < self.round {
             measured.expire();
         }
-        self.changes += u64::from(measured != peer.measured);
+
+        if measured != peer.measured {
+            self.changes += 1;
+        }
         peer.measured = measured;
     }
 }

@@ -263,13 +263,8 @@ impl Links {
 
     /// From now on, rejects peers that do not support the cluster version (protocol V2).
     pub fn require_version(&self, version: u16) {
-        if let Some(own) = self
-            .shared
-            .infos
-            .lock()
-            .expect("no panic while held")
-            .get_mut(&self.shared.identity.node)
-        {
+        let mut infos = self.shared.infos.lock().expect("no panic while held");
+        if let Some(own) = infos.get_mut(&self.shared.identity.node) {
             own.versions.min = own.versions.min.max(version);
         }
     }
@@ -293,12 +288,13 @@ impl Links {
     /// Updates a peer's address to where this incarnation was found, unless the incarnation runs on
     /// a copy of the peer's data directory.
     pub async fn relocate(&self, peer: NodeId, incarnation: u64, address: &str) {
-        if let Some(known) =
-            self.shared.last_start(peer, Purpose::Probe).filter(|known| *known != incarnation)
+        if let Some(known) = self.shared.last_start(peer, Purpose::Probe)
+            && known != incarnation
             && self.shared.check_succession(peer, known, incarnation).await.is_err()
         {
             return;
         }
+
         self.set_addresses([(peer, address.to_owned())]);
     }
 
@@ -356,12 +352,8 @@ impl Links {
 
 impl Shared {
     pub(super) fn own_info(&self) -> NodeInfo {
-        self.infos
-            .lock()
-            .expect("no panic while held")
-            .get(&self.identity.node)
-            .cloned()
-            .unwrap_or_default()
+        let infos = self.infos.lock().expect("no panic while held");
+        infos.get(&self.identity.node).cloned().unwrap_or_default()
     }
 
     pub(super) fn set_info(&self, node: NodeId, info: NodeInfo) {
@@ -429,22 +421,24 @@ impl Shared {
         self.security.as_ref().map(|security| security.keys.load().prove(statement))
     }
 
-    /// Returns an error message if a peer has not proved that it has the cluster key.
-    pub(super) fn key_mismatch(
+    /// Checks that a peer has proved that it has the cluster key, if the cluster has one.
+    pub(super) fn check_key(
         &self,
         peer: &str,
         statement: &[u8],
         proof: Option<KeyProof>,
-    ) -> Option<String> {
-        let keys = self.security.as_ref()?.keys.load();
-        let is_proved = proof.is_some_and(|proof| keys.is_proved(statement, &proof));
-        (!is_proved).then(|| {
-            let me = self.describe_me();
-            format!(
-                "{peer} and {me} have different cluster keys: give all servers the same \
-                 --cluster-key-file"
-            )
-        })
+    ) -> Result<(), String> {
+        let Some(security) = &self.security else { return Ok(()) };
+        let keys = security.keys.load();
+        if proof.is_some_and(|proof| keys.is_proved(statement, &proof)) {
+            return Ok(());
+        }
+
+        let me = self.describe_me();
+        Err(format!(
+            "{peer} and {me} have different cluster keys: give all servers the same \
+             --cluster-key-file"
+        ))
     }
 
     /// Returns an error message if the node was removed from the cluster.
@@ -472,18 +466,14 @@ impl Shared {
     async fn find_incarnation(&self, peer: NodeId, start: u64) -> IncarnationState {
         let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned();
         let Some(address) = address else { return IncarnationState::Gone };
-        let Ok(Ok(stream)) = timeout(INCARNATION_TIMEOUT, self.dialer.connect(&address)).await
-        else {
-            return IncarnationState::Gone;
-        };
-        // With any other purpose, two nodes that have both restarted would check each other
-        // endlessly.
-        match timeout(
-            INCARNATION_TIMEOUT,
-            handshake::dial(self, NO_ID, &address, stream, Purpose::Bootstrap),
-        )
-        .await
-        {
+
+        let connecting = timeout(INCARNATION_TIMEOUT, self.dialer.connect(&address));
+        let Ok(Ok(stream)) = connecting.await else { return IncarnationState::Gone };
+
+        // A bootstrap connection skips the check of incarnations. With any other purpose, two nodes
+        // that have both restarted would check each other endlessly.
+        let handshake = handshake::dial(self, NO_ID, &address, stream, Purpose::Bootstrap);
+        match timeout(INCARNATION_TIMEOUT, handshake).await {
             Ok(Ok(link)) if link.peer_incarnation == start => IncarnationState::Running(address),
             Ok(_) => IncarnationState::Gone,
             Err(_) => IncarnationState::Unresponsive(address),
@@ -497,15 +487,16 @@ impl Shared {
         known: u64,
         new: u64,
     ) -> Result<(), DialError> {
-        let copies = || self.copies.lock().expect("no panic while held");
-        if let Some((_, reason)) = copies().iter().find(|(copy, _)| *copy == new) {
-            return Err(DialError::Rejected(reason.clone()));
+        // A copy stays rejected, or it could take over while the original restarts.
+        if let Some(reason) = self.rejection_of_copy(new) {
+            return Err(DialError::Rejected(reason));
         }
+
         match self.find_incarnation(peer, known).await {
             IncarnationState::Gone => Ok(()),
             IncarnationState::Running(address) => {
                 let reason = running_twice(peer, &address);
-                let mut copies = copies();
+                let mut copies = self.copies.lock().expect("no panic while held");
                 copies.push_front((new, reason.clone()));
                 copies.truncate(COPIES_MAX);
                 Err(DialError::Rejected(reason))
@@ -518,6 +509,13 @@ impl Shared {
                 ))))
             }
         }
+    }
+
+    /// Returns the message with which an incarnation was rejected as a copy, if it was.
+    fn rejection_of_copy(&self, incarnation: u64) -> Option<String> {
+        let copies = self.copies.lock().expect("no panic while held");
+        let (_, reason) = copies.iter().find(|(copy, _)| *copy == incarnation)?;
+        Some(reason.clone())
     }
 
     /// Completes the admission of a peer that has reported whether its data directory lists the
@@ -536,9 +534,13 @@ impl Shared {
             Admission::Guest | Admission::Later => known.is_some(),
             Admission::Rejected(_) => false,
         };
-        let (true, Some(rule), Some(start)) = (is_checked, self.rule.get(), info.start) else {
+        if !is_checked {
             return Ok(admission);
-        };
+        }
+        let (Some(rule), Some(start)) = (self.rule.get(), info.start) else { return Ok(admission) };
+
+        // The peer's data directory was rolled back. Wiping it is good advice only if the cluster
+        // has a leader other than that peer.
         if !has_known {
             let reason = match self.leader_source.get().and_then(|leader| leader()) {
                 Some(leader) if leader != peer => older_copy(peer),
@@ -546,8 +548,11 @@ impl Shared {
             };
             return Ok(Admission::Rejected(reason));
         }
-        // `known` may be out of date, and a handshake must not end the link of a concurrent one.
+
+        // `known` may be out of date. If a concurrent handshake has already admitted this
+        // incarnation, its connection must not be closed below.
         let has_restarted = rule.last_start(peer).is_some_and(|last| last != start);
+
         // Two copies of a directory list the same incarnations. Only the first to respond is
         // admitted.
         if !rule.note_start(peer, known, start) {
@@ -555,8 +560,9 @@ impl Shared {
                 "another process has connected as server {peer} in the meantime"
             )));
         }
+
+        // The previous incarnation may still be running on another copy of the directory.
         if has_restarted {
-            // The previous incarnation may still be running on another copy of the directory.
             self.open.end(peer);
         }
         Ok(admission)

@@ -86,8 +86,10 @@ impl Rejections {
     /// Returns the reason why this node rejected the peer or was rejected by it, if either
     /// happened.
     pub fn of(&self, peer: NodeId) -> Option<&str> {
-        let by_peer = self.by_peers.get(&peer).map(|rejection| rejection.reason.as_str());
-        by_peer.or_else(|| self.by_me.get(&peer).map(String::as_str))
+        match self.by_peers.get(&peer) {
+            Some(rejection) => Some(&rejection.reason),
+            None => self.by_me.get(&peer).map(String::as_str),
+        }
     }
 }
 
@@ -114,12 +116,12 @@ impl RejectionLog {
 
     pub(super) fn add_by_me(&self, peer: NodeId, reason: &str) {
         self.0.send_if_modified(|all| {
-            let known = all.by_me.get(&peer);
-            if known.is_some_and(|known| known == reason)
-                || (known.is_none() && all.by_me.len() >= REJECTIONS_MAX)
-            {
-                return false;
+            match all.by_me.get(&peer) {
+                Some(known) if known == reason => return false,
+                None if all.by_me.len() >= REJECTIONS_MAX => return false,
+                Some(_) | None => {}
             }
+
             tracing::warn!(peer, "handshake rejected: {reason}");
             all.by_me.insert(peer, reason.to_owned());
             true
@@ -141,8 +143,8 @@ impl RejectionLog {
     /// Forgets a peer's rejections after a successful handshake.
     pub(super) fn clear(&self, peer: NodeId) {
         self.0.send_if_modified(|all| {
-            let [by_peer, by_me] =
-                [all.by_peers.remove(&peer).is_some(), all.by_me.remove(&peer).is_some()];
+            let by_peer = all.by_peers.remove(&peer).is_some();
+            let by_me = all.by_me.remove(&peer).is_some();
             by_peer || by_me
         });
     }
@@ -161,23 +163,32 @@ pub struct RejectedTraffic {
 
 /// Counts and logs rejected connections.
 #[derive(Default)]
-pub(super) struct RejectedConnections(Mutex<(RejectedTraffic, Option<Instant>)>);
+pub(super) struct RejectedConnections(Mutex<RejectedState>);
+
+#[derive(Default)]
+struct RejectedState {
+    traffic: RejectedTraffic,
+    logged_at: Option<Instant>,
+}
 
 impl RejectedConnections {
     pub(super) fn add(&self, from: SocketAddr, reason: &str) {
         let line = format!("a connection from {} was rejected: {reason}", from.ip());
-        let (traffic, logged_at) = &mut *self.0.lock().expect("no panic while held");
-        traffic.connections += 1;
-        let may_log = logged_at.is_none_or(|logged_at| logged_at.elapsed() > REJECTED_LOG_PERIOD);
-        if traffic.last.as_ref() != Some(&line) && may_log {
+        let mut state = self.0.lock().expect("no panic while held");
+        state.traffic.connections += 1;
+
+        // Anybody can open connections, and must not be able to flood the log with them.
+        let is_new = state.traffic.last.as_ref() != Some(&line);
+        let may_log = state.logged_at.is_none_or(|at| at.elapsed() > REJECTED_LOG_PERIOD);
+        if is_new && may_log {
             tracing::error!("{line}");
-            *logged_at = Some(Instant::now());
+            state.logged_at = Some(Instant::now());
         }
-        traffic.last = Some(line);
+        state.traffic.last = Some(line);
     }
 
     pub(super) fn traffic(&self) -> RejectedTraffic {
-        self.0.lock().expect("no panic while held").0.clone()
+        self.0.lock().expect("no panic while held").traffic.clone()
     }
 }
 
@@ -211,20 +222,21 @@ impl RemovedNodes {
     }
 
     pub(super) fn contains(&self, node: NodeId) -> bool {
-        let since = || self.since.read().expect("no panic while held").get(&node).copied();
-        self.is_used.load(Ordering::Acquire)
-            && since().is_some_and(|since| since.elapsed() >= self.delay)
+        if !self.is_used.load(Ordering::Acquire) {
+            return false;
+        }
+
+        let since = self.since.read().expect("no panic while held").get(&node).copied();
+        since.is_some_and(|since| since.elapsed() >= self.delay)
     }
 
     /// Fails if the node was removed.
     pub(super) fn check(&self, node: NodeId) -> io::Result<()> {
-        match self.contains(node) {
-            false => Ok(()),
-            true => Err(io::Error::new(
-                io::ErrorKind::ConnectionAborted,
-                format!("server {node} was removed"),
-            )),
+        if self.contains(node) {
+            let reason = format!("server {node} was removed");
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
         }
+        Ok(())
     }
 }
 
@@ -246,22 +258,20 @@ impl LinkGuard {
     /// Fails if the connection must be closed.
     pub(super) fn check(&self, peer: NodeId) -> io::Result<()> {
         let is_withdrawn = self.is_withdrawn.as_ref().is_some_and(|flag| *flag.borrow());
-        match is_withdrawn || self.is_ended.load(Ordering::Relaxed) {
-            false => self.removed.check(peer),
-            true => Err(io::Error::new(
-                io::ErrorKind::ConnectionAborted,
-                format!("server {peer} has to dial again"),
-            )),
+        if is_withdrawn || self.is_ended.load(Ordering::Relaxed) {
+            let reason = format!("server {peer} has to dial again");
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
         }
+        self.removed.check(peer)
     }
 }
 
 /// The open connections of each peer, which can be closed together.
 #[derive(Default)]
-pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, PeersLinks>>);
+pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, StopSignals>>);
 
 #[derive(Default)]
-struct PeersLinks {
+struct StopSignals {
     is_ended: Arc<AtomicBool>,
     /// The signals that make the readers stop.
     readers: Vec<Weak<Notify>>,
@@ -277,21 +287,23 @@ impl OpenLinks {
     ) -> LinkGuard {
         let mut peers = self.0.lock().expect("no panic while held");
         // Anybody can claim any id, so only ids with a connection are kept.
-        peers.retain(|_, links| Arc::strong_count(&links.is_ended) > 1);
+        peers.retain(|_, signals| Arc::strong_count(&signals.is_ended) > 1);
 
-        let links = peers.entry(peer).or_default();
-        links.readers.retain(|reader| reader.strong_count() > 0);
-        links.readers.push(stop_reader);
-        LinkGuard { removed, is_ended: links.is_ended.clone(), is_withdrawn: None }
+        let signals = peers.entry(peer).or_default();
+        signals.readers.retain(|reader| reader.strong_count() > 0);
+        signals.readers.push(stop_reader);
+        LinkGuard { removed, is_ended: signals.is_ended.clone(), is_withdrawn: None }
     }
 
     /// Closes the peer's currently open connections.
     pub(super) fn end(&self, peer: NodeId) {
-        let Some(links) = self.0.lock().expect("no panic while held").remove(&peer) else { return };
-        links.is_ended.store(true, Ordering::Relaxed);
+        let Some(signals) = self.0.lock().expect("no panic while held").remove(&peer) else {
+            return;
+        };
+        signals.is_ended.store(true, Ordering::Relaxed);
 
         // A peer that loses power does not close its connections, so no frame would wake a reader.
-        for reader in links.readers.iter().filter_map(Weak::upgrade) {
+        for reader in signals.readers.iter().filter_map(Weak::upgrade) {
             reader.notify_one();
         }
     }

@@ -136,8 +136,9 @@ impl RpcQueue {
     pub async fn wait(&mut self) -> bool {
         while self.first.is_none() {
             let Some(request) = self.queue.recv().await else { return false };
-            self.first =
-                Some(request).filter(|request| request.state.load(Ordering::Acquire) == QUEUED);
+            if request.state.load(Ordering::Acquire) == QUEUED {
+                self.first = Some(request);
+            }
         }
         true
     }
@@ -172,21 +173,27 @@ impl RpcQueue {
         late_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut next_id = 0;
         while send(&mut writer, &mut batch, &mut next_id, &in_flight).await.is_ok() {
-            let some_wait = !in_flight.lock().expect("no panic while held").requests.is_empty();
+            let is_awaiting = !in_flight.lock().expect("no panic while held").requests.is_empty();
             tokio::select! {
                 count = self.queue.recv_many(&mut batch, BATCH_LEN_MAX) => if count == 0 { break },
                 _ = reading.join_next() => break,
-                _ = late_check.tick(), if some_wait => {
+                _ = late_check.tick(), if is_awaiting => {
                     if in_flight.lock().expect("no panic while held").has_failed(late) {
                         break;
                     }
                 }
             }
         }
+
+        // Requests that were not sent can safely be retried. The others may have arrived.
         reading.shutdown().await;
-        batch.iter().for_each(|request| request.withdraw());
+        for request in &batch {
+            request.withdraw();
+        }
         let lost = std::mem::take(&mut in_flight.lock().expect("no panic while held").requests);
-        lost.into_values().for_each(|(request, _)| request.finish(Err(RpcError::Lost)));
+        for (request, _) in lost.into_values() {
+            request.finish(Err(RpcError::Lost));
+        }
     }
 
     /// Dials a peer and sends the requests over that connection. After a dial has timed out,
@@ -245,20 +252,20 @@ impl RpcClients {
         let mut open = self.open.lock().expect("no panic while held");
         let mut former = std::mem::take(&mut *open);
         for (peer, addr) in peers {
-            let client = former.remove(&peer).filter(RpcClient::is_open).unwrap_or_else(|| {
-                let (client, queue) = client(self.queue_len_max);
-                tokio::spawn(queue.connect(
-                    self.links.clone(),
-                    peer,
-                    addr,
-                    self.purpose,
-                    self.late,
-                ));
-                client
-            });
+            let client = match former.remove(&peer) {
+                Some(client) if client.is_open() => client,
+                Some(_) | None => self.spawn_client(peer, addr),
+            };
             open.insert(peer, client);
         }
         open.values().cloned().collect()
+    }
+
+    /// Returns a new client, whose task dials the peer and ends with that one connection.
+    fn spawn_client(&self, peer: NodeId, addr: String) -> RpcClient {
+        let (client, queue) = client(self.queue_len_max);
+        tokio::spawn(queue.connect(self.links.clone(), peer, addr, self.purpose, self.late));
+        client
     }
 }
 
@@ -347,60 +354,91 @@ where
     }
 }
 
+/// A response that waits to be written, and its share of [`UNREAD_BYTES_MAX`].
+type QueuedResponse = (Bytes, OwnedSemaphorePermit);
+
+/// The responses of one connection that have not been written yet. Clones share the queue.
+#[derive(Clone)]
+struct ResponseQueue {
+    sender: mpsc::Sender<QueuedResponse>,
+    /// One permit for each byte that may still be queued.
+    unread_bytes: Arc<Semaphore>,
+    /// Notified when a response does not fit.
+    overflow: Arc<Notify>,
+}
+
+impl ResponseQueue {
+    /// Queues a response. If it does not fit, the connection is closed: waiting for room would keep
+    /// the response in memory, and a peer that never reads could pile up more (protocol T7).
+    async fn push(&self, response: Bytes) {
+        match self.unread_bytes.clone().try_acquire_many_owned(response.len() as u32) {
+            Ok(unread) => _ = self.sender.send((response, unread)).await,
+            Err(_) => self.overflow.notify_one(),
+        }
+    }
+}
+
+/// Serves one connection until it breaks, or until the peer misbehaves.
 async fn serve_link<F, A>(link: Link, respond: F)
 where
     F: Fn(NodeId, &[u8]) -> Option<A>,
     A: Future<Output = Bytes> + Send + 'static,
 {
-    let Link { peer, mut reader, mut writer, .. } = link;
-    let (responses, mut responded) = mpsc::channel(RESPONSES_MAX);
-    let writing = async move {
-        let mut batch = Vec::new();
-        while responded.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
-            let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) =
-                batch.drain(..).unzip();
-            if writer.send_all(&payloads).await.is_err() {
-                return;
-            }
-            drop(unread);
-        }
-    };
-    let in_progress_bytes = byte_permits(IN_PROGRESS_BYTES_MAX);
-    let unread_bytes = byte_permits(UNREAD_BYTES_MAX);
+    let Link { peer, reader, writer, .. } = link;
+    let (sender, queued) = mpsc::channel(RESPONSES_MAX);
     let overflow = Arc::new(Notify::new());
-    let overflowing = overflow.clone();
-    let reading = async move {
-        while let Ok(bytes) = reader.recv().await {
-            let cost = bytes.len().max(REQUEST_COST_MIN) as u32;
-            let Ok(permit) = in_progress_bytes.clone().acquire_many_owned(cost).await else {
-                return;
-            };
-            let request =
-                split_id(bytes).and_then(|(id, bytes)| Some((id, respond(peer, &bytes)?)));
-            let Some((id, responding)) = request else {
-                return tracing::warn!(peer, "a request cannot be read");
-            };
-            let responses = responses.clone();
-            let unread_bytes = unread_bytes.clone();
-            let overflow = overflow.clone();
-            tokio::spawn(contained(async move {
-                let response = with_id(id, &responding.await);
-                match unread_bytes.try_acquire_many_owned(response.len() as u32) {
-                    Ok(unread) => drop(responses.send((response, unread)).await),
-                    Err(_) => overflow.notify_one(),
-                }
-                drop(permit);
-            }));
-        }
-    };
+    let unread_bytes = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
+    let responses = ResponseQueue { sender, unread_bytes, overflow: overflow.clone() };
+
     tokio::select! {
-        () = writing => {}
-        () = reading => {}
-        () = overflowing.notified() => tracing::warn!(peer, "closing the connection, because the \
+        () = write_responses(writer, queued) => {}
+        () = read_requests(peer, reader, respond, responses) => {}
+        () = overflow.notified() => tracing::warn!(peer, "closing the connection, because the \
             peer does not read its responses"),
     }
 }
 
-fn byte_permits(max: usize) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(max))
+/// Reads requests, and spawns a task for each that queues its response.
+async fn read_requests<F, A>(
+    peer: NodeId,
+    mut reader: LinkReader,
+    respond: F,
+    responses: ResponseQueue,
+) where
+    F: Fn(NodeId, &[u8]) -> Option<A>,
+    A: Future<Output = Bytes> + Send + 'static,
+{
+    let in_progress_bytes = Arc::new(Semaphore::new(IN_PROGRESS_BYTES_MAX));
+    while let Ok(frame) = reader.recv().await {
+        // While too much is in progress, nothing more is read, and TCP slows the peer down.
+        let cost = frame.len().max(REQUEST_COST_MIN) as u32;
+        let Ok(permit) = in_progress_bytes.clone().acquire_many_owned(cost).await else { return };
+
+        let request = split_id(frame).and_then(|(id, bytes)| Some((id, respond(peer, &bytes)?)));
+        let Some((id, responding)) = request else {
+            return tracing::warn!(peer, "a request cannot be read");
+        };
+
+        // A slow request must not delay the responses to later ones.
+        let responses = responses.clone();
+        tokio::spawn(contained(async move {
+            let response = with_id(id, &responding.await);
+            responses.push(response).await;
+            drop(permit);
+        }));
+    }
+}
+
+/// Writes the queued responses, several at a time.
+async fn write_responses(mut writer: LinkWriter, mut queued: mpsc::Receiver<QueuedResponse>) {
+    let mut batch = Vec::new();
+    while queued.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
+        let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) = batch.drain(..).unzip();
+        if writer.send_all(&payloads).await.is_err() {
+            return;
+        }
+
+        // The bytes count until they have been written.
+        drop(unread);
+    }
 }

@@ -24,7 +24,7 @@ pub(super) struct PeerEvidence {
 
 impl PeerEvidence {
     /// Returns `None` in a cluster without TLS between its nodes.
-    pub fn of(
+    pub fn new(
         certificate: Option<PeerCertificate>,
         statement: Vec<u8>,
         proof: Option<KeyProof>,

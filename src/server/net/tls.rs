@@ -89,8 +89,11 @@ fn client_verifier(
 pub fn verify_http_certificate(cert: &Path) -> Result<(), TlsError> {
     // The verifier checks the certificate itself before it looks for an issuer.
     let verifier = AuthorityVerifier::new(RootCertStore::empty());
-    let error = verifier.verify_chain(&certificates(cert)?[..1], UnixTime::now()).err();
-    match error.as_ref().and_then(|error| explain(error, "serverAuth")) {
+    let Err(error) = verifier.verify_chain(&certificates(cert)?[..1], UnixTime::now()) else {
+        return Ok(());
+    };
+
+    match explain(&error, "serverAuth") {
         Some(reason) => Err(unfit(cert, format!("clients would reject it, because {reason}"))),
         None => Ok(()),
     }
@@ -128,11 +131,11 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 /// Returns the earliest expiry time of the certificates in a file, in seconds since 1970.
 pub fn expiry(file: &Path) -> Option<u64> {
-    let ends = |certificate: CertificateDer| {
+    let expires_at = |certificate: CertificateDer| {
         let certificate = Certificate::from_der(&certificate).ok()?;
         Some(certificate.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
     };
-    certificates(file).ok()?.into_iter().filter_map(ends).min()
+    certificates(file).ok()?.into_iter().filter_map(expires_at).min()
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -203,24 +206,24 @@ impl PeerTls {
                 ),
             ));
         }
-        let pair = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
+        let unfit_key = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
         let versions = [&version::TLS13];
-        let known = "the provider knows TLS 1.3";
+        let has_tls13 = "the provider knows TLS 1.3";
         let client_verifier = client_verifier(roots.clone()).map_err(|e| unfit(ca, e))?;
         let mut accepting = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
-            .expect(known)
+            .expect(has_tls13)
             .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain.clone(), private_key(key)?)
-            .map_err(pair)?;
+            .map_err(unfit_key)?;
         let server_verifier = Arc::new(AuthorityVerifier::new(roots));
         let mut dialling = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
-            .expect(known)
+            .expect(has_tls13)
             .dangerous()
             .with_custom_certificate_verifier(server_verifier.clone())
             .with_client_auth_cert(chain.clone(), private_key(key)?)
-            .map_err(pair)?;
+            .map_err(unfit_key)?;
         // A resumed session would skip certificate verification, although the CA may have changed.
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
@@ -237,16 +240,17 @@ impl PeerTls {
         let as_client =
             self.client_verifier.verify_client_cert(&self.chain[0], &self.chain[1..], now);
         let as_server = self.server_verifier.verify_chain(&self.chain, now);
-        as_client.and(as_server).map_err(|error| {
-            let reason = explain(&error, "both serverAuth and clientAuth").unwrap_or_else(|| {
-                format!(
-                    "it does not verify against {} ({error}): add its CA to that file on every \
-                     server, and put any intermediate certificates after it",
-                    ca.display()
-                )
-            });
-            unfit(cert, format!("peers would reject it, because {reason}"))
-        })
+        let Err(error) = as_client.and(as_server) else { return Ok(()) };
+
+        let reason = match explain(&error, "both serverAuth and clientAuth") {
+            Some(reason) => reason,
+            None => format!(
+                "it does not verify against {} ({error}): add its CA to that file on every server, \
+                 and put any intermediate certificates after it",
+                ca.display()
+            ),
+        };
+        Err(unfit(cert, format!("peers would reject it, because {reason}")))
     }
 
     /// Returns whether the CA of a peer's certificate is still trusted, for either side of a

@@ -55,12 +55,17 @@ impl UnprovenConnections {
         if self.permits.available_permits() > 0 {
             return None;
         }
+
         let mut table = self.table();
         match table.turnover(self.now_ms())? {
-            Turnover::Evict(victim) => table.remove(victim)?.notify_one(),
-            Turnover::WaitMs(ms) => return Some(Duration::from_millis(ms)),
+            Turnover::Evict(victim) => {
+                if let Some(evicted) = table.remove(victim) {
+                    evicted.notify_one();
+                }
+                None
+            }
+            Turnover::WaitMs(ms) => Some(Duration::from_millis(ms)),
         }
-        None
     }
 
     fn now_ms(&self) -> u64 {
