@@ -7,8 +7,9 @@
 //! - [`link`]: one framed connection
 //! - [`dialer`]: host names, and their last known addresses
 //! - [`links`]: all connections of a node, dialled and accepted
+//! - [`shared`]: what a node knows about its peers, which every handshake consults
 //! - [`unproven`]: the limit on unauthenticated connections
-//! - [`hello`], [`handshake`]: the first frames, in which two nodes identify each other
+//! - [`handshake`]: the first frames of a connection, in which two nodes identify each other
 //! - [`incoming`]: the limit on accepted connections
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
 //! - [`advice`]: what the operator of a rejected node should do
@@ -25,7 +26,6 @@ pub mod cluster_key;
 mod dialer;
 pub mod fault;
 pub mod handshake;
-mod hello;
 pub mod identity;
 mod incoming;
 pub mod link;
@@ -36,6 +36,7 @@ pub mod links;
 pub mod peers;
 pub mod rpc;
 pub mod security;
+mod shared;
 pub mod tls;
 mod unproven;
 

@@ -5,9 +5,9 @@ use std::io;
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::cluster_key::KeyProof;
-use super::identity::{NodeIdentity, NodeInfo, Purpose};
-use super::link::{from_payload, invalid, to_payload};
+use crate::net::cluster_key::KeyProof;
+use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
+use crate::net::link::{from_payload, invalid, to_payload};
 
 const MAGIC: [u8; 4] = *b"QRT1";
 

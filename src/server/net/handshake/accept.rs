@@ -1,54 +1,28 @@
-//! The handshake that begins every connection (protocol T1).
-//!
-//! 1. If the cluster uses TLS, both nodes present their certificates.
-//! 2. The dialling node identifies itself with a [`Hello`].
-//! 3. If the dialling node has restarted, the accepting node asks whether its data directory lists
-//!    the previous incarnation (protocol T9).
-//! 4. The accepting node identifies itself, or rejects the hello with a reason that both nodes log.
-//! 5. The dialling node checks the accepting node in turn.
-//!
-//! [`dial`] is one side of this exchange, and [`accept`] is the other.
+//! The accepting side of the handshake (protocol T1).
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::BytesMut;
-use quorate_api::NodeId;
-use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Mutex, Semaphore, mpsc};
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
-use tokio_rustls::rustls::Error::AlertReceived;
+use tokio::sync::{Semaphore, mpsc};
 
-use super::cluster_key::KeyProof;
-use super::fault::Direction;
-use super::identity::{NO_ID, NodeInfo, Purpose, describe};
-use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
-use super::links::{AdmittedPeer, DialError, Shared};
-use super::peers::{Admission, ForeignMember, PeerRejection};
-use super::security::{PeerEvidence, PeerSecurity};
-use super::tls::{PeerCertificate, certificate_name, tls_error};
-use super::unproven::{UnprovenConnections, UnprovenPlace};
-use crate::env::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
-use crate::panics::contained;
-
-pub use super::hello::{Hello, HelloReply};
+use super::common::{PeerStream, check_certificate, choose_version, send_message};
+use super::hello::{Hello, HelloReply};
+use crate::env::network::{IncomingStream, ReadHalf, WriteHalf};
+use crate::net::fault::Direction;
+use crate::net::identity::{NodeInfo, Purpose, describe};
+use crate::net::link::{Link, from_payload, read_frame};
+use crate::net::peers::{Admission, ForeignMember};
+use crate::net::security::{PeerEvidence, PeerSecurity};
+use crate::net::shared::{AdmittedPeer, DialError, Shared};
+use crate::net::tls::tls_error;
+use crate::net::unproven::UnprovenPlace;
 
 /// Maximum length of the first frame, which is read before the peer is authenticated.
 const HELLO_LEN_MAX: usize = 1024;
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes with authenticated nodes. Further connections are
-/// closed. A node that has just started in a large cluster has about a hundred.
-const HANDSHAKES_MAX: usize = 256;
-/// Maximum number of connections that have not yet presented a node certificate and a proof of the
-/// cluster key.
-const UNPROVEN_MAX: usize = 256;
-/// Each of the two limits above is capped at the file descriptor limit divided by this number.
-const DESCRIPTOR_PARTS: usize = 8;
 /// The first bytes of a TLS handshake.
 const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
 /// The first bytes of HTTP requests.
@@ -60,226 +34,9 @@ const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: applicatio
     \"detail\":\"this port is for other servers (--peer): clients use the HTTP port \
     (--http)\",\"outcome\":\"not_applied\",\"retryable\":false}\n";
 
-/// A stream after the TLS handshake, or a plain stream if this node does not use TLS.
-struct PeerStream {
-    certificate: Option<PeerCertificate>,
-    writer: WriteHalf,
-    reader: ReadHalf,
-}
-
-/// Performs the handshake on a stream that this node has opened to a peer.
-pub(super) async fn dial(
-    shared: &Shared,
-    to: NodeId,
-    address: &str,
-    stream: (ReadHalf, WriteHalf),
-    purpose: Purpose,
-) -> Result<Link, DialError> {
-    let label = &describe(to, address);
-    let PeerStream { certificate, reader, mut writer } =
-        dial_tls(shared, to, label, stream).await?;
-
-    let mut hello = Hello::new(shared.identity.clone(), to, purpose, shared.own_info());
-    hello.known_start = shared.last_start(to, purpose);
-    hello.proof = shared.prove(&hello.statement());
-    send_message(&mut writer, &hello).await?;
-
-    // In TLS 1.3, a client learns only on its first read that its certificate was rejected.
-    let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
-    let payload = reader.recv().await.map_err(|e| classify_error(shared, to, label, e))?;
-    let mut reply = from_payload::<HelloReply>(&payload)?;
-
-    // A peer that knows another incarnation of this node checks for a rolled-back data directory.
-    if let HelloReply::HasStart(start) = reply {
-        send_message(&mut writer, &shared.has_start(start)).await?;
-        reply = from_payload(&reader.recv().await?)?;
-    }
-
-    let handshake = OutgoingHandshake { shared, hello, label, certificate };
-    match reply {
-        HelloReply::Accepted { incarnation, info, proof, has_start } => {
-            let peer = handshake.admit(incarnation, info, proof, has_start)?;
-            Ok(shared.link(peer, purpose, reader, writer))
-        }
-        HelloReply::Rejected { reason, removed } => Err(handshake.note_rejection(reason, removed)),
-        HelloReply::HasStart(_) => {
-            Err(invalid("the peer asked about a second incarnation".to_owned()).into())
-        }
-    }
-}
-
-/// The dialling side of a handshake, after the peer has replied.
-struct OutgoingHandshake<'a> {
-    shared: &'a Shared,
-    /// The hello that this node has sent.
-    hello: Hello,
-    /// The peer, as error messages name it.
-    label: &'a str,
-    certificate: Option<PeerCertificate>,
-}
-
-impl OutgoingHandshake<'_> {
-    /// Checks a peer that has accepted this node. The arguments are the fields of its reply.
-    fn admit(
-        self,
-        incarnation: u64,
-        info: NodeInfo,
-        proof: Option<KeyProof>,
-        has_start: bool,
-    ) -> Result<AdmittedPeer, DialError> {
-        let Self { shared, hello, label, certificate } = self;
-        let peer = hello.to;
-        let reject = |reason| reject_dialled_peer(shared, peer, reason);
-
-        // Anybody could listen at the peer's address, so the reply is authenticated first.
-        let statement = hello.reply_statement(incarnation, &info);
-        check_certificate(label, &info.name, certificate.as_ref()).map_err(reject)?;
-        shared.check_key(label, &statement, proof).map_err(reject)?;
-
-        let version = choose_version(shared, label, &info).map_err(reject)?;
-
-        // The peer may have lost its data directory, or may run on an older copy (protocol T9).
-        let admission = shared.admission(peer, &info, hello.purpose);
-        let admission = shared.admit_start(admission, peer, &info, hello.known_start, has_start)?;
-        if let Admission::Rejected(reason) = admission {
-            return Err(reject(reason));
-        }
-
-        let admitted = AdmittedPeer {
-            id: peer,
-            incarnation,
-            name: info.name.clone(),
-            memory: info.memory,
-            version,
-            evidence: PeerEvidence::new(certificate, statement, proof),
-        };
-        if peer != NO_ID {
-            shared.set_info(peer, info);
-        }
-        shared.rejections.clear(peer);
-        Ok(admitted)
-    }
-
-    /// Records that the peer has rejected this node, and returns the error of the dial.
-    fn note_rejection(self, reason: String, removed: bool) -> DialError {
-        // A report of removal can make this node leave the cluster (protocol T3), so it must not
-        // come from some other node that listens at the peer's address.
-        let as_removed = removed && self.is_intended_peer();
-
-        let rejection = PeerRejection { reason: reason.clone(), as_removed };
-        self.shared.rejections.add_by_peer(self.hello.to, rejection);
-        DialError::Rejected(reason)
-    }
-
-    /// Returns whether the certificate is that of the dialled member. Without TLS, that is assumed.
-    fn is_intended_peer(&self) -> bool {
-        let Some(certificate) = &self.certificate else { return true };
-        self.shared.name(self.hello.to).is_some_and(|name| certificate.is_of(&name))
-    }
-}
-
-/// Performs the TLS handshake on a dialled stream, if this node uses TLS.
-async fn dial_tls(
-    shared: &Shared,
-    to: NodeId,
-    label: &str,
-    (reader, writer): (ReadHalf, WriteHalf),
-) -> Result<PeerStream, DialError> {
-    let Some(PeerSecurity { tls, .. }) = &shared.security else {
-        return Ok(PeerStream { certificate: None, reader, writer });
-    };
-
-    match Arc::clone(&tls.load()).dial((reader, writer)).await {
-        Ok((certificate, reader, writer)) => {
-            Ok(PeerStream { certificate: Some(certificate), reader, writer })
-        }
-        // A node without TLS takes the TLS handshake for a malformed frame, and disconnects.
-        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-            let reason = format!(
-                "{label} did not complete the TLS handshake: unless it has just stopped, start all \
-                 servers with --peer-cert, or none"
-            );
-            Err(reject_dialled_peer(shared, to, reason))
-        }
-        Err(e) => Err(classify_error(shared, to, label, e)),
-    }
-}
-
-/// Distinguishes a broken connection from two nodes that do not trust each other.
-fn classify_error(shared: &Shared, to: NodeId, label: &str, error: io::Error) -> DialError {
-    let me = shared.describe_me();
-    let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
-    let reason = format!("{label} and {me} do not trust each other's certificates: {cause}");
-
-    // The side that rejects a certificate sends an alert to the other side.
-    if let AlertReceived(_) = cause {
-        let rejection = PeerRejection { reason: reason.clone(), as_removed: false };
-        shared.rejections.add_by_peer(to, rejection);
-        return DialError::Rejected(reason);
-    }
-    reject_dialled_peer(shared, to, reason)
-}
-
-/// Records that this node rejects the peer that it has dialled, and returns the error of the dial.
-fn reject_dialled_peer(shared: &Shared, peer: NodeId, reason: String) -> DialError {
-    shared.rejections.add_by_me(peer, &reason);
-    DialError::Rejected(reason)
-}
-
-/// Accepts connections from peers until the task is aborted. That also ends the handshakes in
-/// progress, in which a peer would otherwise wait for its timeout.
-pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn StreamListener>>) {
-    let mut streams = streams.lock().await;
-
-    // A flood on the peer port must leave file descriptors for clients and for the disk.
-    let descriptors = shared.transport.descriptors_max() / DESCRIPTOR_PARTS;
-    let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX.min(descriptors)));
-    let unproven = UnprovenConnections::new(UNPROVEN_MAX.min(descriptors));
-
-    let mut handshakes = JoinSet::new();
-    loop {
-        while handshakes.try_join_next().is_some() {}
-
-        let stream = match streams.accept().await {
-            Ok(stream) => stream,
-            // The process has probably run out of file descriptors. Wait for connections to close.
-            Err(e) => {
-                tracing::warn!("cannot accept a connection: {e}");
-                sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-
-        let place = unproven.add(stream.from.ip()).await;
-        handshakes.spawn(contained(accept_in_time(shared.clone(), stream, place, permits.clone())));
-    }
-}
-
-/// Runs [`accept`] until it ends, times out, or is evicted in favour of a newer connection.
-async fn accept_in_time(
-    shared: Arc<Shared>,
-    stream: IncomingStream,
-    place: UnprovenPlace,
-    permits: Arc<Semaphore>,
-) {
-    let evicted = place.evicted.clone();
-    let handshake = Box::pin(accept(&shared, stream, place, &permits));
-    let result = tokio::select! {
-        biased;
-        () = evicted.notified() => return,
-        result = timeout(HANDSHAKE_TIMEOUT, handshake) => result,
-    };
-
-    match result {
-        Ok(Ok(())) => {}
-        Ok(Err(e)) => tracing::debug!("a handshake failed: {e}"),
-        Err(_) => tracing::debug!("a handshake timed out"),
-    }
-}
-
 /// Performs the handshake on a stream that a peer has opened, and passes the connection to the
 /// acceptor for its purpose. The order of the checks matters for security.
-async fn accept(
+pub(super) async fn accept(
     shared: &Shared,
     stream: IncomingStream,
     unproven: UnprovenPlace,
@@ -669,47 +426,4 @@ async fn close_non_peer(
     // Read until the client disconnects or the handshake times out, because a reset could lose the
     // response.
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
-}
-
-/// Checks that a peer's certificate has the name that the peer claims. Without TLS, nothing is
-/// checked.
-fn check_certificate(
-    label: &str,
-    name: &str,
-    certificate: Option<&PeerCertificate>,
-) -> Result<(), String> {
-    if certificate.is_none_or(|certificate| certificate.is_of(name)) {
-        return Ok(());
-    }
-
-    // The name is the peer's input, and ends up in the log.
-    let name = certificate_name(&name.escape_debug().to_string());
-    Err(format!(
-        "{label} presented a certificate that does not have the DNS name {name}: give each server \
-         its own certificate"
-    ))
-}
-
-/// Returns the highest version that both nodes support, or an error message for both operators.
-fn choose_version(shared: &Shared, label: &str, theirs: &NodeInfo) -> Result<u16, String> {
-    let own = shared.own_info().versions;
-    if let Some(version) = own.common(theirs.versions) {
-        return Ok(version);
-    }
-
-    let me = shared.describe_me();
-    let older = if own.max < theirs.versions.max { &me } else { label };
-    Err(format!(
-        "{label} supports {} of the protocol, but {me} supports {own}: start {older} with a newer \
-         release",
-        theirs.versions
-    ))
-}
-
-/// Sends one message of the handshake.
-async fn send_message<T: Serialize>(writer: &mut WriteHalf, message: &T) -> io::Result<()> {
-    let mut out = BytesMut::new();
-    encode_frame(&to_payload(message), &mut out)?;
-    writer.write_all(&out).await?;
-    writer.flush().await
 }

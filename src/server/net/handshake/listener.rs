@@ -1,0 +1,79 @@
+//! Accepts the streams on the peer port, and bounds the number and the duration of their
+//! handshakes (protocol M5).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::accept::accept;
+use crate::env::network::{IncomingStream, StreamListener};
+use crate::net::shared::Shared;
+use crate::net::unproven::{UnprovenConnections, UnprovenPlace};
+use crate::panics::contained;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent handshakes with authenticated nodes. Further connections are
+/// closed. A node that has just started in a large cluster has about a hundred.
+const HANDSHAKES_MAX: usize = 256;
+/// Maximum number of connections that have not yet presented a node certificate and a proof of the
+/// cluster key.
+const UNPROVEN_MAX: usize = 256;
+/// Each of the two limits above is capped at the file descriptor limit divided by this number.
+const DESCRIPTOR_PARTS: usize = 8;
+
+/// Accepts connections from peers until the task is aborted. That also ends the handshakes in
+/// progress, in which a peer would otherwise wait for its timeout.
+pub(in crate::net) async fn accept_all(
+    shared: Arc<Shared>,
+    streams: Arc<Mutex<dyn StreamListener>>,
+) {
+    let mut streams = streams.lock().await;
+
+    // A flood on the peer port must leave file descriptors for clients and for the disk.
+    let descriptors = shared.transport.descriptors_max() / DESCRIPTOR_PARTS;
+    let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX.min(descriptors)));
+    let unproven = UnprovenConnections::new(UNPROVEN_MAX.min(descriptors));
+
+    let mut handshakes = JoinSet::new();
+    loop {
+        while handshakes.try_join_next().is_some() {}
+
+        let stream = match streams.accept().await {
+            Ok(stream) => stream,
+            // The process has probably run out of file descriptors. Wait for connections to close.
+            Err(e) => {
+                tracing::warn!("cannot accept a connection: {e}");
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+
+        let place = unproven.add(stream.from.ip()).await;
+        handshakes.spawn(contained(accept_in_time(shared.clone(), stream, place, permits.clone())));
+    }
+}
+
+/// Runs [`accept`] until it ends, times out, or is evicted in favour of a newer connection.
+async fn accept_in_time(
+    shared: Arc<Shared>,
+    stream: IncomingStream,
+    place: UnprovenPlace,
+    permits: Arc<Semaphore>,
+) {
+    let evicted = place.evicted.clone();
+    let handshake = Box::pin(accept(&shared, stream, place, &permits));
+    let result = tokio::select! {
+        biased;
+        () = evicted.notified() => return,
+        result = timeout(HANDSHAKE_TIMEOUT, handshake) => result,
+    };
+
+    match result {
+        Ok(Ok(())) => {}
+        Ok(Err(e)) => tracing::debug!("a handshake failed: {e}"),
+        Err(_) => tracing::debug!("a handshake timed out"),
+    }
+}

@@ -1,0 +1,26 @@
+//! The handshake that begins every connection (protocol T1).
+//!
+//! 1. If the cluster uses TLS, both nodes present their certificates.
+//! 2. The dialling node identifies itself with a [`Hello`].
+//! 3. If the dialling node has restarted, the accepting node asks whether its data directory lists
+//!    the previous incarnation (protocol T9).
+//! 4. The accepting node identifies itself, or rejects the hello with a reason that both nodes log.
+//! 5. The dialling node checks the accepting node in turn.
+//!
+//! Read in this order:
+//!
+//! - [`hello`]: the messages
+//! - [`common`]: the steps that both sides take
+//! - [`dial`]: the dialling side
+//! - [`listener`]: the loop that accepts streams, and its limits
+//! - [`accept`]: the accepting side
+//! - [`succession`]: whether a restarted peer may replace its previous incarnation
+
+mod accept;
+mod common;
+pub(super) mod dial;
+mod hello;
+pub(super) mod listener;
+mod succession;
+
+pub use self::hello::{Hello, HelloReply};

@@ -1,0 +1,250 @@
+//! What a node knows about itself and its peers, as every handshake reads and updates it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use bytes::BytesMut;
+use quorate_api::NodeId;
+use tokio::sync::{mpsc, watch};
+use tokio::task::AbortHandle;
+
+use super::advice::{older_copy, older_copy_may_lead, removed_from_cluster};
+use super::cluster_key::KeyProof;
+use super::dialer::Dialer;
+use super::fault::FaultTable;
+use super::identity::{NodeIdentity, NodeInfo, Purpose, describe};
+use super::incoming::IncomingLinks;
+use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
+use super::link_table::LinkTable;
+use super::peers::{
+    Admission, AdmissionRule, LinkGuard, OpenLinks, RejectedConnections, RejectionLog, RemovedNodes,
+};
+use super::security::{PeerEvidence, PeerSecurity};
+use crate::env::network::{ReadHalf, Transport, WriteHalf};
+
+/// Maximum frame length on a connection for short messages. It fits the addresses of 1,000 nodes.
+const BRIEF_LEN_MAX: usize = 256 * 1024;
+
+/// The state that all clones of `Links` share with the handshakes.
+pub(super) struct Shared {
+    pub identity: NodeIdentity,
+    pub transport: Arc<dyn Transport>,
+    pub dialer: Dialer,
+    pub faults: FaultTable,
+    pub removed: RemovedNodes,
+    pub at: SocketAddr,
+    pub acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Link>>>,
+    pub rejections: RejectionLog,
+    /// The last info from each node, this one included.
+    pub infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
+    /// Peer addresses that override the addresses in the Raft log.
+    pub addresses: Mutex<BTreeMap<NodeId, String>>,
+    pub rule: OnceLock<Arc<dyn AdmissionRule>>,
+    pub leader_source: OnceLock<Box<dyn Fn() -> Option<NodeId> + Send + Sync>>,
+    /// Incarnations that ran on a copy of a running node's data directory, each with its rejection
+    /// message. They must not replace the original while the original restarts.
+    pub copies: Mutex<VecDeque<(u64, String)>>,
+    pub open: OpenLinks,
+    /// Notified when the admission rule may give a different result than before.
+    pub members_changed: watch::Sender<()>,
+    pub security: Option<PeerSecurity>,
+    pub incoming: IncomingLinks,
+    pub rejected: RejectedConnections,
+    pub table: watch::Sender<LinkTable>,
+    pub tasks: Mutex<Vec<AbortHandle>>,
+}
+
+/// What a handshake has found out about a peer.
+pub(super) struct AdmittedPeer {
+    pub id: NodeId,
+    pub incarnation: u64,
+    pub name: String,
+    pub memory: Option<u64>,
+    pub version: u16,
+    pub evidence: Option<PeerEvidence>,
+}
+
+/// The reason why a dial failed. At most a handshake was sent.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error("unreachable: {0}")]
+    Unreachable(#[from] io::Error),
+    /// One node rejected the other, for this reason.
+    #[error("rejected: {0}")]
+    Rejected(String),
+}
+
+impl DialError {
+    /// Returns whether the handshake was rejected or the connection was refused. Waiting does not
+    /// help in those cases.
+    pub fn is_rejection(&self) -> bool {
+        match self {
+            DialError::Unreachable(error) => error.kind() == io::ErrorKind::ConnectionRefused,
+            DialError::Rejected(_) => true,
+        }
+    }
+}
+
+impl Shared {
+    pub(super) fn own_info(&self) -> NodeInfo {
+        let infos = self.infos.lock().expect("no panic while held");
+        infos.get(&self.identity.node).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn set_info(&self, node: NodeId, info: NodeInfo) {
+        self.infos.lock().expect("no panic while held").insert(node, info);
+    }
+
+    /// Stores the info of a member that has dialled this node, and its address for the next dial.
+    pub(super) fn set_dialler_info(&self, peer: NodeId, info: NodeInfo) {
+        if !info.peer.is_empty() {
+            self.addresses.lock().expect("no panic while held").insert(peer, info.peer.clone());
+        }
+        self.set_info(peer, info);
+    }
+
+    pub(super) fn reader(
+        &self,
+        peer: NodeId,
+        purpose: Purpose,
+        reader: ReadHalf,
+        buffer: BytesMut,
+    ) -> LinkReader {
+        let len_max = if purpose.is_brief() { BRIEF_LEN_MAX } else { FRAME_LEN_MAX };
+        let guard = LinkGuard::new(self.removed.for_purpose(purpose));
+        LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), guard)
+    }
+
+    /// Turns a connection into a link after a successful handshake.
+    pub(super) fn link(
+        &self,
+        peer: AdmittedPeer,
+        purpose: Purpose,
+        reader: LinkReader,
+        writer: WriteHalf,
+    ) -> Link {
+        let AdmittedPeer { id: peer, incarnation, name, memory, version, evidence } = peer;
+        let mut guard =
+            self.open.guard(peer, self.removed.for_purpose(purpose), reader.stop_signal());
+        if let (Some(security), Some(evidence)) = (&self.security, evidence) {
+            guard.is_withdrawn = Some(security.watch(evidence, reader.stop_signal()));
+        }
+        let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
+        Link {
+            peer,
+            peer_incarnation: incarnation,
+            peer_name: name,
+            peer_memory: memory,
+            version,
+            reader: reader.guarded_by(guard),
+            writer,
+        }
+    }
+
+    /// Describes this node for use in a message.
+    pub(super) fn describe_me(&self) -> String {
+        describe(self.identity.node, &self.own_info().name)
+    }
+
+    /// Returns the name of a member.
+    pub(super) fn name(&self, peer: NodeId) -> Option<String> {
+        self.rule.get()?.name(peer)
+    }
+
+    /// Proves that this node has the cluster key. Returns `None` if the cluster has no key.
+    pub(super) fn prove(&self, statement: &[u8]) -> Option<KeyProof> {
+        self.security.as_ref().map(|security| security.keys.load().prove(statement))
+    }
+
+    /// Checks that a peer has proved that it has the cluster key, if the cluster has one.
+    pub(super) fn check_key(
+        &self,
+        peer: &str,
+        statement: &[u8],
+        proof: Option<KeyProof>,
+    ) -> Result<(), String> {
+        let Some(security) = &self.security else { return Ok(()) };
+        let keys = security.keys.load();
+        if proof.is_some_and(|proof| keys.is_proved(statement, &proof)) {
+            return Ok(());
+        }
+
+        let me = self.describe_me();
+        Err(format!(
+            "{peer} and {me} have different cluster keys: give all servers the same \
+             --cluster-key-file"
+        ))
+    }
+
+    /// Returns an error message if the node was removed from the cluster.
+    pub(super) fn removal(&self, node: NodeId) -> Option<String> {
+        self.removed.contains(node).then(|| removed_from_cluster(node))
+    }
+
+    pub(super) fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
+        self.rule.get().map_or(Admission::Member, |rule| rule.admission(peer, info, purpose))
+    }
+
+    /// Returns whether this node's data directory lists this incarnation.
+    pub(super) fn has_start(&self, start: u64) -> bool {
+        self.rule.get().is_none_or(|rule| rule.has_start(start))
+    }
+
+    /// Returns the incarnation that a peer's data directory must list. Bootstrap connections are
+    /// exempt, because anybody may open one.
+    pub(super) fn last_start(&self, peer: NodeId, purpose: Purpose) -> Option<u64> {
+        if purpose == Purpose::Bootstrap { None } else { self.rule.get()?.last_start(peer) }
+    }
+
+    /// Completes the admission of a peer that has reported whether its data directory lists the
+    /// incarnation `known` (protocol T9).
+    pub(super) fn admit_start(
+        &self,
+        admission: Admission,
+        peer: NodeId,
+        info: &NodeInfo,
+        known: Option<u64>,
+        has_known: bool,
+    ) -> io::Result<Admission> {
+        let is_checked = match admission {
+            Admission::Member => true,
+            // Do not record incarnations of unknown nodes, or anybody could lock out a node id.
+            Admission::Guest | Admission::Later => known.is_some(),
+            Admission::Rejected(_) => false,
+        };
+        if !is_checked {
+            return Ok(admission);
+        }
+        let (Some(rule), Some(start)) = (self.rule.get(), info.start) else { return Ok(admission) };
+
+        // The peer's data directory was rolled back. Wiping it is good advice only if the cluster
+        // has a leader other than that peer.
+        if !has_known {
+            let reason = match self.leader_source.get().and_then(|leader| leader()) {
+                Some(leader) if leader != peer => older_copy(peer),
+                Some(_) | None => older_copy_may_lead(peer, self.identity.node),
+            };
+            return Ok(Admission::Rejected(reason));
+        }
+
+        // `known` may be out of date. If a concurrent handshake has already admitted this
+        // incarnation, its connection must not be closed below.
+        let has_restarted = rule.last_start(peer).is_some_and(|last| last != start);
+
+        // Two copies of a directory list the same incarnations. Only the first to respond is
+        // admitted.
+        if !rule.note_start(peer, known, start) {
+            return Err(io::Error::other(format!(
+                "another process has connected as server {peer} in the meantime"
+            )));
+        }
+
+        // The previous incarnation may still be running on another copy of the directory.
+        if has_restarted {
+            self.open.end(peer);
+        }
+        Ok(admission)
+    }
+}
