@@ -5,11 +5,16 @@ const SINGLE_REQUESTS_MAX: usize = 3;
 
 /// Decides when a request is sent: immediately under light load, and in a batch under heavy load.
 /// All times are milliseconds since an arbitrary epoch.
+///
+/// - While no batch is open, at most `SINGLE_REQUESTS_MAX` requests of the current interval have
+///   been counted. The next one opens a batch.
+/// - A batch is due at most one interval after it was opened, which bounds the added latency.
 #[derive(Clone, Debug)]
 pub struct BatchTimer {
     interval_ms: u64,
     /// The start of the interval in which requests are counted.
     counted_from_ms: u64,
+    /// The number of requests in that interval.
     requests: usize,
     /// The time at which the open batch is sent.
     batch_due_ms: Option<u64>,
@@ -25,6 +30,7 @@ impl BatchTimer {
         if let Some(due_ms) = self.batch_due_ms {
             return due_ms.max(now_ms);
         }
+
         if now_ms >= self.counted_from_ms + self.interval_ms {
             self.counted_from_ms = now_ms;
             self.requests = 0;
@@ -43,6 +49,7 @@ impl BatchTimer {
         if self.batch_due_ms.is_some() {
             self.counted_from_ms = now_ms;
             self.requests = 0;
+
             // A client that sends requests sequentially must not wait for a batch of one.
             self.batch_due_ms = (count > 1).then_some(now_ms + self.interval_ms);
         }

@@ -33,6 +33,8 @@ impl Dialer {
     pub async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
         let host = self.host(name);
         let (reached, stream) = self.transport.connect(&host.addresses().await?).await?;
+
+        // A name may have several addresses. The next dial begins with the one that worked.
         host.prefer(reached);
         Ok(stream)
     }

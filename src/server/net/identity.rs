@@ -62,6 +62,7 @@ impl NextVersion {
 
 impl TryFrom<()> for NextVersion {
     type Error = &'static str;
+
     fn try_from((): ()) -> Result<Self, Self::Error> {
         if crate::IS_TEST_BUILD { Ok(Self) } else { Err("this release has no next version") }
     }

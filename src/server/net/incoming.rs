@@ -20,6 +20,10 @@ type SignalsByArrival = BTreeMap<u64, Weak<Notify>>;
 
 /// The connections that peers have opened. Each may buffer a large incomplete frame, so only a
 /// peer's newest connections are read (protocol T7).
+///
+/// - A member has one connection per purpose, except for short messages. A member that redials has
+///   given up its older connection, although this node may never see that connection close.
+/// - Non-members share one limit per purpose, because they can claim any number of ids.
 #[derive(Default)]
 pub(super) struct IncomingLinks {
     arrived: AtomicU64,

@@ -32,6 +32,7 @@ pub fn encode_frame(payload: &[u8], out: &mut BytesMut) -> io::Result<()> {
     if payload.len() > FRAME_LEN_MAX {
         return Err(too_long(payload.len(), FRAME_LEN_MAX));
     }
+
     out.reserve(HEADER_LEN + payload.len());
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     out.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
@@ -40,6 +41,8 @@ pub fn encode_frame(payload: &[u8], out: &mut BytesMut) -> io::Result<()> {
 }
 
 /// Reads the payload of one frame. Fails if the payload is longer than `max`.
+///
+/// This function is cancel safe, because an incomplete frame stays in `buffer`.
 pub async fn read_frame(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
@@ -51,6 +54,7 @@ pub async fn read_frame(
     if len > max {
         return Err(too_long(len, max));
     }
+
     fill(reader, buffer, HEADER_LEN + len).await?;
     let mut frame = buffer.split_to(HEADER_LEN + len);
     let payload = frame.split_off(HEADER_LEN).freeze();
@@ -60,6 +64,7 @@ pub async fn read_frame(
     Ok(payload)
 }
 
+/// Reads until `buffer` holds at least `len` bytes.
 async fn fill(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
@@ -110,6 +115,11 @@ pub struct Link {
 }
 
 /// The receiving half of a [`Link`].
+///
+/// - Frames are returned in the order of their arrival, as TCP guarantees, even if an injected
+///   delay has ended in between. While any frame is held, later frames queue behind it.
+/// - An error that is found while reading ahead is held too, so that it cannot overtake the frames
+///   before it.
 pub struct LinkReader {
     peer: NodeId,
     reader: ReadHalf,
@@ -162,6 +172,7 @@ impl LinkReader {
         Arc::downgrade(&self.replaced)
     }
 
+    /// Replaces the guard of the handshake with that of the established connection.
     pub(super) fn guarded_by(self, guard: LinkGuard) -> Self {
         Self { guard, ..self }
     }
@@ -169,6 +180,7 @@ impl LinkReader {
     /// Returns the next payload, or `UnexpectedEof` if the peer has closed the connection. The link
     /// is unusable after an error. This method is cancel safe.
     pub async fn recv(&mut self) -> io::Result<Bytes> {
+        // Without an injected fault, a frame is returned as soon as it has been read.
         if self.held.is_empty() {
             let payload = self.read().await?;
             match self.faults.effect(self.peer, Direction::Incoming) {
@@ -176,6 +188,7 @@ impl LinkReader {
                 effect => self.hold(Ok(payload), effect),
             }
         }
+
         // Read ahead so that frames are delayed concurrently, as on a link with high latency.
         // Otherwise their delays would add up.
         let due = self.held[0].due;
@@ -184,17 +197,22 @@ impl LinkReader {
         {
             self.hold(frame, self.faults.effect(self.peer, Direction::Incoming));
         }
+
+        // The frame leaves the queue only after the last await, so cancelling cannot lose it.
         sleep_until(due).await;
         self.faults.wait_until_healed(self.peer, &[Direction::Incoming]).await;
         self.held.pop_front().expect("it is not empty").result
     }
 
+    /// Reads the next frame from the socket, without applying injected faults.
     async fn read(&mut self) -> io::Result<Bytes> {
         let payload = tokio::select! {
             biased;
             payload = read_frame(&mut self.reader, &mut self.buffer, self.len_max) => payload?,
             () = self.replaced.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
         };
+
+        // The peer may have been removed, or lost this node's trust, since the handshake.
         self.guard.check(self.peer)?;
         Ok(payload)
     }
@@ -219,6 +237,11 @@ impl LinkReader {
 }
 
 /// The sending half of a [`Link`].
+///
+/// - The socket has one owner: this writer, or the task that drains the held frames. While that
+///   task runs, new frames queue behind the held ones, so that frames are never reordered.
+/// - If a write to the socket fails or is cancelled, the socket is dropped, because the peer would
+///   misread whatever followed a partial frame. All later writes fail.
 pub struct LinkWriter {
     peer: NodeId,
     faults: FaultTable,
@@ -226,17 +249,21 @@ pub struct LinkWriter {
     /// None while a task sends the held frames, and after a write was cancelled.
     writer: Option<WriteHalf>,
     held: Arc<Mutex<HeldFrames>>,
+    /// The encoded frames of the current write. The buffer is reused.
     out: BytesMut,
 }
 
 /// Frames that a fault holds back, in order.
 #[derive(Default)]
 struct HeldFrames {
+    /// Encoded frames, each with the time at which it is due.
     frames: VecDeque<(Bytes, Instant)>,
+    /// The size of `frames`, plus that of the frame which the draining task has taken out.
     bytes: usize,
     is_draining: bool,
     /// The draining task puts the writer here after it has sent all frames.
     writer: Option<WriteHalf>,
+    /// True after a write of the draining task has failed.
     is_broken: bool,
 }
 
@@ -275,14 +302,18 @@ impl LinkWriter {
         self.flush().await
     }
 
+    /// Writes the bytes in `out`, or holds them back if a fault or earlier frames are in the way.
     async fn flush(&mut self) -> io::Result<()> {
         self.guard.check(self.peer)?;
+
+        // Take the socket back from a draining task that has finished.
         if self.writer.is_none() {
             let mut held = self.held.lock().expect("no panic while held");
             if !held.is_draining {
                 self.writer = held.writer.take();
             }
         }
+
         match (self.faults.effect(self.peer, Direction::Outgoing), self.writer.take()) {
             (FaultEffect::Pass, Some(mut writer)) => {
                 // Put the writer back only after a complete write, because nothing may follow a
@@ -307,6 +338,7 @@ impl LinkWriter {
         if is_closed || held.bytes + self.out.len() > HELD_BYTES_MAX {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
+
         held.bytes += self.out.len();
         held.frames.push_back((self.out.split().freeze(), due));
 
@@ -338,12 +370,14 @@ async fn drain(
             };
             next
         };
+
         sleep_until(due).await;
         tokio::select! {
             () = faults.wait_until_healed(peer, &[Direction::Outgoing]) => {}
             // The connection closes when this task drops the writer.
             () = wait_until_dropped(&held) => return,
         }
+
         if writer.write_all(&frame).await.is_err() || writer.flush().await.is_err() {
             held.lock().expect("no panic while held").is_broken = true;
             return;

@@ -98,7 +98,10 @@ impl Links {
     ) -> Result<(), DialError> {
         let mut link = self.dial_for_probe(peer, address).await?;
         *reached = Measurement::MessageLost.max(*reached);
+
         link.writer.send(&[0; LARGE_LEN]).await?;
+
+        // The peer acknowledges the large message with an empty frame, and then echoes it.
         if link.reader.recv().await?.is_empty() {
             *reached = Measurement::EchoLost;
             link.reader.recv().await?;
@@ -112,7 +115,7 @@ impl Links {
         dialled.map_err(io::Error::from)?
     }
 
-    /// Changes something for which no task waits.
+    /// Changes a peer's entry without waking the tasks that wait on the table.
     fn update_peer(&self, peer: NodeId, update: impl FnOnce(&mut PeerLinks)) {
         self.shared.table.send_if_modified(|table| {
             if let Some(peer) = table.peers.get_mut(&peer) {
@@ -152,6 +155,7 @@ impl LinkMonitor {
     }
 }
 
+/// The task that measures the link to one peer.
 struct PeerMonitor {
     links: Links,
     peer: NodeId,
@@ -162,6 +166,7 @@ impl PeerMonitor {
         tokio::join!(self.keep_exchanging(), self.keep_probing(), self.detect_silence());
     }
 
+    /// Marks the peer as silent whenever no report has been exchanged for [`SILENCE_MAX`].
     async fn detect_silence(&self) {
         loop {
             self.wait_for(|_, peer| peer.is_heard).await;
@@ -175,6 +180,7 @@ impl PeerMonitor {
         }
     }
 
+    /// Keeps a connection for the reports open. Whenever it fails, the link is probed.
     async fn keep_exchanging(&self) {
         loop {
             let _ = self.exchange_reports().await;
@@ -188,6 +194,7 @@ impl PeerMonitor {
     async fn exchange_reports(&self) -> Result<(), DialError> {
         let Self { links, peer } = self;
         let mut link = links.dial_for_probe(*peer, &self.address()).await?;
+
         loop {
             let changes = links.table().changes;
             let own = to_payload(&links.table().report_for(*peer));
@@ -199,17 +206,21 @@ impl PeerMonitor {
             let table = &links.shared.table;
             table.send_if_modified(|table| table.receive(*peer, report, Direction::Outgoing));
 
+            // Exchange sooner if the table has changed, or if a probe is counting the exchanges.
             sleep(PAUSE).await;
             let news = self.wait_for(|table, peer| table.changes != changes || peer.is_probed());
             let _ = timeout(IDLE_PAUSE - PAUSE, news).await;
         }
     }
 
+    /// Probes the link periodically, and sooner while it is suspected or not known to work.
     async fn keep_probing(&self) {
         let mut last_round = self.links.table().round;
         loop {
+            // A probe's time limit is counted in exchanges, and a silent peer has none.
             self.wait_for(|_, peer| peer.is_heard).await;
             last_round = self.probe(last_round).await;
+
             sleep(PAUSE).await;
             let doubt =
                 self.wait_for(|_, peer| peer.is_suspected || peer.measured != Measurement::Works);
@@ -217,20 +228,24 @@ impl PeerMonitor {
         }
     }
 
-    /// Probes the link, given the round in which its last probe began. Returns that of this one.
+    /// Probes the link once. Takes the round in which the previous probe began, and returns the
+    /// round in which this probe began.
     async fn probe(&self, last_round: u64) -> u64 {
         let table = &self.links.shared.table;
         let round = table.borrow().round;
+
         let mut may_begin_round = false;
         table.send_modify(|table| {
             if let Some(peer) = table.peers.get_mut(&self.peer) {
-                // Otherwise a slow or broken link would cause one round after another.
+                // A probe begins no round if the link is known to be broken, or if a round has
+                // begun since the previous probe. A bad link would otherwise cause endless rounds.
                 may_begin_round = round == last_round && !peer.measured.is_failure();
                 peer.is_suspected = false;
                 peer.probe = Some(ProbeControl::default());
             }
         });
 
+        // Retry until an attempt succeeds, and remember the furthest stage that any has reached.
         let mut reached = Measurement::NoConnection;
         let attempts = async {
             while self.links.try_link(self.peer, &self.address(), &mut reached).await.is_err() {
@@ -238,17 +253,22 @@ impl PeerMonitor {
                 self.wait_for(|_, peer| peer.is_heard).await;
             }
         };
+
+        // Small messages pass while the probe hangs. The same fault may have hit idle links, so a
+        // new round has all of them probed, even before this probe has failed.
         let time_limit = async {
             if self.wait_for_exchanges(EXCHANGES_UNTIL_ROUND).await && may_begin_round {
                 table.send_modify(|table| table.begin_round(round.saturating_add(1)));
             }
             self.wait_for_exchanges(EXCHANGES_UNTIL_FAILURE).await;
         };
+
         tokio::select! {
             biased;
             () = attempts => {}
             () = time_limit => {}
         }
+
         table.send_modify(|table| table.end_probe(self.peer, round, reached));
         round
     }

@@ -30,12 +30,14 @@ async fn respond(mut link: Link, table: watch::Sender<LinkTable>) -> io::Result<
     loop {
         let mut payload = link.reader.recv().await?;
         if payload.len() >= LARGE_LEN {
-            // A packet of its own tells the peer that its message has arrived.
+            // Acknowledge a probe with an empty frame before echoing it. If only the echo is lost,
+            // the peer then knows which direction drops large packets.
             link.writer.send(&[]).await?;
         } else if let Ok(report) = from_payload(&payload) {
             table.send_if_modified(|table| table.receive(link.peer, report, Direction::Incoming));
             payload = to_payload(&table.borrow().report_for(link.peer)).into();
         }
+
         link.writer.send(&payload).await?;
     }
 }

@@ -30,6 +30,7 @@ impl Measurement {
         !matches!(self, Self::Unknown | Self::Works)
     }
 
+    /// Forgets a success, which proves nothing in a later round. A failure stays.
     fn expire(&mut self) {
         if *self == Self::Works {
             *self = Self::Unknown;
@@ -63,18 +64,23 @@ pub(super) struct ProbeControl {
     pub large_messages: [bool; 2],
 }
 
+/// What this node knows about its links to and from one peer.
 #[derive(Debug)]
 pub(super) struct PeerLinks {
     pub address: String,
+    /// The result of the last probe of the link to the peer.
     pub measured: Measurement,
     /// True if a request has stalled since the last probe began.
     pub is_suspected: bool,
     /// True while the connection that this node has dialled for the reports is open.
     pub is_connected: bool,
+    /// Present while this node is probing the link.
     pub probe: Option<ProbeControl>,
     /// The time of the last exchange, or else the time at which the peer was added.
     pub heard_at: Instant,
+    /// False from the time that the peer is found silent until its next report.
     pub is_heard: bool,
+    /// The peer's last report.
     report: Option<LinkReport>,
 }
 
@@ -162,14 +168,18 @@ impl LinkTable {
         self.peers.get(&node).filter(|peer| peer.is_heard)
     }
 
+    /// Returns the state of one link. The sender has measured it, so its word is preferred. If the
+    /// sender is not heard, the receiver repeats what the sender has reported to it.
     fn link(&self, from: NodeId, to: NodeId) -> Measurement {
         if from == to {
             return Measurement::Works;
         }
+
         let by_sender = self.links_of(from, to).map(|[outgoing, _]| outgoing);
         let by_receiver = self.links_of(to, from).map(|[_, incoming]| incoming);
         match (by_sender, by_receiver) {
-            // Both ends take part in an exchange, so one of them is a moment ahead.
+            // Silence affects both ends. If only the sender reports it, one of the two reports is
+            // a moment out of date.
             (Some(Measurement::Silent), Some(other)) if other != Measurement::Silent => {
                 Measurement::Unknown
             }
@@ -182,10 +192,14 @@ impl LinkTable {
         if node != self.me {
             return self.heard(node)?.report.as_ref()?.links.get(&other).copied();
         }
+
         let peer = self.peers.get(&other)?;
         if !peer.is_heard {
             return Some([Measurement::Silent; 2]);
         }
+
+        // Only the peer can measure the link from it. If its report calls this node silent, that is
+        // out of date, because the two have just exchanged reports.
         let incoming = match self.links_of(other, self.me) {
             None | Some([Measurement::Silent, _]) => Measurement::Unknown,
             Some([reported, _]) => reported,
@@ -200,6 +214,7 @@ impl LinkTable {
         Self { me, round: 0, peers: BTreeMap::new(), changes: 0 }
     }
 
+    /// Keeps entries for exactly these peers. A new peer is presumed to be heard.
     pub(super) fn set_peers(&mut self, addresses: &BTreeMap<NodeId, String>) {
         self.peers.retain(|node, _| addresses.contains_key(node));
         for (node, address) in addresses {
@@ -217,6 +232,7 @@ impl LinkTable {
         }
     }
 
+    /// Returns this node's report for a peer.
     pub(super) fn report_for(&self, receiver: NodeId) -> LinkReport {
         let mut links = BTreeMap::new();
         for (&node, peer) in &self.peers {
@@ -239,12 +255,17 @@ impl LinkTable {
     /// Returns whether the monitor has to react.
     pub(super) fn receive(&mut self, node: NodeId, mut report: LinkReport, on: Direction) -> bool {
         let changes = self.changes;
+
+        // Rounds spread with the reports of members. A report from an earlier round may contain
+        // successes that predate the fault.
         if self.peers.contains_key(&node) {
             self.begin_round(report.round);
         }
         if report.round < self.round {
             report.expire();
         }
+
+        // Keep only what concerns members, so that a peer cannot make the table grow.
         report.links.retain(|other, _| *other == self.me || self.peers.contains_key(other));
 
         let Some(peer) = self.peers.get_mut(&node) else { return false };
@@ -255,12 +276,14 @@ impl LinkTable {
             peer.is_heard = true;
             self.changes += 1;
         }
+
         peer.heard_at = Instant::now();
         peer.is_connected |= on == Direction::Outgoing;
         peer.report = Some(report);
         if let Some(control) = &mut peer.probe {
             control.exchanges[on as usize] += 1;
         }
+
         peer.is_probed() || self.changes != changes
     }
 
@@ -277,6 +300,7 @@ impl LinkTable {
         if round <= self.round {
             return;
         }
+
         self.round = round;
         self.changes += 1;
         for peer in self.peers.values_mut() {
@@ -290,13 +314,17 @@ impl LinkTable {
         debug_assert!(began_in <= self.round, "probed in round {began_in} of {}", self.round);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let Some(control) = peer.probe.take() else { return };
+
         let has_passed = |direction: Direction| control.large_messages[direction as usize];
         let mut measured = match reached {
-            // A saturated link can starve a new connection.
+            // A saturated link can starve a new connection. If other large messages have passed
+            // in the same direction meanwhile, the link works.
             Measurement::MessageLost if has_passed(Direction::Outgoing) => Measurement::Works,
             Measurement::EchoLost if has_passed(Direction::Incoming) => Measurement::Works,
             reached => reached,
         };
+
+        // The probe may have succeeded before the fault that began the present round.
         if began_in < self.round {
             measured.expire();
         }

@@ -90,6 +90,7 @@ impl Links {
             rejected: RejectedConnections::default(),
             tasks: Mutex::default(),
         });
+
         let links = Self { shared: shared.clone() };
         let probes = links.accept(Purpose::Probe);
         let tasks = [
@@ -141,7 +142,10 @@ impl Links {
         if let Some(reason) = shared.removal(to) {
             return Err(DialError::Rejected(reason));
         }
+
+        // A TCP handshake needs both directions, so a partition of either one makes the dial hang.
         shared.faults.wait_until_healed(to, &[Direction::Outgoing, Direction::Incoming]).await;
+
         let newer = self.address(to);
         let stream = shared.dialer.connect(newer.as_deref().unwrap_or(addr)).await?;
         on_accepted();
@@ -232,7 +236,8 @@ impl Links {
     pub fn reject_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             self.shared.removed.add(node);
-            // The node redials immediately, and learns from the rejections that it must stop.
+
+            // Once its connection closes, the node redials, and learns that it was removed.
             self.shared.incoming.close(node, Purpose::Sync);
         }
     }
@@ -243,8 +248,10 @@ impl Links {
         if let Some(rule) = self.shared.rule.get() {
             rule.reject(peer, reason);
         }
+
         self.note_rejection(peer, reason);
         self.shared.open.end(peer);
+
         // The peer redials immediately, and learns the reason.
         self.shared.incoming.close(peer, Purpose::Sync);
     }

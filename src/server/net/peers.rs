@@ -102,18 +102,21 @@ impl RejectionLog {
         self.0.subscribe()
     }
 
+    /// Records that a peer has rejected this node.
     pub(super) fn add_by_peer(&self, peer: NodeId, rejection: PeerRejection) {
         self.0.send_if_modified(|all| {
             // A node that is contacting its seeds already logs what it is waiting for.
             if peer == NO_ID || all.by_peers.get(&peer) == Some(&rejection) {
                 return false;
             }
+
             tracing::error!(peer, "handshake rejected by the peer: {}", rejection.reason);
             all.by_peers.insert(peer, rejection);
             true
         });
     }
 
+    /// Records that this node has rejected a peer.
     pub(super) fn add_by_me(&self, peer: NodeId, reason: &str) {
         self.0.send_if_modified(|all| {
             match all.by_me.get(&peer) {
@@ -128,10 +131,13 @@ impl RejectionLog {
         });
     }
 
+    /// Records that a member of a running cluster has dialled this node, which has no cluster yet.
+    /// That holds off a bootstrap (protocol T4).
     pub(super) fn set_claimed(&self, by: NodeId) {
         self.0.send_modify(|all| all.claimed = Some((by, Instant::now())));
     }
 
+    /// Records the first node of another cluster that dials this node as a member (protocol T11).
     pub(super) fn set_foreign(&self, member: ForeignMember) {
         self.0.send_if_modified(|all| {
             let is_first = all.foreign.is_none();
@@ -213,7 +219,7 @@ impl RemovedNodes {
         self.is_used.store(true, Ordering::Release);
     }
 
-    /// Returns the set as an open connection sees it.
+    /// Returns the set as an open connection sees it. Only `ap` operations get a grace period.
     pub(super) fn for_purpose(&self, purpose: Purpose) -> Self {
         Self {
             delay: if purpose == Purpose::Operations { LEAVE_TIMEOUT } else { Duration::ZERO },
@@ -221,6 +227,7 @@ impl RemovedNodes {
         }
     }
 
+    /// Returns whether a node was removed, and this clone's delay has passed since.
     pub(super) fn contains(&self, node: NodeId) -> bool {
         if !self.is_used.load(Ordering::Acquire) {
             return false;
@@ -244,6 +251,7 @@ impl RemovedNodes {
 #[derive(Clone)]
 pub(super) struct LinkGuard {
     removed: RemovedNodes,
+    /// True once the peer has been rejected, or a newer incarnation of it has connected.
     is_ended: Arc<AtomicBool>,
     /// True once the peer's CA or cluster key is no longer trusted.
     pub is_withdrawn: Option<watch::Receiver<bool>>,
@@ -267,9 +275,13 @@ impl LinkGuard {
 }
 
 /// The open connections of each peer, which can be closed together.
+///
+/// - All current connections of a peer share one flag. Closing them sets the flag and removes the
+///   entry, so the peer's next connection gets a fresh flag and is not affected.
 #[derive(Default)]
 pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, StopSignals>>);
 
+/// The means to close all current connections of one peer.
 #[derive(Default)]
 struct StopSignals {
     is_ended: Arc<AtomicBool>,
@@ -286,6 +298,7 @@ impl OpenLinks {
         stop_reader: Weak<Notify>,
     ) -> LinkGuard {
         let mut peers = self.0.lock().expect("no panic while held");
+
         // Anybody can claim any id, so only ids with a connection are kept.
         peers.retain(|_, signals| Arc::strong_count(&signals.is_ended) > 1);
 

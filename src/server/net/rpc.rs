@@ -64,13 +64,20 @@ pub struct RpcClient {
 /// The queued requests of an [`RpcClient`], read by the task that owns the connection.
 pub struct RpcQueue {
     queue: mpsc::Receiver<Arc<Request>>,
+    /// The request that [`wait`](Self::wait) has taken from the queue. It is sent first.
     first: Option<Arc<Request>>,
 }
 
+// The states of a request.
 const QUEUED: u8 = 0;
 const SENT: u8 = 1;
 const WITHDRAWN: u8 = 2;
 
+/// A request, which its caller shares with the task that owns the connection.
+///
+/// A request leaves the state `QUEUED` exactly once, in an atomic step. The task moves it to `SENT`
+/// before writing it, and a caller that gives up moves it to `WITHDRAWN`. Whichever comes second
+/// fails, so a request that is reported as [`RpcError::NotSent`] never reaches the peer.
 struct Request {
     payload: Bytes,
     deadline: Instant,
@@ -79,6 +86,7 @@ struct Request {
 }
 
 impl Request {
+    /// Passes the result to the caller. Only the first result counts.
     fn finish(&self, result: Result<Bytes, RpcError>) {
         if let Some(response) = self.response.lock().expect("no panic while held").take() {
             let _ = response.send(result);
@@ -90,6 +98,7 @@ impl Request {
         self.state.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
+    /// Fails the request with [`RpcError::NotSent`], if it is still queued.
     fn withdraw(&self) {
         if self.leave_queue(WITHDRAWN) {
             self.finish(Err(RpcError::NotSent));
@@ -115,6 +124,7 @@ impl RpcClient {
         if payload.len() > PAYLOAD_LEN_MAX {
             return Err(RpcError::Overloaded);
         }
+
         let (response, responded) = oneshot::channel();
         let state = AtomicU8::new(QUEUED);
         let request =
@@ -122,9 +132,11 @@ impl RpcClient {
         if self.queue.try_send(request.clone()).is_err() {
             return Err(RpcError::Overloaded);
         }
+
         match timeout_at(deadline, responded).await {
             Ok(Ok(result)) => result,
-            // The deadline has passed, or the queue was dropped.
+            // The deadline has passed, or the queue was dropped. The outcome is certain only if the
+            // request can still be withdrawn.
             Ok(Err(_)) | Err(_) if request.leave_queue(WITHDRAWN) => Err(RpcError::NotSent),
             Ok(Err(_)) | Err(_) => Err(RpcError::Lost),
         }
@@ -165,13 +177,19 @@ impl RpcQueue {
             requests: BTreeMap::new(),
             last_response: Instant::now(),
         }));
+
+        // Responses are read by another task, so that they arrive even while a write is blocked.
         let Link { reader, mut writer, .. } = link;
         let mut reading = JoinSet::new();
         reading.spawn(read_responses(reader, on_response, in_flight.clone()));
+
         let mut batch = self.first.take().into_iter().collect::<Vec<_>>();
         let mut late_check = interval(LATE_CHECK_PERIOD);
         late_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut next_id = 0;
+
+        // Send what has been queued. Then wait for more requests, for the connection to break, or
+        // for the next check of overdue responses.
         while send(&mut writer, &mut batch, &mut next_id, &in_flight).await.is_ok() {
             let is_awaiting = !in_flight.lock().expect("no panic while held").requests.is_empty();
             tokio::select! {
@@ -208,6 +226,8 @@ impl RpcQueue {
     ) {
         let mut is_silent = false;
         loop {
+            // Requests wait for the first dial, but not for further dials to a silent peer. The
+            // task ends if all clients are dropped meanwhile.
             let fail_all = async {
                 while self.wait().await {
                     self.give_up()
@@ -217,6 +237,7 @@ impl RpcQueue {
                 dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)) => dialled,
                 () = fail_all, if is_silent => return,
             };
+
             match dialled {
                 Ok(Ok(link)) => return self.carry(link, late, || {}).await,
                 Ok(Err(error)) => {
@@ -290,6 +311,7 @@ impl InFlight {
     }
 }
 
+/// Sends the requests of a batch that have not been withdrawn, and empties the batch.
 async fn send(
     writer: &mut LinkWriter,
     batch: &mut Vec<Arc<Request>>,
@@ -298,6 +320,8 @@ async fn send(
 ) -> std::io::Result<()> {
     // From here on these requests may arrive, even if the write fails.
     batch.retain(|request| request.leave_queue(SENT));
+
+    // Register the requests before writing them, because a response can arrive immediately.
     let mut payloads = Vec::with_capacity(batch.len());
     {
         let mut in_flight = in_flight.lock().expect("no panic while held");
@@ -307,9 +331,11 @@ async fn send(
             in_flight.requests.insert(*next_id, (request, Instant::now()));
         }
     }
+
     if payloads.is_empty() { Ok(()) } else { writer.send_all(&payloads).await }
 }
 
+/// Passes each response to its caller, until the connection breaks or a frame is malformed.
 async fn read_responses(
     mut reader: LinkReader,
     on_response: impl Fn(),
@@ -318,6 +344,7 @@ async fn read_responses(
     while let Ok(bytes) = reader.recv().await {
         on_response();
         let Some((id, response)) = split_id(bytes) else { return };
+
         let mut in_flight = in_flight.lock().expect("no panic while held");
         in_flight.last_response = Instant::now();
         if let Some((request, _)) = in_flight.requests.remove(&id) {
@@ -334,6 +361,7 @@ fn with_id(id: u64, payload: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
+/// Splits a frame into its id and its payload. Returns `None` if the frame is too short.
 fn split_id(bytes: Bytes) -> Option<(u64, Bytes)> {
     let id = bytes.first_chunk::<ID_LEN>()?;
     Some((u64::from_le_bytes(*id), bytes.slice(ID_LEN..)))

@@ -23,7 +23,7 @@ pub(super) struct PeerEvidence {
 }
 
 impl PeerEvidence {
-    /// Returns `None` in a cluster without TLS between its nodes.
+    /// Collects the evidence. Returns `None` in a cluster without TLS between its nodes.
     pub fn new(
         certificate: Option<PeerCertificate>,
         statement: Vec<u8>,
@@ -44,12 +44,15 @@ impl PeerSecurity {
         let Self { tls, keys } = self.clone();
         let PeerEvidence { certificate, statement, proof } = evidence;
         let (withdraw, is_withdrawn) = watch::channel(false);
+
         tokio::spawn(async move {
             tokio::select! {
+                // The connection has closed, and nobody reads the flag any more.
                 () = withdraw.closed() => return,
                 () = tls.withdrawn(|tls| tls.trusts(&certificate)) => {}
                 () = keys.withdrawn(|keys| keys.is_proved(&statement, &proof)) => {}
             }
+
             withdraw.send_replace(true);
             if let Some(stop_reader) = stop_reader.upgrade() {
                 stop_reader.notify_one();

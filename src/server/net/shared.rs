@@ -28,31 +28,45 @@ use crate::env::network::{ReadHalf, Transport, WriteHalf};
 const BRIEF_LEN_MAX: usize = 256 * 1024;
 
 /// The state that all clones of `Links` share with the handshakes.
+///
+/// - The identity never changes. A node that learns its cluster starts over with new state.
+/// - Handshakes run concurrently, even with the same peer, and no lock is held across an await. A
+///   handshake that has waited may have read an outdated incarnation, so `admit_start` lets the
+///   admission rule compare and record it in one step.
+/// - A handshake updates `infos` and `addresses` only after it has passed all checks, so a rejected
+///   process cannot redirect the dials to a member.
 pub(super) struct Shared {
     pub identity: NodeIdentity,
     pub transport: Arc<dyn Transport>,
     pub dialer: Dialer,
     pub faults: FaultTable,
     pub removed: RemovedNodes,
+    /// The address at which this node listens.
     pub at: SocketAddr,
+    /// The receiver of the accepted connections for each purpose.
     pub acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Link>>>,
+    /// Rejected handshakes, by peer.
     pub rejections: RejectionLog,
     /// The last info from each node, this one included.
     pub infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
     /// Peer addresses that override the addresses in the Raft log.
     pub addresses: Mutex<BTreeMap<NodeId, String>>,
+    /// Until a rule is set, every peer counts as a member.
     pub rule: OnceLock<Arc<dyn AdmissionRule>>,
     pub leader_source: OnceLock<Box<dyn Fn() -> Option<NodeId> + Send + Sync>>,
     /// Incarnations that ran on a copy of a running node's data directory, each with its rejection
     /// message. They must not replace the original while the original restarts.
     pub copies: Mutex<VecDeque<(u64, String)>>,
+    /// All connections, by peer.
     pub open: OpenLinks,
     /// Notified when the admission rule may give a different result than before.
     pub members_changed: watch::Sender<()>,
     pub security: Option<PeerSecurity>,
     pub incoming: IncomingLinks,
+    /// Rejected connections that belong to no known node.
     pub rejected: RejectedConnections,
     pub table: watch::Sender<LinkTable>,
+    /// The listener, and the responder to probes.
     pub tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -105,6 +119,7 @@ impl Shared {
         self.set_info(peer, info);
     }
 
+    /// Wraps the receiving half of a stream, with the frame limit of its purpose.
     pub(super) fn reader(
         &self,
         peer: NodeId,
@@ -126,11 +141,14 @@ impl Shared {
         writer: WriteHalf,
     ) -> Link {
         let AdmittedPeer { id: peer, incarnation, name, memory, version, evidence } = peer;
+
+        // Both halves get the same guard, so that neither outlives this node's trust in the peer.
         let mut guard =
             self.open.guard(peer, self.removed.for_purpose(purpose), reader.stop_signal());
         if let (Some(security), Some(evidence)) = (&self.security, evidence) {
             guard.is_withdrawn = Some(security.watch(evidence, reader.stop_signal()));
         }
+
         let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
         Link {
             peer,
@@ -183,6 +201,7 @@ impl Shared {
         self.removed.contains(node).then(|| removed_from_cluster(node))
     }
 
+    /// Applies the admission rule to a peer.
     pub(super) fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
         self.rule.get().map_or(Admission::Member, |rule| rule.admission(peer, info, purpose))
     }

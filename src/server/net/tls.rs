@@ -61,6 +61,7 @@ impl HttpTls {
             None => WebPkiClientVerifier::no_client_auth(),
             Some(ca) => client_verifier(roots(ca)?).map_err(|e| unfit(ca, e))?,
         };
+
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .expect("the provider knows the usual versions")
@@ -78,6 +79,7 @@ impl HttpTls {
     }
 }
 
+/// Returns a verifier that requires a client certificate from one of these CAs.
 fn client_verifier(
     roots: RootCertStore,
 ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
@@ -171,10 +173,11 @@ fn unfit(file: &Path, reason: impl ToString) -> TlsError {
 pub struct PeerTls {
     accepting: Arc<ServerConfig>,
     dialling: Arc<ClientConfig>,
-    /// This node's own certificate, and the verifiers for a peer that dials and for one that
-    /// accepts.
+    /// This node's own certificate, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
+    /// Verifies a peer that dials this node.
     client_verifier: Arc<dyn ClientCertVerifier>,
+    /// Verifies a peer that this node dials.
     server_verifier: Arc<AuthorityVerifier>,
 }
 
@@ -182,7 +185,8 @@ pub struct PeerTls {
 pub struct PeerCertificate {
     /// The certificate, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
-    /// The time for which it is verified again, so that its expiry closes no connection.
+    /// The time of the handshake. Later checks verify the certificate as of this time, so that its
+    /// expiry closes no open connection.
     presented_at: UnixTime,
 }
 
@@ -196,6 +200,8 @@ impl PeerTls {
     pub fn read(cert: &Path, key: &Path, ca: &Path, me: &str) -> Result<Self, TlsError> {
         let chain = certificates(cert)?;
         let roots = roots(ca)?;
+
+        // Every peer would reject a certificate without this node's name, so report that here.
         if !PeerCertificate::new(&chain).is_of(me) {
             let name = certificate_name(me);
             return Err(unfit(
@@ -206,9 +212,11 @@ impl PeerTls {
                 ),
             ));
         }
+
         let unfit_key = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
         let versions = [&version::TLS13];
         let has_tls13 = "the provider knows TLS 1.3";
+
         let client_verifier = client_verifier(roots.clone()).map_err(|e| unfit(ca, e))?;
         let mut accepting = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
@@ -216,6 +224,9 @@ impl PeerTls {
             .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain.clone(), private_key(key)?)
             .map_err(unfit_key)?;
+
+        // The standard verifier needs the name in advance, but a node that dials a seed does not
+        // know who listens there. Ours checks only the CA, and leaves the name to the handshake.
         let server_verifier = Arc::new(AuthorityVerifier::new(roots));
         let mut dialling = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
@@ -224,10 +235,12 @@ impl PeerTls {
             .with_custom_certificate_verifier(server_verifier.clone())
             .with_client_auth_cert(chain.clone(), private_key(key)?)
             .map_err(unfit_key)?;
+
         // A resumed session would skip certificate verification, although the CA may have changed.
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
         dialling.resumption = Resumption::disabled();
+
         let accepting = Arc::new(accepting);
         let dialling = Arc::new(dialling);
         Ok(Self { accepting, dialling, chain, client_verifier, server_verifier })
@@ -285,11 +298,12 @@ impl PeerTls {
 }
 
 impl PeerCertificate {
-    /// Takes a chain that is not empty.
+    /// Records a chain that was presented just now. The chain must not be empty.
     pub fn new(chain: &[CertificateDer<'static>]) -> Self {
         Self { chain: chain.to_vec(), presented_at: UnixTime::now() }
     }
 
+    /// Returns whether the certificate has the DNS name of the node with this name.
     pub(super) fn is_of(&self, node: &str) -> bool {
         let Ok(cert) = ParsedCertificate::try_from(&self.chain[0]) else { return false };
         ServerName::try_from(certificate_name(node))
@@ -420,13 +434,19 @@ impl AsyncWrite for Duplex {
 
 /// The session that the two halves above TLS share. Each locks it for one poll.
 type Session = Arc<Mutex<TlsStream<Duplex>>>;
+
+/// The receiving half above TLS.
 struct Reader(Session);
+
+/// The sending half above TLS.
 struct Writer(Session);
 
+/// Splits a TLS stream into its two halves, and returns them with the peer's certificate.
 fn split(stream: TlsStream<Duplex>) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
     let certificate = stream.get_ref().1.peer_certificates().map(PeerCertificate::new);
     // Both configurations require a certificate, so a successful handshake always has one.
     let certificate = certificate.ok_or(io::ErrorKind::InvalidData)?;
+
     let session = Arc::new(Mutex::new(stream));
     Ok((certificate, Box::new(Reader(session.clone())), Box::new(Writer(session))))
 }

@@ -11,9 +11,12 @@ use tokio::time::{Instant, timeout};
 /// A bounded set of connections. When it is full, it evicts the oldest connection of the source
 /// that has the most. If it rejected new connections instead, anybody could keep a restarted node
 /// out of its cluster.
+///
+/// - Every connection in the table holds a permit. Eviction removes it from the table immediately,
+///   but the permit returns only when its task has ended, so the limit also counts connections that
+///   are still closing.
 pub(super) struct UnprovenConnections {
     table: Mutex<ConnectionTable<IpAddr, Arc<Notify>>>,
-    /// An evicted connection keeps its permit until it is closed.
     permits: Arc<Semaphore>,
     epoch: Instant,
 }
@@ -40,11 +43,14 @@ impl UnprovenConnections {
     /// yet.
     pub async fn add(self: &Arc<Self>, from: IpAddr) -> UnprovenPlace {
         let permit = loop {
+            // A permit returns when a connection authenticates, closes or has been evicted. If none
+            // is old enough to evict, try again when one is.
             let wait = self.make_room().unwrap_or(Duration::MAX);
             if let Ok(Ok(permit)) = timeout(wait, self.permits.clone().acquire_owned()).await {
                 break permit;
             }
         };
+
         let evicted = Arc::new(Notify::new());
         let id = self.table().insert(source_of(from), 1, self.now_ms(), evicted.clone());
         UnprovenPlace { all: self.clone(), id, evicted, _permit: permit }

@@ -409,7 +409,8 @@ async fn reject_without_tls(
     send_message(&mut writer, &HelloReply::Rejected { reason, removed: false }).await
 }
 
-/// Closes a connection that did not begin with a handshake. Only HTTP clients get a response.
+/// Closes a connection whose first bytes, `received`, are not a handshake. An HTTP client gets a
+/// response that names the right port. For anybody else, `error` is returned.
 async fn close_non_peer(
     error: io::Error,
     received: &[u8],

@@ -64,6 +64,7 @@ impl Hello {
         to_payload(&("accepted", &self.from, self.to, incarnation, info))
     }
 
+    /// Decodes a hello. The magic bytes distinguish it from another program's traffic.
     pub(super) fn decode(payload: &[u8]) -> io::Result<Self> {
         if !payload.starts_with(&MAGIC) {
             return Err(invalid("this is not a Quorate server's handshake".to_owned()));

@@ -14,6 +14,7 @@ use crate::net::shared::Shared;
 use crate::net::unproven::{UnprovenConnections, UnprovenPlace};
 use crate::panics::contained;
 
+/// The time limit of an accepted handshake, including all its waits.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes with authenticated nodes. Further connections are
 /// closed. A node that has just started in a large cluster has about a hundred.
