@@ -21,8 +21,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval};
 
 use crate::messages::{InboxQueue, InboxReader, Messaging};
-use crate::net::links::{Links, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClients};
+use crate::net::transport::{PeerTransport, Purpose};
 use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
 
 /// Maximum number of messages queued for one peer. Further messages are dropped.
@@ -60,7 +60,7 @@ impl MessageRouter {
     pub fn start(
         cp: Arc<dyn Registry>,
         ap: Arc<dyn Registry>,
-        links: Links,
+        transport: PeerTransport,
         members: impl Fn() -> BTreeMap<NodeId, String> + Send + Sync + 'static,
     ) -> Self {
         let local = Arc::new(LocalDelivery { cp, ap, inboxes: Inboxes::default() });
@@ -69,7 +69,7 @@ impl MessageRouter {
             let taken = receiver.deliver(&postcard::from_bytes(bytes).ok()?);
             Some(ready(Bytes::from(postcard::to_allocvec(&taken).expect("a number"))))
         };
-        let receiving = tokio::spawn(rpc::serve(links.accept(Purpose::Messages), result));
+        let receiving = tokio::spawn(rpc::serve(transport.accept(Purpose::Messages), result));
         let cleaned = local.clone();
         let cleanup = tokio::spawn(async move {
             let mut period = interval(CLEANUP_PERIOD);
@@ -78,10 +78,10 @@ impl MessageRouter {
                 cleaned.inboxes.remove_unread();
             }
         });
-        let me = links.identity().node;
+        let me = transport.identity().node;
         // A message that was delayed by a partition must not be delivered long afterwards.
         let peers = RpcClients::new(
-            links,
+            transport,
             Purpose::Messages,
             QUEUE_LEN_MAX,
             LateResponse::ClosesConnection,

@@ -96,11 +96,13 @@ pub mod internals {
     }
 
     pub mod net {
+        pub use crate::net::connection::{Connection, encode_frame, to_payload};
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
         pub use crate::net::handshake::{Hello, HelloReply};
-        pub use crate::net::link::{Link, encode_frame, to_payload};
         pub use crate::net::link_table::{LinkReport, Measurement};
-        pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
+        pub use crate::net::transport::{
+            DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose,
+        };
         pub use crate::node::identity::{BootstrapProposal, ClusterRecord};
         pub use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse, ask};
     }

@@ -170,10 +170,7 @@ const UNCHECKED: &[&str] = &[
 const CLIENT: &[&str] = &["quorate_client"];
 
 /// The permitted import cycles, each with the reason why moving a type would not break it.
-const KNOWN_CYCLES: &[(&[&str], &str)] = &[(
-    &["server/net/handshake", "server/net/links"],
-    "the links run the handshake, which reads and updates their shared state",
-)];
+const KNOWN_CYCLES: &[(&[&str], &str)] = &[];
 
 /// Returns the crate directory and the module path of a file. The binary's crate is `src` itself.
 fn module_of(source: &Source) -> (String, Vec<String>) {
@@ -357,7 +354,7 @@ fn deliberate_violations_are_detected() {
         ("server/http/names.rs", "#[cfg(feature = \"referee\")]"),
         ("server/http/names.rs", "use crate::registry::Registry;"),
         ("server/service/requests.rs", "use crate::http::HttpState;"),
-        ("server/net/links.rs", "use crate::cluster::Cluster;"),
+        ("server/net/transport.rs", "use crate::cluster::Cluster;"),
         ("server/raft/state_machine.rs", "let at = UnixMillis(self.clock.wall_ms());"),
         ("server/attic/x.rs", ""),
         ("check/search/dfs.rs", "use crate::specs::names::NameSpec;"),

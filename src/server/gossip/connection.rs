@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
+use crate::net::connection::Connection;
 use crate::net::identity::NextVersion;
-use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
+use crate::net::transport::{PeerTransport, Purpose};
 
 /// Allows for four slow round trips. A lost first packet costs much less, because the transport
 /// starts a new attempt four times a second.
@@ -32,7 +32,7 @@ const WRITE_BYTES_MAX: usize = 1 << 20;
 
 pub struct ConnectionTask {
     pub runtime: Arc<GossipRuntime>,
-    pub links: Links,
+    pub transport: PeerTransport,
     pub peer: NodeId,
     pub addr: String,
     pub channel: Channel,
@@ -58,15 +58,16 @@ impl ConnectionTask {
                     self.runtime.core().start_waiting_for(self.peer);
                 }
             };
-            let dialling = self.links.dial_and_notify(self.peer, &self.addr, purpose, on_accepted);
+            let dialling =
+                self.transport.dial_and_notify(self.peer, &self.addr, purpose, on_accepted);
             match timeout(DIAL_TIMEOUT, dialling).await {
-                Ok(Ok(link)) => {
+                Ok(Ok(connection)) => {
                     pause = REDIAL_FIRST;
                     was_connected = true;
                     let runtime = Arc::clone(&self.runtime);
                     let peer = self.peer;
                     tokio::select! {
-                        () = self.serve(link) => {}
+                        () = self.serve(connection) => {}
                         () = until_stuck(&runtime, peer) => {
                             tracing::debug!(peer, "a connection is stuck")
                         }
@@ -97,9 +98,9 @@ impl ConnectionTask {
     }
 
     /// Sends until the connection breaks.
-    async fn serve(&mut self, link: Link) {
-        let Link { mut reader, mut writer, .. } = link;
-        if link.version >= NextVersion::NUMBER {
+    async fn serve(&mut self, connection: Connection) {
+        let Connection { mut reader, mut writer, .. } = connection;
+        if connection.version >= NextVersion::NUMBER {
             // If this fails, so does the next write.
             let _ = writer.send(&Message::GreetingOfNextVersion.straight().encode()).await;
         }

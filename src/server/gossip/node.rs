@@ -19,7 +19,7 @@ use super::tasks;
 use crate::env::Env;
 use crate::feed::Feed;
 use crate::limits::{Budget, MemoryUsed};
-use crate::net::links::Links;
+use crate::net::transport::PeerTransport;
 
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
 /// How long a stopping node waits for its peers to confirm its operations.
@@ -89,21 +89,24 @@ pub enum GossipStartError {
 pub struct GossipNode {
     pub registry: Arc<GossipRegistry>,
     runtime: Arc<GossipRuntime>,
-    links: Links,
+    transport: PeerTransport,
     tasks: Vec<AbortHandle>,
 }
 
 /// Starts the registry. Requests fail with `Starting` until it has asked its peers for their state.
 pub fn start(
     config: GossipConfig,
-    links: Links,
+    transport: PeerTransport,
 ) -> BoxFuture<'static, Result<GossipNode, GossipStartError>> {
     // Boxed, so that it is compiled only in this crate, and not again in the tests.
-    Box::pin(start_parts(config, links))
+    Box::pin(start_parts(config, transport))
 }
 
-async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, GossipStartError> {
-    let identity = links.identity().clone();
+async fn start_parts(
+    config: GossipConfig,
+    transport: PeerTransport,
+) -> Result<GossipNode, GossipStartError> {
+    let identity = transport.identity().clone();
     // Rank grants by the same policy that the handshake compares between nodes.
     let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;
     let wall_ms = config.env.clock.wall_ms();
@@ -133,13 +136,13 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let feed = Feed::of_events(config.watch_history, config.budget.history());
     let runtime = GossipRuntime::new(core, mark, config.env, feed, config.watch_progress);
     let runtime = Arc::new(runtime);
-    let tasks = tasks::spawn(&runtime, &peers, &links);
+    let tasks = tasks::spawn(&runtime, &peers, &transport);
     let registry = Arc::new(GossipRegistry {
         runtime: Arc::clone(&runtime),
         budget: config.budget,
         admission: Default::default(),
     });
-    Ok(GossipNode { registry, runtime, links, tasks })
+    Ok(GossipNode { registry, runtime, transport, tasks })
 }
 
 impl GossipNode {
@@ -205,8 +208,8 @@ impl GossipNode {
         // Update the core first, so that no connection opens to a peer that the core does not know.
         let ids = members.keys().copied().collect();
         self.runtime.step(|core, now, effects| core.set_members(&ids, &removed, now, effects));
-        members.remove(&self.links.identity().node);
-        tasks::connect(&self.runtime, &members, &self.links);
+        members.remove(&self.transport.identity().node);
+        tasks::connect(&self.runtime, &members, &self.transport);
         tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_gossip::Envelope;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use crate::net::link::FRAME_LEN_MAX;
+use crate::net::connection::FRAME_LEN_MAX;
 
 /// Maximum number of queued messages.
 const LEN_MAX: usize = 1_024;

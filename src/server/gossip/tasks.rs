@@ -13,8 +13,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::connection::ConnectionTask;
 use super::runtime::{GossipRuntime, PeerConnections};
 use super::send_queue::send_queue;
-use crate::net::link::Link;
-use crate::net::links::{LEAVE_TIMEOUT, Links, Purpose};
+use crate::net::connection::Connection;
+use crate::net::transport::{LEAVE_TIMEOUT, PeerTransport, Purpose};
 use crate::panics::contained;
 
 const TICK: Duration = Duration::from_millis(50);
@@ -23,21 +23,25 @@ const TICK: Duration = Duration::from_millis(50);
 pub fn spawn(
     runtime: &Arc<GossipRuntime>,
     peers: &BTreeMap<NodeId, String>,
-    links: &Links,
+    transport: &PeerTransport,
 ) -> Vec<AbortHandle> {
     let mut tasks = Vec::new();
     for purpose in [Purpose::Operations, Purpose::Sync] {
         tasks.push(
-            tokio::spawn(accept_all(Arc::clone(runtime), links.accept(purpose))).abort_handle(),
+            tokio::spawn(accept_all(Arc::clone(runtime), transport.accept(purpose))).abort_handle(),
         );
     }
-    connect(runtime, peers, links);
+    connect(runtime, peers, transport);
     tasks.push(tokio::spawn(tick_forever(Arc::clone(runtime))).abort_handle());
     tasks
 }
 
 /// Opens connections to these peers, unless they are already open to the same address.
-pub fn connect(runtime: &Arc<GossipRuntime>, wanted: &BTreeMap<NodeId, String>, links: &Links) {
+pub fn connect(
+    runtime: &Arc<GossipRuntime>,
+    wanted: &BTreeMap<NodeId, String>,
+    transport: &PeerTransport,
+) {
     let mut peers = runtime.peers.write().expect("no panic while held");
     // Check under the lock, so that no connection outlives the node.
     if *runtime.is_stopped.borrow() {
@@ -45,7 +49,7 @@ pub fn connect(runtime: &Arc<GossipRuntime>, wanted: &BTreeMap<NodeId, String>, 
     }
     peers.retain(|node, peer| wanted.get(node).is_none_or(|addr| *addr == peer.addr));
     for (node, addr) in wanted {
-        peers.entry(*node).or_insert_with(|| open_connections(runtime, *node, addr, links));
+        peers.entry(*node).or_insert_with(|| open_connections(runtime, *node, addr, transport));
     }
 }
 
@@ -59,18 +63,18 @@ fn open_connections(
     runtime: &Arc<GossipRuntime>,
     peer: NodeId,
     addr: &str,
-    links: &Links,
+    transport: &PeerTransport,
 ) -> PeerConnections {
     let has_dialled = watch::Sender::new(());
     let mut tasks = Vec::new();
     let mut open = |channel| {
         let (sender, queue) = send_queue();
         let runtime = Arc::clone(runtime);
-        let links = links.clone();
+        let transport = transport.clone();
         let addr = addr.to_owned();
         let task = ConnectionTask {
             runtime,
-            links,
+            transport,
             peer,
             addr,
             channel,
@@ -86,15 +90,15 @@ fn open_connections(
 }
 
 /// Reads from each peer's latest connection, because the peer no longer uses older ones.
-async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Link>) {
+async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Connection>) {
     let mut readers = JoinSet::new();
     let mut latest = BTreeMap::<NodeId, AbortHandle>::new();
-    while let Some(link) = accepted.recv().await {
-        let peer = link.peer;
+    while let Some(connection) = accepted.recv().await {
+        let peer = connection.peer;
         if let Some(connections) = runtime.peers.read().expect("no panic while held").get(&peer) {
             connections.has_dialled.send_replace(());
         }
-        let reader = readers.spawn(contained(read_all(Arc::clone(&runtime), link)));
+        let reader = readers.spawn(contained(read_all(Arc::clone(&runtime), connection)));
         if let Some(older) = latest.insert(peer, reader) {
             older.abort();
         }
@@ -102,23 +106,23 @@ async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Li
     }
 }
 
-async fn read_all(runtime: Arc<GossipRuntime>, mut link: Link) {
+async fn read_all(runtime: Arc<GossipRuntime>, mut connection: Connection) {
     loop {
-        let payload = match link.reader.recv().await {
+        let payload = match connection.reader.recv().await {
             Ok(payload) => payload,
             Err(error) => {
-                tracing::debug!(peer = link.peer, "a connection ended: {error}");
+                tracing::debug!(peer = connection.peer, "a connection ended: {error}");
                 return;
             }
         };
         let Some(envelope) = Envelope::decode(&payload) else {
             tracing::warn!(
-                peer = link.peer,
+                peer = connection.peer,
                 "received a malformed message; closing the connection"
             );
             return;
         };
-        runtime.step(|core, now, effects| core.receive(link.peer, envelope, now, effects));
+        runtime.step(|core, now, effects| core.receive(connection.peer, envelope, now, effects));
     }
 }
 

@@ -15,13 +15,13 @@ const HOSTS_MAX: usize = 4_096;
 /// Dials the last known addresses of a host name (protocol T8). An election needs new connections,
 /// so a dial that waited for a name server would let that name server prevent the election.
 pub(super) struct Dialer {
-    transport: Arc<dyn Transport>,
+    network: Arc<dyn Transport>,
     hosts: Mutex<BTreeMap<String, Host>>,
 }
 
 impl Dialer {
-    pub fn new(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, hosts: Mutex::default() }
+    pub fn new(network: Arc<dyn Transport>) -> Self {
+        Self { network, hosts: Mutex::default() }
     }
 
     /// Returns at least one address of a HOST:PORT. The caller must apply a timeout.
@@ -32,7 +32,7 @@ impl Dialer {
     /// Opens a stream to a HOST:PORT. The caller must apply a timeout.
     pub async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
         let host = self.host(name);
-        let (reached, stream) = self.transport.connect(&host.addresses().await?).await?;
+        let (reached, stream) = self.network.connect(&host.addresses().await?).await?;
 
         // A name may have several addresses. The next dial begins with the one that worked.
         host.prefer(reached);
@@ -55,7 +55,7 @@ impl Dialer {
         }
 
         // Beyond the limit, a name can still be dialled, but its addresses are not remembered.
-        let host = Host::with_service(name, self.transport.name_service());
+        let host = Host::with_service(name, self.network.name_service());
         if hosts.len() < HOSTS_MAX {
             hosts.insert(name.to_owned(), host.clone());
         }

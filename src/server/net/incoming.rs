@@ -25,14 +25,14 @@ type SignalsByArrival = BTreeMap<u64, Weak<Notify>>;
 ///   given up its older connection, although this node may never see that connection close.
 /// - Non-members share one limit per purpose, because they can claim any number of ids.
 #[derive(Default)]
-pub(super) struct IncomingLinks {
+pub(super) struct IncomingConnections {
     arrived: AtomicU64,
     /// The connections that are being read, by member and purpose. Non-members share the key
     /// `None`.
     read: Mutex<BTreeMap<(Option<NodeId>, Purpose), SignalsByArrival>>,
 }
 
-impl IncomingLinks {
+impl IncomingConnections {
     /// Returns the sequence number of a new connection. It is assigned on arrival, because the
     /// handshake of an abandoned connection may finish after that of a newer one.
     pub(super) fn arrive(&self) -> u64 {

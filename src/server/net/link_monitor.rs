@@ -17,11 +17,11 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use super::connection::{Connection, from_payload, to_payload};
 use super::fault::Direction;
-use super::link::{Link, from_payload, to_payload};
 use super::link_responder::LARGE_LEN;
 use super::link_table::{LinkTable, Measurement, PeerLinks, ProbeControl};
-use super::links::{DIAL_TIMEOUT, DialError, Links, Purpose};
+use super::transport::{DIAL_TIMEOUT, DialError, PeerTransport, Purpose};
 
 /// The shortest pause between two exchanges, probes or attempts to connect.
 const PAUSE: Duration = Duration::from_millis(400);
@@ -37,7 +37,7 @@ const EXCHANGES_UNTIL_ROUND: u32 = 3;
 /// The number of exchanges after which a probe has failed. A probe takes up to five round trips.
 const EXCHANGES_UNTIL_FAILURE: u32 = 6;
 
-impl Links {
+impl PeerTransport {
     /// Returns the table of links. Do not call another method while you hold it.
     pub fn table(&self) -> watch::Ref<'_, LinkTable> {
         self.shared.table.borrow()
@@ -96,21 +96,21 @@ impl Links {
         address: &str,
         reached: &mut Measurement,
     ) -> Result<(), DialError> {
-        let mut link = self.dial_for_probe(peer, address).await?;
+        let mut connection = self.dial_for_probe(peer, address).await?;
         *reached = Measurement::MessageLost.max(*reached);
 
-        link.writer.send(&[0; LARGE_LEN]).await?;
+        connection.writer.send(&[0; LARGE_LEN]).await?;
 
         // The peer acknowledges the large message with an empty frame, and then echoes it.
-        if link.reader.recv().await?.is_empty() {
+        if connection.reader.recv().await?.is_empty() {
             *reached = Measurement::EchoLost;
-            link.reader.recv().await?;
+            connection.reader.recv().await?;
         }
         *reached = Measurement::Works;
         Ok(())
     }
 
-    async fn dial_for_probe(&self, peer: NodeId, address: &str) -> Result<Link, DialError> {
+    async fn dial_for_probe(&self, peer: NodeId, address: &str) -> Result<Connection, DialError> {
         let dialled = timeout(DIAL_TIMEOUT, self.dial(peer, address, Purpose::Probe)).await;
         dialled.map_err(io::Error::from)?
     }
@@ -128,28 +128,28 @@ impl Links {
 
 /// The tasks that measure the links to all peers. They end when it is dropped.
 pub struct LinkMonitor {
-    links: Links,
+    transport: PeerTransport,
     tasks: JoinSet<()>,
     by_peer: BTreeMap<NodeId, AbortHandle>,
 }
 
 impl LinkMonitor {
-    pub fn new(links: Links) -> Self {
-        Self { links, tasks: JoinSet::new(), by_peer: BTreeMap::new() }
+    pub fn new(transport: PeerTransport) -> Self {
+        Self { transport, tasks: JoinSet::new(), by_peer: BTreeMap::new() }
     }
 
     /// Measures the links to exactly these members, which have these addresses.
     pub fn set_members(&mut self, mut addresses: BTreeMap<NodeId, String>) {
-        addresses.remove(&self.links.identity().node);
+        addresses.remove(&self.transport.identity().node);
 
         for (_, task) in self.by_peer.extract_if(.., |peer, _| !addresses.contains_key(peer)) {
             task.abort();
         }
         while self.tasks.try_join_next().is_some() {}
 
-        self.links.shared.table.send_modify(|table| table.set_peers(&addresses));
+        self.transport.shared.table.send_modify(|table| table.set_peers(&addresses));
         for peer in addresses.into_keys() {
-            let monitor = PeerMonitor { links: self.links.clone(), peer };
+            let monitor = PeerMonitor { transport: self.transport.clone(), peer };
             self.by_peer.entry(peer).or_insert_with(|| self.tasks.spawn(monitor.run()));
         }
     }
@@ -157,7 +157,7 @@ impl LinkMonitor {
 
 /// The task that measures the link to one peer.
 struct PeerMonitor {
-    links: Links,
+    transport: PeerTransport,
     peer: NodeId,
 }
 
@@ -175,7 +175,7 @@ impl PeerMonitor {
             if silence < SILENCE_MAX {
                 sleep(SILENCE_MAX - silence).await;
             } else {
-                self.links.shared.table.send_modify(|table| table.note_silence(self.peer));
+                self.transport.shared.table.send_modify(|table| table.note_silence(self.peer));
             }
         }
     }
@@ -184,26 +184,26 @@ impl PeerMonitor {
     async fn keep_exchanging(&self) {
         loop {
             let _ = self.exchange_reports().await;
-            self.links.update_peer(self.peer, |peer| peer.is_connected = false);
-            self.links.suspect(self.peer);
+            self.transport.update_peer(self.peer, |peer| peer.is_connected = false);
+            self.transport.suspect(self.peer);
             sleep(PAUSE).await;
         }
     }
 
     /// Dials the peer, and exchanges reports until the connection fails.
     async fn exchange_reports(&self) -> Result<(), DialError> {
-        let Self { links, peer } = self;
-        let mut link = links.dial_for_probe(*peer, &self.address()).await?;
+        let Self { transport, peer } = self;
+        let mut connection = transport.dial_for_probe(*peer, &self.address()).await?;
 
         loop {
-            let changes = links.table().changes;
-            let own = to_payload(&links.table().report_for(*peer));
-            let exchange = links.observe(*peer, async {
-                link.writer.send(&own).await?;
-                from_payload(&link.reader.recv().await?)
+            let changes = transport.table().changes;
+            let own = to_payload(&transport.table().report_for(*peer));
+            let exchange = transport.observe(*peer, async {
+                connection.writer.send(&own).await?;
+                from_payload(&connection.reader.recv().await?)
             });
             let report = timeout(SILENCE_MAX, exchange).await.map_err(io::Error::from)??;
-            let table = &links.shared.table;
+            let table = &transport.shared.table;
             table.send_if_modified(|table| table.receive(*peer, report, Direction::Outgoing));
 
             // Exchange sooner if the table has changed, or if a probe is counting the exchanges.
@@ -215,7 +215,7 @@ impl PeerMonitor {
 
     /// Probes the link periodically, and sooner while it is suspected or not known to work.
     async fn keep_probing(&self) {
-        let mut last_round = self.links.table().round;
+        let mut last_round = self.transport.table().round;
         loop {
             // A probe's time limit is counted in exchanges, and a silent peer has none.
             self.wait_for(|_, peer| peer.is_heard).await;
@@ -231,7 +231,7 @@ impl PeerMonitor {
     /// Probes the link once. Takes the round in which the previous probe began, and returns the
     /// round in which this probe began.
     async fn probe(&self, last_round: u64) -> u64 {
-        let table = &self.links.shared.table;
+        let table = &self.transport.shared.table;
         let round = table.borrow().round;
 
         let mut may_begin_round = false;
@@ -248,7 +248,7 @@ impl PeerMonitor {
         // Retry until an attempt succeeds, and remember the furthest stage that any has reached.
         let mut reached = Measurement::NoConnection;
         let attempts = async {
-            while self.links.try_link(self.peer, &self.address(), &mut reached).await.is_err() {
+            while self.transport.try_link(self.peer, &self.address(), &mut reached).await.is_err() {
                 sleep(PAUSE).await;
                 self.wait_for(|_, peer| peer.is_heard).await;
             }
@@ -286,7 +286,7 @@ impl PeerMonitor {
         let holds = |table: &LinkTable| {
             table.peers.get(&self.peer).is_some_and(|peer| condition(table, peer))
         };
-        let _ = self.links.shared.table.subscribe().wait_for(holds).await;
+        let _ = self.transport.shared.table.subscribe().wait_for(holds).await;
     }
 
     fn address(&self) -> String {
@@ -295,6 +295,6 @@ impl PeerMonitor {
 
     /// Reads from the peer's entry in the table. Returns `None` if the peer is no longer a member.
     fn read_peer<T>(&self, read: impl FnOnce(&PeerLinks) -> T) -> Option<T> {
-        self.links.table().peers.get(&self.peer).map(read)
+        self.transport.table().peers.get(&self.peer).map(read)
     }
 }

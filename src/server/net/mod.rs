@@ -4,16 +4,16 @@
 //!
 //! - [`fault`]: partitions, delays and packet loss that a test has injected
 //! - [`identity`]: how a node describes itself, and the protocol versions
-//! - [`link`]: one framed connection
+//! - [`connection`]: one framed connection
 //! - [`dialer`]: host names, and their last known addresses
-//! - [`links`]: all connections of a node, dialled and accepted
+//! - [`transport`]: all connections of a node, dialled and accepted
 //! - [`shared`]: what a node knows about its peers, which every handshake consults
 //! - [`unproven`]: the limit on unauthenticated connections
 //! - [`handshake`]: the first frames of a connection, in which two nodes identify each other
 //! - [`incoming`]: the limit on accepted connections
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
 //! - [`advice`]: what the operator of a rejected node should do
-//! - [`security`]: closes the links whose CA or key is withdrawn
+//! - [`security`]: closes the connections whose CA or key is withdrawn
 //! - [`tls`]: certificates, and mutual TLS between nodes
 //! - [`cluster_key`]: the key that all nodes share
 //! - [`link_table`], [`link_monitor`], [`link_responder`]: which links work, and how to tell
@@ -23,21 +23,21 @@
 mod advice;
 pub mod batch_timer;
 pub mod cluster_key;
+pub mod connection;
 mod dialer;
 pub mod fault;
 pub mod handshake;
 pub mod identity;
 mod incoming;
-pub mod link;
 pub mod link_monitor;
 mod link_responder;
 pub mod link_table;
-pub mod links;
 pub mod peers;
 pub mod rpc;
 pub mod security;
 mod shared;
 pub mod tls;
+pub mod transport;
 mod unproven;
 
 #[cfg(test)]

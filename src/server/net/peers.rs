@@ -249,7 +249,7 @@ impl RemovedNodes {
 
 /// The conditions that close an open connection at its next frame.
 #[derive(Clone)]
-pub(super) struct LinkGuard {
+pub(super) struct ConnectionGuard {
     removed: RemovedNodes,
     /// True once the peer has been rejected, or a newer incarnation of it has connected.
     is_ended: Arc<AtomicBool>,
@@ -257,7 +257,7 @@ pub(super) struct LinkGuard {
     pub is_withdrawn: Option<watch::Receiver<bool>>,
 }
 
-impl LinkGuard {
+impl ConnectionGuard {
     /// Returns the guard for a handshake, which fails only if the peer is removed.
     pub(super) fn new(removed: RemovedNodes) -> Self {
         Self { removed, is_ended: Arc::default(), is_withdrawn: None }
@@ -279,7 +279,7 @@ impl LinkGuard {
 /// - All current connections of a peer share one flag. Closing them sets the flag and removes the
 ///   entry, so the peer's next connection gets a fresh flag and is not affected.
 #[derive(Default)]
-pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, StopSignals>>);
+pub(super) struct ConnectionsByPeer(Mutex<BTreeMap<NodeId, StopSignals>>);
 
 /// The means to close all current connections of one peer.
 #[derive(Default)]
@@ -289,14 +289,14 @@ struct StopSignals {
     readers: Vec<Weak<Notify>>,
 }
 
-impl OpenLinks {
+impl ConnectionsByPeer {
     /// Returns the guard for a new connection, given the signal that makes its reader stop.
     pub(super) fn guard(
         &self,
         peer: NodeId,
         removed: RemovedNodes,
         stop_reader: Weak<Notify>,
-    ) -> LinkGuard {
+    ) -> ConnectionGuard {
         let mut peers = self.0.lock().expect("no panic while held");
 
         // Anybody can claim any id, so only ids with a connection are kept.
@@ -305,7 +305,7 @@ impl OpenLinks {
         let signals = peers.entry(peer).or_default();
         signals.readers.retain(|reader| reader.strong_count() > 0);
         signals.readers.push(stop_reader);
-        LinkGuard { removed, is_ended: signals.is_ended.clone(), is_withdrawn: None }
+        ConnectionGuard { removed, is_ended: signals.is_ended.clone(), is_withdrawn: None }
     }
 
     /// Closes the peer's currently open connections.

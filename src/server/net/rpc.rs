@@ -12,9 +12,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
+use super::connection::{Connection, ConnectionReader, ConnectionWriter, FRAME_LEN_MAX};
 use super::identity::Purpose;
-use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
-use super::links::{DIAL_TIMEOUT, Links};
+use super::transport::{DIAL_TIMEOUT, PeerTransport};
 use crate::panics::contained;
 
 const ID_LEN: usize = 8;
@@ -169,7 +169,7 @@ impl RpcQueue {
     /// clients are dropped. Calls `on_response` for each response.
     pub async fn carry(
         &mut self,
-        link: Link,
+        connection: Connection,
         late: LateResponse,
         on_response: impl Fn() + Send + 'static,
     ) {
@@ -179,7 +179,7 @@ impl RpcQueue {
         }));
 
         // Responses are read by another task, so that they arrive even while a write is blocked.
-        let Link { reader, mut writer, .. } = link;
+        let Connection { reader, mut writer, .. } = connection;
         let mut reading = JoinSet::new();
         reading.spawn(read_responses(reader, on_response, in_flight.clone()));
 
@@ -218,7 +218,7 @@ impl RpcQueue {
     /// requests fail immediately until the peer responds.
     async fn connect(
         mut self,
-        links: Links,
+        transport: PeerTransport,
         peer: NodeId,
         addr: String,
         purpose: Purpose,
@@ -234,12 +234,12 @@ impl RpcQueue {
                 }
             };
             let dialled = tokio::select! {
-                dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)) => dialled,
+                dialled = timeout(DIAL_TIMEOUT, transport.dial(peer, &addr, purpose)) => dialled,
                 () = fail_all, if is_silent => return,
             };
 
             match dialled {
-                Ok(Ok(link)) => return self.carry(link, late, || {}).await,
+                Ok(Ok(connection)) => return self.carry(connection, late, || {}).await,
                 Ok(Err(error)) => {
                     tracing::debug!(peer, "cannot connect for {purpose:?}: {error}");
                     return self.give_up();
@@ -255,7 +255,7 @@ impl RpcQueue {
 
 /// Clients for many peers, with one connection to each. Dropping this closes the connections.
 pub struct RpcClients {
-    links: Links,
+    transport: PeerTransport,
     purpose: Purpose,
     queue_len_max: usize,
     late: LateResponse,
@@ -263,8 +263,13 @@ pub struct RpcClients {
 }
 
 impl RpcClients {
-    pub fn new(links: Links, purpose: Purpose, queue_len_max: usize, late: LateResponse) -> Self {
-        Self { links, purpose, queue_len_max, late, open: Mutex::default() }
+    pub fn new(
+        transport: PeerTransport,
+        purpose: Purpose,
+        queue_len_max: usize,
+        late: LateResponse,
+    ) -> Self {
+        Self { transport, purpose, queue_len_max, late, open: Mutex::default() }
     }
 
     /// Returns a client for each of these peers, and closes the connections to all others. Where
@@ -285,7 +290,7 @@ impl RpcClients {
     /// Returns a new client, whose task dials the peer and ends with that one connection.
     fn spawn_client(&self, peer: NodeId, addr: String) -> RpcClient {
         let (client, queue) = client(self.queue_len_max);
-        tokio::spawn(queue.connect(self.links.clone(), peer, addr, self.purpose, self.late));
+        tokio::spawn(queue.connect(self.transport.clone(), peer, addr, self.purpose, self.late));
         client
     }
 }
@@ -313,7 +318,7 @@ impl InFlight {
 
 /// Sends the requests of a batch that have not been withdrawn, and empties the batch.
 async fn send(
-    writer: &mut LinkWriter,
+    writer: &mut ConnectionWriter,
     batch: &mut Vec<Arc<Request>>,
     next_id: &mut u64,
     in_flight: &Mutex<InFlight>,
@@ -337,7 +342,7 @@ async fn send(
 
 /// Passes each response to its caller, until the connection breaks or a frame is malformed.
 async fn read_responses(
-    mut reader: LinkReader,
+    mut reader: ConnectionReader,
     on_response: impl Fn(),
     in_flight: Arc<Mutex<InFlight>>,
 ) {
@@ -370,14 +375,14 @@ fn split_id(bytes: Bytes) -> Option<(u64, Bytes)> {
 /// Serves the requests that peers send over these connections. Calls `respond` in request order,
 /// and awaits the returned futures concurrently. If `respond` returns `None`, the connection is
 /// closed.
-pub async fn serve<F, A>(mut links: mpsc::Receiver<Link>, respond: F)
+pub async fn serve<F, A>(mut accepted: mpsc::Receiver<Connection>, respond: F)
 where
     F: Fn(NodeId, &[u8]) -> Option<A> + Clone + Send + Sync + 'static,
     A: Future<Output = Bytes> + Send + 'static,
 {
     let mut open = JoinSet::new();
-    while let Some(link) = links.recv().await {
-        open.spawn(contained(serve_link(link, respond.clone())));
+    while let Some(connection) = accepted.recv().await {
+        open.spawn(contained(serve_connection(connection, respond.clone())));
         while open.try_join_next().is_some() {}
     }
 }
@@ -407,12 +412,12 @@ impl ResponseQueue {
 }
 
 /// Serves one connection until it breaks, or until the peer misbehaves.
-async fn serve_link<F, A>(link: Link, respond: F)
+async fn serve_connection<F, A>(connection: Connection, respond: F)
 where
     F: Fn(NodeId, &[u8]) -> Option<A>,
     A: Future<Output = Bytes> + Send + 'static,
 {
-    let Link { peer, reader, writer, .. } = link;
+    let Connection { peer, reader, writer, .. } = connection;
     let (sender, queued) = mpsc::channel(RESPONSES_MAX);
     let overflow = Arc::new(Notify::new());
     let unread_bytes = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
@@ -429,7 +434,7 @@ where
 /// Reads requests, and spawns a task for each that queues its response.
 async fn read_requests<F, A>(
     peer: NodeId,
-    mut reader: LinkReader,
+    mut reader: ConnectionReader,
     respond: F,
     responses: ResponseQueue,
 ) where
@@ -458,7 +463,7 @@ async fn read_requests<F, A>(
 }
 
 /// Writes the queued responses, several at a time.
-async fn write_responses(mut writer: LinkWriter, mut queued: mpsc::Receiver<QueuedResponse>) {
+async fn write_responses(mut writer: ConnectionWriter, mut queued: mpsc::Receiver<QueuedResponse>) {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
         let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) = batch.drain(..).unzip();

@@ -35,7 +35,7 @@ impl PeerEvidence {
 
 impl PeerSecurity {
     /// Returns a flag that is set when the CA or the key behind the evidence is withdrawn (protocol
-    /// T1). The reader is stopped too, so that an idle link is reopened before it is needed.
+    /// T1). The reader stops too, so that an idle connection is reopened before it is needed.
     pub(super) fn watch(
         &self,
         evidence: PeerEvidence,

@@ -12,14 +12,15 @@ use tokio::task::AbortHandle;
 
 use super::advice::{older_copy, older_copy_may_lead, removed_from_cluster};
 use super::cluster_key::KeyProof;
+use super::connection::{Connection, ConnectionReader, ConnectionWriter, FRAME_LEN_MAX};
 use super::dialer::Dialer;
 use super::fault::FaultTable;
 use super::identity::{NodeIdentity, NodeInfo, Purpose, describe};
-use super::incoming::IncomingLinks;
-use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
+use super::incoming::IncomingConnections;
 use super::link_table::LinkTable;
 use super::peers::{
-    Admission, AdmissionRule, LinkGuard, OpenLinks, RejectedConnections, RejectionLog, RemovedNodes,
+    Admission, AdmissionRule, ConnectionGuard, ConnectionsByPeer, RejectedConnections,
+    RejectionLog, RemovedNodes,
 };
 use super::security::{PeerEvidence, PeerSecurity};
 use crate::env::network::{ReadHalf, Transport, WriteHalf};
@@ -27,7 +28,7 @@ use crate::env::network::{ReadHalf, Transport, WriteHalf};
 /// Maximum frame length on a connection for short messages. It fits the addresses of 1,000 nodes.
 const BRIEF_LEN_MAX: usize = 256 * 1024;
 
-/// The state that all clones of `Links` share with the handshakes.
+/// The state that all clones of `PeerTransport` share with the handshakes.
 ///
 /// - The identity never changes. A node that learns its cluster starts over with new state.
 /// - Handshakes run concurrently, even with the same peer, and no lock is held across an await. A
@@ -37,14 +38,14 @@ const BRIEF_LEN_MAX: usize = 256 * 1024;
 ///   process cannot redirect the dials to a member.
 pub(super) struct Shared {
     pub identity: NodeIdentity,
-    pub transport: Arc<dyn Transport>,
+    pub network: Arc<dyn Transport>,
     pub dialer: Dialer,
     pub faults: FaultTable,
     pub removed: RemovedNodes,
     /// The address at which this node listens.
     pub at: SocketAddr,
     /// The receiver of the accepted connections for each purpose.
-    pub acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Link>>>,
+    pub acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Connection>>>,
     /// Rejected handshakes, by peer.
     pub rejections: RejectionLog,
     /// The last info from each node, this one included.
@@ -58,11 +59,11 @@ pub(super) struct Shared {
     /// message. They must not replace the original while the original restarts.
     pub copies: Mutex<VecDeque<(u64, String)>>,
     /// All connections, by peer.
-    pub open: OpenLinks,
+    pub open: ConnectionsByPeer,
     /// Notified when the admission rule may give a different result than before.
     pub members_changed: watch::Sender<()>,
     pub security: Option<PeerSecurity>,
-    pub incoming: IncomingLinks,
+    pub incoming: IncomingConnections,
     /// Rejected connections that belong to no known node.
     pub rejected: RejectedConnections,
     pub table: watch::Sender<LinkTable>,
@@ -126,20 +127,20 @@ impl Shared {
         purpose: Purpose,
         reader: ReadHalf,
         buffer: BytesMut,
-    ) -> LinkReader {
+    ) -> ConnectionReader {
         let len_max = if purpose.is_brief() { BRIEF_LEN_MAX } else { FRAME_LEN_MAX };
-        let guard = LinkGuard::new(self.removed.for_purpose(purpose));
-        LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), guard)
+        let guard = ConnectionGuard::new(self.removed.for_purpose(purpose));
+        ConnectionReader::new(peer, reader, buffer, len_max, self.faults.clone(), guard)
     }
 
-    /// Turns a connection into a link after a successful handshake.
-    pub(super) fn link(
+    /// Turns a stream into a [`Connection`] after a successful handshake.
+    pub(super) fn connection(
         &self,
         peer: AdmittedPeer,
         purpose: Purpose,
-        reader: LinkReader,
+        reader: ConnectionReader,
         writer: WriteHalf,
-    ) -> Link {
+    ) -> Connection {
         let AdmittedPeer { id: peer, incarnation, name, memory, version, evidence } = peer;
 
         // Both halves get the same guard, so that neither outlives this node's trust in the peer.
@@ -149,8 +150,8 @@ impl Shared {
             guard.is_withdrawn = Some(security.watch(evidence, reader.stop_signal()));
         }
 
-        let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
-        Link {
+        let writer = ConnectionWriter::new(peer, writer, self.faults.clone(), guard.clone());
+        Connection {
             peer,
             peer_incarnation: incarnation,
             peer_name: name,

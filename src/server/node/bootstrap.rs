@@ -22,7 +22,7 @@ use super::seeds::{
     EmptyNode, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
 use crate::env::Env;
-use crate::net::links::{DialError, Links, NO_ID};
+use crate::net::transport::{DialError, NO_ID, PeerTransport};
 use crate::raft::types::ClusterMember;
 
 /// The pause between two rounds of requests.
@@ -44,7 +44,7 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Newcomer {
     pub env: Env,
-    pub links: Links,
+    pub transport: PeerTransport,
     pub config: Arc<Config>,
     pub identity: Arc<IdentityStore>,
     pub name: String,
@@ -142,8 +142,12 @@ impl Newcomer {
     /// Returns the reason why this node must not bootstrap a cluster, if there is one.
     fn objection(&self) -> Option<String> {
         let name = &self.name;
-        let claimed =
-            self.links.rejections().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
+        let claimed = self
+            .transport
+            .rejections()
+            .borrow()
+            .claimed
+            .filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
         match (&self.config.cluster_id, claimed) {
             (_, Some((peer, _))) => Some(format!(
                 "server {peer} considers server {name} a member of a running cluster, but the disk \
@@ -202,10 +206,10 @@ impl Newcomer {
         };
         let ask_seed = async |seed: &String| {
             if *seed != self.address {
-                return survey(&self.links, config, seed, &question).await;
+                return survey(&self.transport, config, seed, &question).await;
             }
             // Do not dial this node's own address, which may be unreachable from here behind NAT.
-            let incarnation = self.links.identity().incarnation;
+            let incarnation = self.transport.identity().incarnation;
             let version = config.versions.max;
             let reply = SeedReply {
                 name: self.name.clone(),
@@ -234,8 +238,9 @@ impl Newcomer {
         }
 
         observations.retain(|_, observation| !round.has_node(&observation.name));
-        let ask_again =
-            async |address: &String| (address.clone(), ask(&self.links, address, &question).await);
+        let ask_again = async |address: &String| {
+            (address.clone(), ask(&self.transport, address, &question).await)
+        };
         for (address, result) in join_all(observations.keys().map(ask_again)).await {
             match result {
                 Ok(reply) => round.add(address, reply),
@@ -283,7 +288,7 @@ impl Newcomer {
             let own = round
                 .nodes
                 .iter()
-                .find(|(_, reply)| reply.incarnation == self.links.identity().incarnation);
+                .find(|(_, reply)| reply.incarnation == self.transport.identity().incarnation);
             let address = match own {
                 Some((address, _)) if self.config.advertise_peer.is_none() => address,
                 _ => &self.address,
@@ -310,12 +315,12 @@ impl Newcomer {
     async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
         let question = self.question(None);
         let response = |reply: SeedReply| reply.response;
-        let mut responded = ask(&self.links, leader, &question).await.map(response);
+        let mut responded = ask(&self.transport, leader, &question).await.map(response);
         if let Ok(SeedResponse::Leader { others, .. }) = &responded {
             // If a voter could reach only the leader, the cluster might lose its quorum when the
             // leader stops.
             let replies =
-                join_all(others.iter().map(|member| ask(&self.links, member, &question))).await;
+                join_all(others.iter().map(|member| ask(&self.transport, member, &question))).await;
             if let Some((member, Err(error))) =
                 others.iter().zip(replies).find(|(_, reply)| reply.is_err())
             {
@@ -324,7 +329,8 @@ impl Newcomer {
                 );
                 return Err(Delay::rejected(error));
             }
-            responded = ask(&self.links, leader, &self.question(Some(address))).await.map(response);
+            responded =
+                ask(&self.transport, leader, &self.question(Some(address))).await.map(response);
         }
         match responded {
             Ok(SeedResponse::Member(record)) => self.check(record),

@@ -1,4 +1,4 @@
-//! The node's view of its cluster, combined from Raft, gossip and the links, and the tasks that
+//! The node's view of its cluster, combined from Raft, gossip and the transport, and the tasks that
 //! follow membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +31,8 @@ use crate::limits::Budget;
 use crate::metrics::FileGauges;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
-use crate::net::links::{Links, Purpose, removed_from_cluster};
 use crate::net::peers::PeerRejection;
+use crate::net::transport::{PeerTransport, Purpose, removed_from_cluster};
 use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::raft::types::Membership;
 use crate::registry::{CommandFailure, CommandOptions};
@@ -44,7 +44,7 @@ const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The [`Cluster`] of one node.
 pub struct NodeView {
-    pub links: Links,
+    pub transport: PeerTransport,
     pub cp: Arc<CpSlot>,
     pub gossip: Arc<GossipNode>,
     pub identity: Arc<IdentityStore>,
@@ -64,7 +64,7 @@ pub struct NodeView {
 
 impl NodeView {
     fn is_joining(&self) -> bool {
-        let me = self.links.identity().node;
+        let me = self.transport.identity().node;
         self.identity.is_joining()
             && !self.cp.get().is_some_and(|cp| cp.membership().borrow().has_joined(me))
     }
@@ -113,19 +113,19 @@ impl NodeView {
     fn member_budgets(&self, raft: &RaftStatus) -> BTreeMap<NodeId, usize> {
         let states = self.gossip.peer_states();
         let counts = |id: &NodeId| match (raft.members.get(id), states.get(id)) {
-            _ if *id == self.links.identity().node => true,
+            _ if *id == self.transport.identity().node => true,
             (Some(_), Some(PeerState::Alive | PeerState::CatchingUp)) => true,
             (Some(member), _) => member.role != Role::Learner,
             (None, _) => false,
         };
-        let infos = self.links.node_infos().into_iter().filter(|(id, _)| counts(id));
+        let infos = self.transport.node_infos().into_iter().filter(|(id, _)| counts(id));
         let budget = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
         infos.filter_map(|(id, info)| Some((id, budget(info.memory?)))).collect()
     }
 
     /// Returns the lowest limit of each table, and the node that causes it.
     fn table_limits(&self, raft: &RaftStatus) -> Vec<TableLimit> {
-        let me = self.links.identity().node;
+        let me = self.transport.identity().node;
         let limit = |mode, resource, (node, bytes): (NodeId, u64)| {
             let name = raft.members.get(&node).map(|member| member.name.clone());
             TableLimit { mode, bytes, server: name.unwrap_or_else(|| node.to_string()), resource }
@@ -144,7 +144,7 @@ impl NodeView {
     fn broken_links(&self, nodes: &[NodeStatus]) -> Vec<BrokenLink> {
         let ids = Vec::from_iter(nodes.iter().map(|node| node.id));
         let responds = |id| nodes.iter().any(|node| node.id == id && node.responds());
-        let mut links = self.links.table().broken_links(&ids);
+        let mut links = self.transport.table().broken_links(&ids);
         links.retain(|link| {
             link.lost != LostTraffic::Everything || (responds(link.from) && responds(link.to))
         });
@@ -189,18 +189,18 @@ impl Cluster for NodeView {
         let cp = self.cp.get();
         let raft = self.raft_status();
         let states = self.gossip.peer_states();
-        let infos = self.links.node_infos();
-        let rejections = self.links.rejections();
+        let infos = self.transport.node_infos();
+        let rejections = self.transport.rejections();
         let rejections = rejections.borrow();
-        let rejected = self.links.rejected();
-        let me = self.links.identity().node;
+        let rejected = self.transport.rejected();
+        let me = self.transport.identity().node;
         let ap = self.gossip.status();
         let nodes = raft.members.iter().map(|(id, member)| NodeStatus {
             id: *id,
             name: member.name.clone(),
             release: infos.get(id).map(|info| info.release.clone()),
             version: infos.get(id).map(|info| info.versions.max),
-            peer: self.links.address(*id).unwrap_or_else(|| member.peer.clone()),
+            peer: self.transport.address(*id).unwrap_or_else(|| member.peer.clone()),
             http: infos.get(id).map(|info| info.http.clone()).filter(|url| !url.is_empty()),
             role: member.role,
             state: match states.get(id) {
@@ -219,7 +219,7 @@ impl Cluster for NodeView {
         let broken_links = self.broken_links(&nodes);
         let failed_reloads = self.reload_failures.all().into_iter().filter(|(_, it)| *it != 0);
         let status = ClusterStatus {
-            cluster: self.links.identity().cluster.clone(),
+            cluster: self.transport.identity().cluster.clone(),
             node: me,
             release: RELEASE.to_owned(),
             cluster_version: cp.as_ref().map_or_else(
@@ -248,7 +248,7 @@ impl Cluster for NodeView {
     }
 
     async fn check_self(&self) -> Result<SelfCheckBody, FailureReason> {
-        self.self_check.run(&self.links, &self.cp, self.status().nodes).await
+        self.self_check.run(&self.transport, &self.cp, self.status().nodes).await
     }
 
     async fn relay(
@@ -265,7 +265,7 @@ impl Cluster for NodeView {
 
     fn rejected(&self) -> Option<String> {
         let joined = self.raft_status().members.into_iter().filter(|(_, it)| !it.is_joining);
-        rejected_by_majority(&self.links, joined.map(|(id, _)| id))
+        rejected_by_majority(&self.transport, joined.map(|(id, _)| id))
     }
 
     fn joining(&self) -> Option<String> {
@@ -318,7 +318,7 @@ impl Cluster for NodeView {
             return None;
         }
         let mut peers = BTreeMap::<NodeId, PeerFaults>::new();
-        for ((peer, direction), fault) in self.links.faults().all() {
+        for ((peer, direction), fault) in self.transport.faults().all() {
             let InjectedFault { drop, delay, loss } = fault;
             let fault = LinkFault { drop, delay_ms: delay.as_millis() as u64, loss };
             let faults = peers.entry(peer).or_default();
@@ -348,17 +348,17 @@ impl Cluster for NodeView {
         if let Some(cp) = self.cp.get() {
             cp.set_disk_fault(faults.disk);
         }
-        self.links.faults().set(faults.peers.into_iter().flat_map(both));
+        self.transport.faults().set(faults.peers.into_iter().flat_map(both));
         true
     }
 
     async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, bool> {
-        let me = self.links.identity().node;
+        let me = self.transport.identity().node;
         let peers = self.raft_status().members.into_iter().filter(|(id, _)| *id != me);
         let probing = peers.map(|(id, member)| {
-            let links = self.links.clone();
-            let addr = links.address(id).unwrap_or(member.peer);
-            tokio::spawn(async move { (id, links.probe(id, &addr, deadline).await) })
+            let transport = self.transport.clone();
+            let addr = transport.address(id).unwrap_or(member.peer);
+            tokio::spawn(async move { (id, transport.probe(id, &addr, deadline).await) })
         });
         let mut probes = BTreeMap::new();
         for probed in probing.collect::<Vec<_>>() {
@@ -371,13 +371,16 @@ impl Cluster for NodeView {
 }
 
 /// Returns why a majority of the other members rejects this node, if so.
-fn rejected_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> Option<String> {
-    let me = links.identity().node;
+fn rejected_by_majority(
+    transport: &PeerTransport,
+    members: impl Iterator<Item = NodeId>,
+) -> Option<String> {
+    let me = transport.identity().node;
     let peers = members.filter(|id| *id != me).collect::<Vec<_>>();
-    let rejections = links.rejections();
+    let rejections = transport.rejections();
     let rejections = rejections.borrow();
     // A server whose certificate has expired keeps working over its open connections.
-    let unconnected = peers.iter().filter(|peer| !links.table().is_connected(**peer));
+    let unconnected = peers.iter().filter(|peer| !transport.table().is_connected(**peer));
     let mut rejecting = unconnected.filter_map(|peer| rejections.by_peers.get(peer));
     let reason = rejecting.next()?.reason.clone();
     ((1 + rejecting.count()) * 2 > peers.len()).then_some(reason)
@@ -388,14 +391,14 @@ const REDIAL_PERIOD: Duration = Duration::from_secs(2);
 
 /// Dials the members that this node has rejected, until the task is aborted. A second process with
 /// a member's id may have caused the rejection, which is shown until a dial succeeds.
-pub async fn redial_rejected(links: Links, identity: Arc<IdentityStore>) {
+pub async fn redial_rejected(transport: PeerTransport, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
-        let rejected = links.rejections().borrow().by_me.clone();
+        let rejected = transport.rejections().borrow().by_me.clone();
         for (peer, address) in
             identity.current().addresses().into_iter().filter(|(id, _)| rejected.contains_key(id))
         {
-            let _ = timeout(REDIAL_PERIOD, links.dial(peer, &address, Purpose::Probe)).await;
+            let _ = timeout(REDIAL_PERIOD, transport.dial(peer, &address, Purpose::Probe)).await;
         }
     }
 }
@@ -406,12 +409,12 @@ const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// an ordinary election.
 const LEADER_GRACE: Duration = Duration::from_secs(10);
 
-/// Propagates membership changes from the Raft log to gossip, the links and the data directory.
+/// Propagates membership changes from the Raft log to gossip, the transport and the data directory.
 pub struct Follower {
     pub id: NodeId,
     pub speaks: Versions,
     pub env: Env,
-    pub links: Links,
+    pub transport: PeerTransport,
     pub identity: Arc<IdentityStore>,
     pub gossip: Arc<GossipNode>,
     pub cp: Arc<CpSlot>,
@@ -450,7 +453,7 @@ impl Follower {
 
     /// Returns when a majority of the known voters rejects this node as removed (protocol T3).
     async fn rejected_as_removed(&self) -> String {
-        let mut rejections = self.links.rejections();
+        let mut rejections = self.transport.rejections();
         let mut had_leader = None;
         loop {
             let by_peers = rejections.borrow_and_update().by_peers.clone();
@@ -516,8 +519,8 @@ impl Follower {
                 self.identity.current().disk,
                 "a node id belongs to one data directory (protocol T3)"
             );
-            self.links.reject_removed(membership.removed.iter().copied());
-            self.links.require_version(membership.version());
+            self.transport.reject_removed(membership.removed.iter().copied());
+            self.transport.require_version(membership.version());
             let stored = membership.clone();
             self.identity
                 .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
@@ -531,7 +534,7 @@ impl Follower {
             if self.identity.is_joining() && membership.has_joined(self.id) {
                 self.identity.on_disk(IdentityStore::set_member).await;
             }
-            self.links.notify_members_changed();
+            self.transport.notify_members_changed();
             let learners = &BTreeSet::from_iter(members.keys().copied()) - &membership.voters();
             self.gossip.set_learners(learners, membership.joining());
             self.gossip.set_members(members, membership.removed.clone());

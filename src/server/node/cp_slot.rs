@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::env::disk::is_disk_full;
-use crate::net::links::Links;
+use crate::net::transport::PeerTransport;
 use crate::raft::storage::disk_budget::{BudgetState, DiskBudget, DiskCapacity, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
@@ -47,7 +47,7 @@ impl CpSlot {
     pub async fn try_start(
         &self,
         config: &RaftConfig,
-        links: &Links,
+        transport: &PeerTransport,
     ) -> Result<bool, RaftStartError> {
         let usage = self.disk_before_start.measure().await;
         self.disk_before_start.set(BudgetState {
@@ -58,7 +58,7 @@ impl CpSlot {
         if usage.free() < FREE_MIN {
             return Ok(false);
         }
-        match raft::start(config.clone(), links.clone()).await {
+        match raft::start(config.clone(), transport.clone()).await {
             Ok(node) => self.node.store(Some(Arc::new(node))),
             Err(RaftStartError::Unusable { source, .. }) if is_disk_full(&source) => {
                 return Ok(false);
@@ -71,7 +71,11 @@ impl CpSlot {
 
     /// Starts `cp` as soon as the disk has room, unless it has started. Any other error ends the
     /// node, as it would have at the start.
-    pub async fn start_when_there_is_room(self: Arc<Self>, config: RaftConfig, links: Links) {
+    pub async fn start_when_there_is_room(
+        self: Arc<Self>,
+        config: RaftConfig,
+        transport: PeerTransport,
+    ) {
         if self.get().is_some() {
             return;
         }
@@ -82,7 +86,7 @@ impl CpSlot {
         );
         loop {
             sleep(RETRY_PERIOD).await;
-            match self.try_start(&config, &links).await {
+            match self.try_start(&config, &transport).await {
                 Ok(true) => {
                     return tracing::info!("the disk of {data} has room again, and cp has started");
                 }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::env::Env;
 use crate::env::disk::{Disk, FileId};
-use crate::net::links::REPLACE_NODE;
+use crate::net::transport::REPLACE_NODE;
 
 pub const IDENTITY_FILE: &str = "identity.json";
 /// A file that marks the directory as a copy of a running node's directory (protocol T9).

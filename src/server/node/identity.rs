@@ -16,8 +16,8 @@ use crate::env::Env;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NO_ID, NodeInfo, RELEASE, Versions};
-use crate::net::links::{Purpose, REPLACE_NODE};
 use crate::net::peers::{Admission, AdmissionRule, ForeignMember};
+use crate::net::transport::{Purpose, REPLACE_NODE};
 use crate::raft::types::{ClusterMember, version_of};
 
 /// The version of the layout of a data directory.

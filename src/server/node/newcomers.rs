@@ -15,7 +15,7 @@ use super::identity::ClusterRecord;
 use super::seeds::{JOIN_TIMEOUT, RESPONSE_TIMEOUT, RESTORE, SeedQuestion, SeedResponse, ask};
 use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::metrics::AUDIT;
-use crate::net::link::{Link, from_payload, to_payload};
+use crate::net::connection::{Connection, from_payload, to_payload};
 use crate::panics::contained;
 use crate::raft::RaftNode;
 use crate::raft::node::MemberStatus;
@@ -37,20 +37,24 @@ pub struct Asker {
 }
 
 /// Serves seed requests until the task is aborted.
-pub async fn respond_to_all<F, A>(mut accepted: mpsc::Receiver<Link>, respond: F)
+pub async fn respond_to_all<F, A>(mut accepted: mpsc::Receiver<Connection>, respond: F)
 where
     F: Fn(Asker, SeedQuestion) -> A + Clone + Send + 'static,
     A: Future<Output = SeedResponse> + Send,
 {
     let mut responding = JoinSet::new();
-    while let Some(mut link) = accepted.recv().await {
+    while let Some(mut connection) = accepted.recv().await {
         let respond = respond.clone();
         responding.spawn(contained(timeout(JOIN_TIMEOUT, async move {
-            let question = from_payload(&timeout(RESPONSE_TIMEOUT, link.reader.recv()).await??)?;
-            let asker =
-                Asker { name: link.peer_name, version: link.version, memory: link.peer_memory };
+            let question =
+                from_payload(&timeout(RESPONSE_TIMEOUT, connection.reader.recv()).await??)?;
+            let asker = Asker {
+                name: connection.peer_name,
+                version: connection.version,
+                memory: connection.peer_memory,
+            };
             let response = respond(asker, question).await;
-            link.writer.send(&to_payload(&response)).await
+            connection.writer.send(&to_payload(&response)).await
         })));
         while responding.try_join_next().is_some() {}
     }
@@ -88,7 +92,7 @@ impl Seed {
         if !replaces && let Some(id) = known {
             let error = empty_disk(id, &name);
             if id != me.node {
-                self.view.links.note_rejection(id, &error);
+                self.view.transport.note_rejection(id, &error);
             }
             return Err(error);
         }
@@ -102,7 +106,7 @@ impl Seed {
         let join_here = if *id == me.node { join_at } else { None };
         let Some(address) = join_here else {
             let address = |id: &NodeId, member: &MemberStatus| {
-                self.view.links.address(*id).unwrap_or(member.peer.clone())
+                self.view.transport.address(*id).unwrap_or(member.peer.clone())
             };
             let is_heard = |other: NodeId| {
                 *id == me.node && other != *id && raft.registry.silence(other) < HEARD_WITHIN
@@ -159,7 +163,7 @@ impl Seed {
         &self,
         ClusterMember { name, addr, disk, .. }: &ClusterMember,
     ) -> Result<(), String> {
-        let error = match ask(&self.view.links, addr, &SeedQuestion::default()).await {
+        let error = match ask(&self.view.transport, addr, &SeedQuestion::default()).await {
             Ok(reply)
                 if reply.name == *name
                     && reply.response.empty_node().is_some_and(|node| node.disk == *disk) =>

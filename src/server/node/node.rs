@@ -17,7 +17,7 @@ use super::starts::StartsFile;
 use crate::gossip::GossipNode;
 use crate::http::{ClientInsight, HttpApi};
 use crate::limits::Budget;
-use crate::net::links::Links;
+use crate::net::transport::PeerTransport;
 use crate::raft::node::RaftInsight;
 use crate::service::RejectedClients;
 
@@ -37,7 +37,7 @@ pub struct RunningNode {
     pub(super) api: HttpApi,
     pub(super) cp: Arc<CpSlot>,
     pub(super) gossip: Arc<GossipNode>,
-    pub(super) links: Links,
+    pub(super) transport: PeerTransport,
     /// The reason why this node does not serve, for its clients. Empty while it serves.
     pub(super) waiting: watch::Sender<String>,
     pub(super) stop_http: oneshot::Sender<()>,
@@ -169,6 +169,6 @@ impl RunningNode {
         // Peers ask this node for reservations until its port refuses connections, so `ap` has to
         // respond until then (protocol A16).
         self.gossip.stop().await;
-        self.links.close();
+        self.transport.close();
     }
 }

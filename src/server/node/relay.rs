@@ -10,8 +10,8 @@ use quorate_api::{NodeId, NodeStatus, PeerState, RelayedBody, write};
 use tokio::time::Instant;
 
 use crate::http::HttpApi;
-use crate::net::links::{Links, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClients};
+use crate::net::transport::{PeerTransport, Purpose};
 use crate::service::{Principal, Rights};
 
 /// Maximum number of requests that wait for the connection to one member.
@@ -19,7 +19,7 @@ const QUEUE_LEN_MAX: usize = 256;
 
 /// Sends and serves the relayed requests of one node.
 pub struct Relay {
-    links: Links,
+    transport: PeerTransport,
     peers: RpcClients,
     /// All relayed requests share the limits of one credential, which may access no key.
     caller: Principal,
@@ -28,14 +28,14 @@ pub struct Relay {
 }
 
 impl Relay {
-    pub fn new(links: Links) -> Self {
+    pub fn new(transport: PeerTransport) -> Self {
         let late = LateResponse::ClosesSilentConnection;
-        let peers = RpcClients::new(links.clone(), Purpose::Relay, QUEUE_LEN_MAX, late);
+        let peers = RpcClients::new(transport.clone(), Purpose::Relay, QUEUE_LEN_MAX, late);
         let rights = Rights::none("relayed".parse().expect("the name is valid"));
         // The self-check needs a writer, which the relaying node has verified. No key can begin
         // with this prefix.
         let caller = Principal::with(Rights { write: vec!["\0".to_owned()], ..rights });
-        Self { links, peers, caller, api: OnceLock::new() }
+        Self { transport, peers, caller, api: OnceLock::new() }
     }
 
     /// Responds to the requests about this node, until the future is dropped.
@@ -43,7 +43,7 @@ impl Relay {
         let api = Arc::new(api);
         assert!(self.api.set(Arc::downgrade(&api)).is_ok(), "one API, set once");
         let caller = self.caller.clone();
-        rpc::serve(self.links.accept(Purpose::Relay), move |_, path| {
+        rpc::serve(self.transport.accept(Purpose::Relay), move |_, path| {
             let responding = api.respond_to_relayed(str::from_utf8(path).ok()?, &caller)?;
             Some(async { Bytes::from(write::bytes(1_024, &responding.await)) })
         })
@@ -58,7 +58,7 @@ impl Relay {
         deadline: Instant,
     ) -> Option<RelayedBody> {
         // Behind a load balancer, a client cannot choose the node that it asks.
-        if to == self.links.identity().node {
+        if to == self.transport.identity().node {
             let responding = self.api.get()?.upgrade()?.respond_to_relayed(path, &self.caller)?;
             return Some(responding.await);
         }

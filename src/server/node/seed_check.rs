@@ -16,8 +16,8 @@ use super::seeds::{
     RESPONSE_TIMEOUT, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
 use crate::env::Env;
-use crate::net::links::{DialError, Links, NodeInfo, running_twice};
 use crate::net::peers::ForeignMember;
+use crate::net::transport::{DialError, NodeInfo, PeerTransport, running_twice};
 
 /// The pause between two rounds in a cluster of one, and after the first round in a larger cluster.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ enum Finding {
 /// just when the clients of the first one fail over to it.
 pub struct SeedCheck {
     env: Env,
-    links: Links,
+    transport: PeerTransport,
     config: Arc<Config>,
     identity: Arc<IdentityStore>,
     /// The identity at startup. During log replay, the store temporarily has old memberships.
@@ -55,14 +55,14 @@ pub struct SeedCheck {
 impl SeedCheck {
     pub fn new(
         env: Env,
-        links: Links,
+        transport: PeerTransport,
         config: Arc<Config>,
         identity: Arc<IdentityStore>,
         info_at: impl Fn(String) -> NodeInfo + Send + Sync + 'static,
     ) -> Self {
         let check = Self {
             env,
-            links,
+            transport,
             config,
             at_start: identity.current(),
             identity,
@@ -97,7 +97,7 @@ impl SeedCheck {
     /// Returns a task that suspends a cluster of one when another cluster dials it as a member.
     fn suspend_when_dialled(&self) -> impl Future<Output = ()> + use<> {
         let is_confirmed = self.config.cluster_id.is_some();
-        let mut rejections = self.links.rejections();
+        let mut rejections = self.transport.rejections();
         let identity = self.identity.clone();
         let suspension = self.suspension.clone();
         async move {
@@ -126,7 +126,7 @@ impl SeedCheck {
             let seeds = self.config.seeds.clone();
             let question = self.question();
             let surveys = join_all(
-                seeds.iter().map(|seed| survey(&self.links, &self.config, seed, &question)),
+                seeds.iter().map(|seed| survey(&self.transport, &self.config, seed, &question)),
             )
             .await;
             let nodes = || surveys.iter().flat_map(|survey| &survey.nodes);
@@ -153,12 +153,12 @@ impl SeedCheck {
     }
 
     fn has_other_seeds(&self) -> bool {
-        let own = self.links.own_info().peer;
+        let own = self.transport.own_info().peer;
         self.config.seeds.iter().any(|seed| *seed != own)
     }
 
     fn is_me(&self, reply: &SeedReply) -> bool {
-        reply.incarnation == self.links.identity().incarnation
+        reply.incarnation == self.transport.identity().incarnation
     }
 
     /// Returns whether a response comes from another process with this node's name and disk id.
@@ -178,7 +178,7 @@ impl SeedCheck {
     /// Returns this node's address on record, if another process runs there as this node (T9).
     async fn find_original(&self) -> Option<String> {
         let address = &self.at_start.members.get(&self.at_start.node)?.addr;
-        let reply = ask(&self.links, address, &self.question()).await.ok()?;
+        let reply = ask(&self.transport, address, &self.question()).await.ok()?;
         self.is_my_copy(&reply).then(|| address.clone())
     }
 
@@ -210,7 +210,7 @@ impl SeedCheck {
             self.findings.insert(address.clone(), finding);
         }
         // An address that is forwarded to this node may not work from here.
-        let own = self.links.own_info().peer;
+        let own = self.transport.own_info().peer;
         let of_others = surveys.iter().zip(&self.config.seeds).filter(|(_, seed)| **seed != own);
         for (address, error) in of_others.flat_map(|(survey, _)| &survey.failures) {
             let reason = match error {
@@ -277,7 +277,7 @@ impl SeedCheck {
     /// Advertises the address at which the seeds lead to this node, if the IP address on record
     /// does not lead other machines here. A container often gets a new address with each start.
     async fn locate_self(&self, found: &str) {
-        let advertised = self.links.own_info().peer;
+        let advertised = self.transport.own_info().peer;
         let is_automatic =
             self.config.advertise_peer.is_none() && self.config.peer.ip().is_unspecified();
         if !is_automatic || advertised == found || advertised.parse::<SocketAddr>().is_err() {
@@ -288,7 +288,7 @@ impl SeedCheck {
         let has_moved = match (is_loopback(&advertised), is_loopback(found)) {
             (true, false) => true,
             (false, true) => false,
-            _ => !ask(&self.links, &advertised, &self.question())
+            _ => !ask(&self.transport, &advertised, &self.question())
                 .await
                 .is_ok_and(|reply| self.is_me(&reply)),
         };
@@ -297,8 +297,8 @@ impl SeedCheck {
                 "this server now advertises {found} instead of {advertised}, because its seeds \
                  lead there"
             );
-            let versions = self.links.own_info().versions;
-            self.links.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });
+            let versions = self.transport.own_info().versions;
+            self.transport.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });
         }
     }
 
@@ -309,8 +309,8 @@ impl SeedCheck {
         if id == self.at_start.node || reply.response == SeedResponse::OtherCluster {
             return;
         }
-        if !self.links.probe(id, found, Instant::now() + RESPONSE_TIMEOUT).await {
-            self.links.relocate(id, reply.incarnation, found).await;
+        if !self.transport.probe(id, found, Instant::now() + RESPONSE_TIMEOUT).await {
+            self.transport.relocate(id, reply.incarnation, found).await;
         }
     }
 }

@@ -10,8 +10,8 @@ use tokio::time::timeout;
 
 use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord};
-use crate::net::link::{from_payload, to_payload};
-use crate::net::links::{DialError, Links, NO_ID, Purpose};
+use crate::net::connection::{from_payload, to_payload};
+use crate::net::transport::{DialError, NO_ID, PeerTransport, Purpose};
 
 /// The time for a dial and a request, which take five round trips with TLS.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,18 +91,18 @@ pub struct SeedReply {
 
 /// Asks whichever node listens at an address.
 pub async fn ask(
-    links: &Links,
+    transport: &PeerTransport,
     address: &str,
     question: &SeedQuestion,
 ) -> Result<SeedReply, DialError> {
     let asking = async {
-        let mut link = links.dial(NO_ID, address, Purpose::Bootstrap).await?;
-        link.writer.send(&to_payload(question)).await?;
-        let response = from_payload(&link.reader.recv().await?)?;
+        let mut connection = transport.dial(NO_ID, address, Purpose::Bootstrap).await?;
+        connection.writer.send(&to_payload(question)).await?;
+        let response = from_payload(&connection.reader.recv().await?)?;
         Ok(SeedReply {
-            name: link.peer_name,
-            incarnation: link.peer_incarnation,
-            version: link.version,
+            name: connection.peer_name,
+            incarnation: connection.peer_incarnation,
+            version: connection.version,
             response,
         })
     };
@@ -121,13 +121,14 @@ pub struct SeedSurvey {
 
 /// Sends a request to all addresses of a seed at the same time.
 pub async fn survey(
-    links: &Links,
+    transport: &PeerTransport,
     config: &Config,
     seed: &str,
     question: &SeedQuestion,
 ) -> SeedSurvey {
-    let resolved =
-        timeout(RESOLVE_TIMEOUT, links.resolve(seed)).await.unwrap_or_else(|late| Err(late.into()));
+    let resolved = timeout(RESOLVE_TIMEOUT, transport.resolve(seed))
+        .await
+        .unwrap_or_else(|late| Err(late.into()));
     let addresses = match resolved {
         Ok(addresses) => BTreeSet::from_iter(addresses.iter().copied()),
         Err(error) => {
@@ -138,7 +139,7 @@ pub async fn survey(
         }
     };
     let ask_at =
-        async |address: SocketAddr| (address, ask(links, &address.to_string(), question).await);
+        async |address: SocketAddr| (address, ask(transport, &address.to_string(), question).await);
     let results = join_all(addresses.into_iter().map(ask_at)).await;
 
     // A name often has addresses of both IP versions, although the nodes listen on only one.

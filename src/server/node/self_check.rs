@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::cp_slot::CpSlot;
 use crate::env::Env;
 use crate::net::link_table::Measurement;
-use crate::net::links::{DialError, Links};
+use crate::net::transport::{DialError, PeerTransport};
 use crate::registry::{CommandOptions, Registry};
 
 /// The time limit of a check, in election timeouts. Each of those is at least one round trip.
@@ -36,7 +36,12 @@ impl SelfCheck {
     }
 
     /// Returns the result of a check that began after this call.
-    pub async fn run(&self, links: &Links, cp: &CpSlot, members: Vec<NodeStatus>) -> CheckResult {
+    pub async fn run(
+        &self,
+        transport: &PeerTransport,
+        cp: &CpSlot,
+        members: Vec<NodeStatus>,
+    ) -> CheckResult {
         let arrived = Instant::now();
         let mut last = self.last.lock().await;
         if let Some((_, result)) = last.as_ref().filter(|(began, _)| *began > arrived) {
@@ -47,11 +52,11 @@ impl SelfCheck {
         let deadline = began + self.timeout;
         let peers = members.iter().filter(|member| member.state != PeerState::Me);
         let exchanges = peers.map(async |peer| {
-            exchange_message(links, peer, deadline).await.err().map(|reason| (peer.id, reason))
+            exchange_message(transport, peer, deadline).await.err().map(|reason| (peer.id, reason))
         });
         let (written, failures) = join(self.write(cp, deadline), join_all(exchanges)).await;
         let result = written.map(|()| SelfCheckBody {
-            node: links.identity().node,
+            node: transport.identity().node,
             unreachable: failures.into_iter().flatten().collect(),
         });
         *last = Some((began, result.clone()));
@@ -69,7 +74,7 @@ impl SelfCheck {
 
 /// Opens a new connection to a peer, which echoes a large message. The error is for the operator.
 async fn exchange_message(
-    links: &Links,
+    transport: &PeerTransport,
     peer: &NodeStatus,
     deadline: Instant,
 ) -> Result<(), String> {
@@ -78,11 +83,11 @@ async fn exchange_message(
         return Err("it is down".to_owned());
     }
     // A leader that stops after this check chooses its successor by the table.
-    links.suspect(peer.id);
+    transport.suspect(peer.id);
 
     let address = &peer.peer;
     let mut reached = Measurement::NoConnection;
-    match timeout_at(deadline, links.try_link(peer.id, address, &mut reached)).await {
+    match timeout_at(deadline, transport.try_link(peer.id, address, &mut reached)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(DialError::Rejected(reason))) => Err(reason),
         _ if reached == Measurement::NoConnection => {

@@ -37,11 +37,11 @@ use crate::gossip::{self, GossipConfig};
 use crate::http::{self, ApiSlot, HttpState};
 use crate::limits::{BUDGET_MIN, Budget, OpenConnections};
 use crate::metrics::{self, Meter};
+use crate::net::connection::Connection;
 use crate::net::fault::FaultTable;
 use crate::net::identity::RELEASE;
-use crate::net::link::Link;
-use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, Purpose};
 use crate::net::security::PeerSecurity;
+use crate::net::transport::{NO_ID, NodeIdentity, NodeInfo, PeerTransport, Purpose};
 use crate::raft::replication::autopilot::DeadMemberPolicy;
 use crate::raft::storage::log::store::LogLimits;
 use crate::raft::{self, RaftConfig, RaftStartError};
@@ -127,8 +127,8 @@ struct StartingNode {
 }
 
 /// A member's connections to its cluster.
-struct ClusterLinks {
-    links: Links,
+struct ClusterTransport {
+    transport: PeerTransport,
     /// The addresses of all members, including this node, as of its start.
     addresses: BTreeMap<NodeId, String>,
     /// The reason why this node must not serve, if its seeds have shown one.
@@ -207,14 +207,14 @@ impl StartingNode {
     /// Waits until a node with an empty disk has a cluster, and stores its id there.
     async fn bootstrap_or_join(&mut self) -> Result<(), NodeError> {
         let identity = self.store.current();
-        // No handshake begins before the links know this node's name.
+        // No handshake begins before the transport knows this node's name.
         let accepting = self.peer_port.streams.clone().lock_owned().await;
-        let links = self.open_links(&identity);
+        let transport = self.open_transport(&identity);
         drop(accepting);
 
         let newcomer = Newcomer {
             env: self.env.clone(),
-            links,
+            transport,
             config: self.config.clone(),
             identity: self.store.clone(),
             address: advertised(&self.config, &identity, self.peer_port.at),
@@ -234,46 +234,47 @@ impl StartingNode {
         Ok(identity::check_version(&self.config.data, version, self.config.versions)?)
     }
 
-    /// Opens the links of a member. Also returns the connections of nodes that use it as a seed.
+    /// Opens a member's transport. Also returns the connections of nodes that use it as a seed.
     async fn connect_to_peers(
         &mut self,
         identity: &StoredIdentity,
-    ) -> (ClusterLinks, mpsc::Receiver<Link>) {
+    ) -> (ClusterTransport, mpsc::Receiver<Connection>) {
         let mut addresses = identity.addresses();
         addresses.insert(identity.node, advertised(&self.config, identity, self.peer_port.at));
 
-        // Peers may be dialling already. None is accepted before the links know whom to reject.
+        // Peers may be dialling already. None is accepted before the transport knows the rules.
         let accepting = self.peer_port.streams.clone().lock_owned().await;
-        let links = self.open_links(identity);
-        links.set_addresses(addresses.clone().into_iter().filter(|(id, _)| *id != identity.node));
-        links.reject_removed(identity.removed.iter().copied());
-        links.set_admission_rule(self.store.clone());
+        let transport = self.open_transport(identity);
+        transport
+            .set_addresses(addresses.clone().into_iter().filter(|(id, _)| *id != identity.node));
+        transport.reject_removed(identity.removed.iter().copied());
+        transport.set_admission_rule(self.store.clone());
         // Peers use such a handshake to see which incarnation runs here, before they admit it.
-        let seed_requests = links.accept(Purpose::Bootstrap);
+        let seed_requests = transport.accept(Purpose::Bootstrap);
         drop(accepting);
 
         self.spawn(self.store.clone().write_in_background());
-        self.spawn(redial_rejected(links.clone(), self.store.clone()));
+        self.spawn(redial_rejected(transport.clone(), self.store.clone()));
         let seed_check = SeedCheck::new(
             self.env.clone(),
-            links.clone(),
+            transport.clone(),
             self.config.clone(),
             self.store.clone(),
             self.describer(identity),
         );
         let suspension = seed_check.suspension();
         self.spawn(seed_check.run());
-        (ClusterLinks { links, addresses, suspension }, seed_requests)
+        (ClusterTransport { transport, addresses, suspension }, seed_requests)
     }
 
-    fn open_links(&self, identity: &StoredIdentity) -> Links {
+    fn open_transport(&self, identity: &StoredIdentity) -> PeerTransport {
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
             node: identity.node,
             incarnation: self.incarnation,
             policy: self.config.conflicts.as_str().to_owned(),
         };
-        let links = Links::new(
+        let transport = PeerTransport::new(
             self.env.network.clone(),
             self.peer_port.clone(),
             me,
@@ -281,9 +282,9 @@ impl StartingNode {
             self.peer_security.clone(),
         );
         let describe = self.describer(identity);
-        links.set_own_info(describe(advertised(&self.config, identity, self.peer_port.at)));
-        links.require_version(identity.version);
-        links
+        transport.set_own_info(describe(advertised(&self.config, identity, self.peer_port.at)));
+        transport.require_version(identity.version);
+        transport
     }
 
     /// Returns a function that describes this node to its peers, given the address that they dial.
@@ -300,7 +301,7 @@ impl StartingNode {
     async fn start_registries(
         &mut self,
         identity: &StoredIdentity,
-        peers: &ClusterLinks,
+        peers: &ClusterTransport,
     ) -> Result<Arc<NodeView>, NodeError> {
         let raft = RaftConfig {
             may_bootstrap: identity.node == 1,
@@ -315,20 +316,20 @@ impl StartingNode {
             ..gossip_config(&self.config, identity.node, &self.env, &peers.addresses)
         };
 
-        let links = peers.links.clone();
+        let transport = peers.transport.clone();
         let cp = Arc::new(CpSlot::new(&raft));
         let slot = Arc::downgrade(&cp);
-        links.set_leader_source(move || slot.upgrade()?.get()?.registry.working_leader());
-        let starting_cp = async { cp.try_start(&raft, &links).await.map_err(NodeError::from) };
+        transport.set_leader_source(move || slot.upgrade()?.get()?.registry.working_leader());
+        let starting_cp = async { cp.try_start(&raft, &transport).await.map_err(NodeError::from) };
         let starting_ap =
-            async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
+            async { gossip::start(gossip, transport.clone()).await.map_err(NodeError::from) };
         let starting = async { tokio::try_join!(starting_cp, starting_ap) };
         let (_, gossip) = waiting_for_disk(starting, &self.config.data, &self.waiting).await?;
-        self.spawn(cp.clone().start_when_there_is_room(raft, links.clone()));
+        self.spawn(cp.clone().start_when_there_is_room(raft, transport.clone()));
 
         Ok(Arc::new(NodeView {
-            relay: Relay::new(links.clone()),
-            links,
+            relay: Relay::new(transport.clone()),
+            transport,
             cp,
             gossip: Arc::new(gossip),
             identity: self.store.clone(),
@@ -351,7 +352,7 @@ impl StartingNode {
         &mut self,
         id: NodeId,
         view: &Arc<NodeView>,
-        seed_requests: mpsc::Receiver<Link>,
+        seed_requests: mpsc::Receiver<Connection>,
     ) -> watch::Receiver<Option<String>> {
         let seed = Seed { view: view.clone() };
         let respond = move |asker, request| seed.clone().respond(asker, request);
@@ -362,7 +363,7 @@ impl StartingNode {
             id,
             speaks: self.config.versions,
             env: self.env.clone(),
-            links: view.links.clone(),
+            transport: view.transport.clone(),
             identity: self.store.clone(),
             gossip: view.gossip.clone(),
             cp: view.cp.clone(),
@@ -389,7 +390,7 @@ impl StartingNode {
         };
         let ap = view.gossip.registry.clone();
         let router =
-            MessageRouter::start(view.cp.clone(), ap.clone(), view.links.clone(), receivers);
+            MessageRouter::start(view.cp.clone(), ap.clone(), view.transport.clone(), receivers);
         let backends = Backends {
             cp: view.cp.clone(),
             ap,
@@ -440,13 +441,13 @@ impl StartingNode {
             id: identity.node,
             mode: config.mode,
             http: self.http,
-            peer: view.links.local_addr(),
+            peer: view.transport.local_addr(),
             scheme: config.security.http_scheme(),
             notices: Vec::from_iter(memory_notice(&config)),
             api,
             cp: view.cp.clone(),
             gossip: view.gossip.clone(),
-            links: view.links.clone(),
+            transport: view.transport.clone(),
             waiting: self.waiting,
             stop_http: self.stop_http,
             serving: self.serving,
@@ -493,9 +494,9 @@ fn memory_notice(config: &Config) -> Option<String> {
     })
 }
 
-/// Waits until a node with an empty disk has a cluster, and closes its links.
+/// Waits until a node with an empty disk has a cluster, and closes its transport.
 async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
-    let questions = me.links.accept(Purpose::Bootstrap);
+    let questions = me.transport.accept(Purpose::Bootstrap);
     let responding = me.clone();
     let record = tokio::select! {
         biased;
@@ -504,7 +505,7 @@ async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterR
         }) => pending().await,
         record = me.find_cluster(waiting) => record,
     };
-    me.links.close();
+    me.transport.close();
     record
 }
 

@@ -34,8 +34,8 @@ use super::types::Proposal;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{Backlog, Budget, TableAdmission};
-use crate::net::links::Links;
 use crate::net::rpc::RpcError;
+use crate::net::transport::PeerTransport;
 use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
@@ -64,7 +64,7 @@ pub struct RaftRegistry {
     pub(super) view: StateView,
     pub(super) log: LogStore,
     pub(super) leadership: Arc<Leadership>,
-    pub(super) links: Links,
+    pub(super) transport: PeerTransport,
     pub(super) pool: Arc<PeerPool>,
     pub(super) forwarder: Forwarder,
     pub(super) reads: Arc<Reads>,

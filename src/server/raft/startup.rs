@@ -34,8 +34,8 @@ use super::storage::snapshot::SnapshotStore;
 use super::storage::trim::{SlowFollowers, Trimmer};
 use crate::feed::Feed;
 use crate::limits::Backlog;
-use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
+use crate::net::connection::Connection;
+use crate::net::transport::{PeerTransport, Purpose};
 
 /// Maximum number of concurrent backups. Each holds a thread and an old version of the table until
 /// its client has read everything.
@@ -44,30 +44,34 @@ const BACKUPS_MAX: usize = 4;
 /// Opens the data directory, begins to accept `cp` connections, and starts the node.
 pub fn start(
     config: RaftConfig,
-    links: Links,
+    transport: PeerTransport,
 ) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
     // Boxed, so that it is compiled in this crate alone, and not again in the tests.
-    Box::pin(start_parts(config, links))
+    Box::pin(start_parts(config, transport))
 }
 
-async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftStartError> {
+async fn start_parts(
+    config: RaftConfig,
+    transport: PeerTransport,
+) -> Result<RaftNode, RaftStartError> {
     // Register the acceptors first, so that a peer that connects during recovery waits instead of
     // being rejected.
     let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
-    let incoming = purposes.map(|purpose| links.accept(purpose));
-    let forwarded = links.accept(Purpose::Forward);
+    let incoming = purposes.map(|purpose| transport.accept(purpose));
+    let forwarded = transport.accept(Purpose::Forward);
 
     let disk_fault = DiskFaultSwitch::default();
-    let (log, closed, snapshots) = open(&config, &links, disk_fault.clone()).await?;
+    let (log, closed, snapshots) = open(&config, &transport, disk_fault.clone()).await?;
     log.sync_times().record_in(config.meter.log_syncs.clone());
     let snapshots_closed = snapshots.when_closed();
     let bootstraps = config.may_bootstrap && log.is_pristine();
 
-    let consensus = start_consensus(&config, &links, log, &snapshots).await?;
+    let consensus = start_consensus(&config, &transport, log, &snapshots).await?;
     let slow_followers = consensus.slow_followers.clone();
     // Watches end when this channel closes.
     let leader_status = watch::Sender::new(LeaderStatus::default());
-    let registry = Arc::new(build_registry(&config, &links, consensus, leader_status.subscribe()));
+    let registry =
+        Arc::new(build_registry(&config, &transport, consensus, leader_status.subscribe()));
     let raft = registry.raft.clone();
 
     let trimmer = Trimmer {
@@ -95,7 +99,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     }
     Ok(RaftNode {
         registry,
-        cluster: links.identity().cluster.clone(),
+        cluster: transport.identity().cluster.clone(),
         disk_fault,
         raft,
         tasks,
@@ -109,14 +113,14 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
 
 async fn open(
     config: &RaftConfig,
-    links: &Links,
+    transport: &PeerTransport,
     fault: DiskFaultSwitch,
 ) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
     let data = config.data_dir.clone();
     let env = config.env.clone();
     let limits = config.log_limits;
     let barrier = config.barrier;
-    let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
+    let owner = DataOwner { cluster: transport.identity().cluster.clone(), node: config.node };
     let opening = move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         env.disk.create_directory(&data).map_err(unusable)?;
@@ -158,13 +162,14 @@ struct Consensus {
 
 async fn start_consensus(
     config: &RaftConfig,
-    links: &Links,
+    transport: &PeerTransport,
     log: LogStore,
     snapshots: &Arc<SnapshotStore>,
 ) -> Result<Consensus, RaftStartError> {
-    let raft_config = openraft_config(config, links.identity().cluster.clone())?;
+    let raft_config = openraft_config(config, transport.identity().cluster.clone())?;
     let contacts = Arc::new(Contacts::default());
-    let network = NetworkFactory::new(links.clone(), contacts.clone(), config.timing.election_max);
+    let network =
+        NetworkFactory::new(transport.clone(), contacts.clone(), config.timing.election_max);
     let slow_followers = network.slow_followers();
     let pool = network.pool();
 
@@ -192,7 +197,7 @@ async fn start_consensus(
 /// Builds the parts that serve clients.
 fn build_registry(
     config: &RaftConfig,
-    links: &Links,
+    transport: &PeerTransport,
     consensus: Consensus,
     leader_status: watch::Receiver<LeaderStatus>,
 ) -> RaftRegistry {
@@ -206,7 +211,7 @@ fn build_registry(
     ));
     let addresses = leadership.clone();
     let forwarder =
-        Forwarder::new(links.clone(), contacts.clone(), move |node| addresses.address(node));
+        Forwarder::new(transport.clone(), contacts.clone(), move |node| addresses.address(node));
     let reads = Arc::new(Reads::new(ReadContext {
         raft: raft.clone(),
         leadership: leadership.clone(),
@@ -223,7 +228,7 @@ fn build_registry(
         bugs: config.bugs,
     });
     let watches = WatchSource {
-        cluster: cluster_hash(&links.identity().cluster),
+        cluster: cluster_hash(&transport.identity().cluster),
         feed: view.events().clone(),
         leader_status,
         progress_period: config.watch_progress,
@@ -240,7 +245,7 @@ fn build_registry(
         leadership,
         keep_alives: renewer.batcher(),
         renewer,
-        links: links.clone(),
+        transport: transport.clone(),
         pool,
         forwarder,
         reads,
@@ -262,12 +267,12 @@ fn build_registry(
 fn serve_peers(
     registry: &Arc<RaftRegistry>,
     snapshots: &Arc<SnapshotStore>,
-    incoming: [mpsc::Receiver<Link>; 4],
-    forwarded: mpsc::Receiver<Link>,
+    incoming: [mpsc::Receiver<Connection>; 4],
+    forwarded: mpsc::Receiver<Connection>,
 ) -> Vec<AbortHandle> {
     let elector = Arc::new(Elector::new(registry.clone()));
     let server = RpcServer {
-        links: registry.links.clone(),
+        transport: registry.transport.clone(),
         raft: registry.raft.clone(),
         log: registry.log.clone(),
         disk: registry.disk.clone(),
@@ -282,7 +287,7 @@ fn serve_peers(
         async move { registry.respond_to_peer(request, deadline).await }
     };
 
-    let mut tasks = incoming.map(|links| spawn(server.clone().serve(links))).to_vec();
+    let mut tasks = incoming.map(|accepted| spawn(server.clone().serve(accepted))).to_vec();
     tasks.push(spawn(elector.run()));
     tasks.push(spawn(forward::serve(forwarded, registry.contacts.clone(), respond)));
     tasks

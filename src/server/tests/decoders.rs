@@ -12,8 +12,8 @@ use rand::{RngExt, SeedableRng};
 use test_kit::allocations::{LARGEST, Recording, largest_allocation};
 use test_kit::golden::Golden;
 
+use crate::net::connection::{FRAME_LEN_MAX, read_frame};
 use crate::net::identity::PROTOCOL_VERSION;
-use crate::net::link::{FRAME_LEN_MAX, read_frame};
 use crate::raft::log_command::LogCommand;
 use crate::raft::replication::message::{self, SmallRequest};
 use crate::raft::table::{Events, Table};

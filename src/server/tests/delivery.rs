@@ -1,4 +1,4 @@
-//! Messages over real links: which inboxes get them, and which counts the sender gets.
+//! Messages over real TCP: which inboxes get them, and which counts the sender gets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use crate::delivery::MessageRouter;
 use crate::messages::{Delivery, InboxReader, Messaging};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
-use crate::net::links::{Links, NodeIdentity};
+use crate::net::transport::{NodeIdentity, PeerTransport};
 use crate::registry::{CommandFailure, CommandOptions, Registry};
 use crate::tests::clusters::test_env;
 use crate::tests::memory_registry::Reference;
@@ -23,7 +23,7 @@ const BRIEFLY: Duration = Duration::from_millis(150);
 
 struct Node {
     registry: Arc<Reference>,
-    links: Links,
+    transport: PeerTransport,
     router: MessageRouter,
 }
 
@@ -59,23 +59,23 @@ impl Node {
 
 type Members = BTreeMap<NodeId, String>;
 
-async fn links(node: NodeId, at: &str) -> std::io::Result<Links> {
+async fn transport(node: NodeId, at: &str) -> std::io::Result<PeerTransport> {
     let me = NodeIdentity {
         cluster: "test".into(),
         node,
         incarnation: rand::random(),
         policy: "oldest".into(),
     };
-    Links::bind(test_env().network, me, at.parse().unwrap(), FaultTable::new(node)).await
+    PeerTransport::bind(test_env().network, me, at.parse().unwrap(), FaultTable::new(node)).await
 }
 
-fn start(registry: Arc<Reference>, links: Links, members: &Members) -> Node {
+fn start(registry: Arc<Reference>, transport: PeerTransport, members: &Members) -> Node {
     let members = members.clone();
     let router =
-        MessageRouter::start(registry.clone(), registry.clone(), links.clone(), move || {
+        MessageRouter::start(registry.clone(), registry.clone(), transport.clone(), move || {
             members.clone()
         });
-    Node { registry, links, router }
+    Node { registry, transport, router }
 }
 
 /// Starts three nodes, which share one table unless they are `apart`.
@@ -88,12 +88,13 @@ async fn nodes_beside(apart: bool, mut members: Members) -> (Vec<Node>, Members)
     let registries = [(); 3].map(|()| Arc::new(Reference::default()));
     let mut all = Vec::new();
     for node in 1..=3 {
-        let links = links(node, "127.0.0.1:0").await.unwrap();
-        members.insert(node, links.local_addr().to_string());
-        all.push(links);
+        let transport = transport(node, "127.0.0.1:0").await.unwrap();
+        members.insert(node, transport.local_addr().to_string());
+        all.push(transport);
     }
     let registry = |at: usize| registries[if apart { at } else { 0 }].clone();
-    let nodes = all.into_iter().enumerate().map(|(at, links)| start(registry(at), links, &members));
+    let nodes =
+        all.into_iter().enumerate().map(|(at, transport)| start(registry(at), transport, &members));
     (nodes.collect(), members)
 }
 
@@ -169,20 +170,20 @@ async fn a_node_that_was_restarted_gets_the_next_message() {
         let text = round.to_string();
         assert_eq!(nodes[0].send(&name, &text).await, Some(1), "in round {round}");
         read_to(&mut inbox, &text).await;
-        let Node { registry, links: old, router } = nodes.pop().unwrap();
+        let Node { registry, transport: old, router } = nodes.pop().unwrap();
         old.close();
         drop((router, old));
         // Its open connections close one after the other.
         until_none(&nodes[0], &name).await;
         let begun = Instant::now();
-        let links = loop {
-            match links(3, &members[&3]).await {
-                Ok(links) => break links,
+        let transport = loop {
+            match transport(3, &members[&3]).await {
+                Ok(transport) => break transport,
                 Err(error) => assert!(begun.elapsed() < SOON, "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         };
-        nodes.push(start(registry, links, &members));
+        nodes.push(start(registry, transport, &members));
         inbox = nodes[2].router.open(Mode::Cp, "a");
     }
 }
@@ -253,13 +254,13 @@ async fn a_message_sent_during_a_partition_does_not_arrive_after_it_heals() {
     let text = nodes[0].send_until(&name, 1).await;
     read_to(&mut inbox, &text).await;
     let partition = InjectedFault { drop: true, ..InjectedFault::default() };
-    nodes[0].links.faults().set([((2, Direction::Outgoing), partition)]);
+    nodes[0].transport.faults().set([((2, Direction::Outgoing), partition)]);
     let began = Instant::now();
     assert_eq!(nodes[0].send(&name, "stale").await, Some(0));
     assert!(began.elapsed() < SOON / 2, "a partitioned peer delayed the sender");
     // The message is lost permanently once the connection is closed.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    nodes[0].links.faults().set([]);
+    nodes[0].transport.faults().set([]);
     let text = nodes[0].send_until(&name, 1).await;
     let before = read_to(&mut inbox, &text).await;
     assert!(!before.contains(&"stale".to_owned()), "{before:?}");

@@ -26,7 +26,8 @@ use quorate_gossip::Envelope;
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::clusters::test_env;
 use quorate_server::internals::net::{
-    FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
+    Connection, FaultTable, Hello, NodeIdentity, NodeInfo, PeerTransport, Purpose, encode_frame,
+    to_payload,
 };
 use quorate_server::internals::raft::{
     AppendResponse, ForwardRequest, LogCommand, LogId, Proposal, RaftRequest, RaftResponse,
@@ -342,8 +343,8 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
 }
 
 /// Records a node's messages, and responds to its Raft requests, mostly with false contents.
-async fn respond(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdRng) {
-    while let Ok(payload) = link.reader.recv().await {
+async fn respond(mut connection: Connection, purpose: Purpose, heard: Payloads, mut rng: StdRng) {
+    while let Ok(payload) = connection.reader.recv().await {
         {
             let mut heard = heard.lock().unwrap();
             let heard = heard.entry(purpose).or_default();
@@ -374,7 +375,7 @@ async fn respond(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: Std
         };
         let reply = rpc::encode_response(&response);
         let reply = if rng.random_bool(0.2) { mutated(&reply, &mut rng) } else { reply };
-        if link.writer.send(&reply).await.is_err() {
+        if connection.writer.send(&reply).await.is_err() {
             return;
         }
     }
@@ -382,25 +383,25 @@ async fn respond(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: Std
 
 /// Plays the lying member: accepts every connection, and resends what it receives with mutated
 /// numbers.
-async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
+async fn liar(transport: PeerTransport, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
     let heard = Payloads::new(Mutex::new(votes_and_forwarded_requests()));
     for (at, purpose) in PURPOSES.into_iter().enumerate() {
         if purpose == Purpose::Probe {
             continue;
         }
-        let mut accepted = links.accept(purpose);
+        let mut accepted = transport.accept(purpose);
         let heard = heard.clone();
         tokio::spawn(async move {
             let mut number = 0;
-            while let Some(link) = accepted.recv().await {
+            while let Some(connection) = accepted.recv().await {
                 number += 1;
                 let rng = StdRng::seed_from_u64(seed + 100 * at as u64 + number);
-                tokio::spawn(respond(link, purpose, heard.clone(), rng));
+                tokio::spawn(respond(connection, purpose, heard.clone(), rng));
             }
         });
     }
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut open = BTreeMap::<(Purpose, usize), Link>::new();
+    let mut open = BTreeMap::<(Purpose, usize), Connection>::new();
     let mut sent = 0;
     while Instant::now() < until {
         sleep(Duration::from_millis(1)).await;
@@ -418,17 +419,17 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
         if !is_fair(purpose, &payload) {
             continue;
         }
-        let link = match open.entry((purpose, to)) {
-            Entry::Occupied(link) => link.into_mut(),
+        let connection = match open.entry((purpose, to)) {
+            Entry::Occupied(connection) => connection.into_mut(),
             Entry::Vacant(place) => {
-                let dial = links.dial(to as NodeId + 1, &address, purpose);
-                let Ok(Ok(link)) = timeout(Duration::from_millis(200), dial).await else {
+                let dial = transport.dial(to as NodeId + 1, &address, purpose);
+                let Ok(Ok(connection)) = timeout(Duration::from_millis(200), dial).await else {
                     continue;
                 };
-                place.insert(link)
+                place.insert(connection)
             }
         };
-        let done = timeout(Duration::from_millis(100), link.writer.send(&payload)).await;
+        let done = timeout(Duration::from_millis(100), connection.writer.send(&payload)).await;
         // Responses are never read. A blocked response must not affect other connections.
         if !matches!(done, Ok(Ok(()))) || rng.random_bool(0.01) {
             open.remove(&(purpose, to));
@@ -519,12 +520,18 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
             incarnation: seed,
             policy: "oldest".into(),
         };
-        Links::bind(test_env().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed))
-            .await
-            .unwrap()
+        PeerTransport::bind(
+            test_env().network,
+            me,
+            "127.0.0.1:0".parse().unwrap(),
+            FaultTable::new(seed),
+        )
+        .await
+        .unwrap()
     });
     let seeds = peers.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>();
-    runtime.block_on(quorate_server::internals::clusters::links::join_as_learner(&member, &seeds));
+    runtime
+        .block_on(quorate_server::internals::clusters::transport::join_as_learner(&member, &seeds));
 
     let until = Instant::now() + Duration::from_secs(seconds);
     let rng = |part: u64| StdRng::seed_from_u64(seed * 1_000 + part);

@@ -1,4 +1,4 @@
-//! Whole nodes of `ap` over real links and disks.
+//! Whole nodes of `ap` over real TCP and disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -11,16 +11,16 @@ use tokio::time::Instant;
 use crate::gossip::{self, GossipConfig};
 use crate::registry::{CommandOptions, Registry};
 use crate::tests::clusters::gossip::{Cluster, granted, soon};
-use crate::tests::clusters::links::bind;
+use crate::tests::clusters::transport::bind;
 use crate::tests::clusters::{register, test_env};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_serves_immediately() {
     let directory = temporary();
-    let links = bind(&test_env(), 1, 7, "127.0.0.1:0").await;
+    let transport = bind(&test_env(), 1, 7, "127.0.0.1:0").await;
     let nobody = "127.0.0.1:9".to_owned();
-    let peers = BTreeMap::from([(1, links.local_addr().to_string()), (2, nobody)]);
-    let node = gossip::start(GossipConfig::new(1, peers, directory.path().to_owned()), links)
+    let peers = BTreeMap::from([(1, transport.local_addr().to_string()), (2, nobody)]);
+    let node = gossip::start(GossipConfig::new(1, peers, directory.path().to_owned()), transport)
         .await
         .unwrap();
     let began = Instant::now();
@@ -39,13 +39,13 @@ async fn a_single_node_serves_immediately() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
     let directory = temporary();
-    let links = bind(&test_env(), 1, 7, "127.0.0.1:0").await;
-    let peers = BTreeMap::from([(1, links.local_addr().to_string())]);
+    let transport = bind(&test_env(), 1, 7, "127.0.0.1:0").await;
+    let peers = BTreeMap::from([(1, transport.local_addr().to_string())]);
     let config = GossipConfig {
         is_joining: true,
         ..GossipConfig::new(1, peers.clone(), directory.path().to_owned())
     };
-    let node = gossip::start(config, links).await.unwrap();
+    let node = gossip::start(config, transport).await.unwrap();
     let record = "1.1.1".parse().unwrap();
     assert_eq!(node.conflicts(None, 10), Err(FailureReason::Starting));
     assert_eq!(node.acknowledge(&record), Err(FailureReason::Starting));

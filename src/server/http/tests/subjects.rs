@@ -179,7 +179,7 @@ impl SuiteWatch for RemoteWatch {
     }
 }
 
-/// In-process registries: a single node of each mode, over real links and a real disk.
+/// In-process registries: a single node of each mode, over real TCP and a real disk.
 pub struct TestCluster {
     cp: raft::Cluster,
     ap: gossip::Cluster,

@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, mpsc};
 use super::common::{PeerStream, check_certificate, choose_version, send_message};
 use super::hello::{Hello, HelloReply};
 use crate::env::network::{IncomingStream, ReadHalf, WriteHalf};
+use crate::net::connection::{Connection, from_payload, read_frame};
 use crate::net::fault::Direction;
 use crate::net::identity::{NodeInfo, Purpose, describe};
-use crate::net::link::{Link, from_payload, read_frame};
 use crate::net::peers::{Admission, ForeignMember};
 use crate::net::security::{PeerEvidence, PeerSecurity};
 use crate::net::shared::{AdmittedPeer, DialError, Shared};
@@ -308,7 +308,7 @@ impl<'a> IncomingHandshake<'a> {
 
         let replaced = shared.incoming.add(arrival, member, purpose);
         let reader = shared.reader(peer, purpose, reader, buffer).until(replaced);
-        let _ = acceptor.send(shared.link(admitted, purpose, reader, writer)).await;
+        let _ = acceptor.send(shared.connection(admitted, purpose, reader, writer)).await;
         Ok(())
     }
 
@@ -369,7 +369,7 @@ async fn accept_tls(shared: &Shared, stream: IncomingStream) -> io::Result<Optio
 }
 
 /// Waits until some part of this node accepts connections for a purpose.
-async fn wait_for_acceptor(shared: &Shared, purpose: Purpose) -> Option<mpsc::Sender<Link>> {
+async fn wait_for_acceptor(shared: &Shared, purpose: Purpose) -> Option<mpsc::Sender<Connection>> {
     let mut changes = shared.acceptors.subscribe();
     let acceptors = changes.wait_for(|acceptors| acceptors.contains_key(&purpose)).await.ok()?;
     acceptors.get(&purpose).cloned()

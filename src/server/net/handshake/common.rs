@@ -7,8 +7,8 @@ use serde::Serialize;
 use tokio::io::AsyncWriteExt;
 
 use crate::env::network::{ReadHalf, WriteHalf};
+use crate::net::connection::{encode_frame, to_payload};
 use crate::net::identity::NodeInfo;
-use crate::net::link::{encode_frame, to_payload};
 use crate::net::shared::Shared;
 use crate::net::tls::{PeerCertificate, certificate_name};
 

@@ -11,8 +11,8 @@ use super::common::{PeerStream, check_certificate, choose_version, send_message}
 use super::hello::{Hello, HelloReply};
 use crate::env::network::{ReadHalf, WriteHalf};
 use crate::net::cluster_key::KeyProof;
+use crate::net::connection::{Connection, from_payload, invalid};
 use crate::net::identity::{NO_ID, NodeInfo, Purpose, describe};
-use crate::net::link::{Link, from_payload, invalid};
 use crate::net::peers::{Admission, PeerRejection};
 use crate::net::security::{PeerEvidence, PeerSecurity};
 use crate::net::shared::{AdmittedPeer, DialError, Shared};
@@ -25,7 +25,7 @@ pub(in crate::net) async fn dial(
     address: &str,
     stream: (ReadHalf, WriteHalf),
     purpose: Purpose,
-) -> Result<Link, DialError> {
+) -> Result<Connection, DialError> {
     let label = &describe(to, address);
     let PeerStream { certificate, reader, mut writer } =
         dial_tls(shared, to, label, stream).await?;
@@ -50,7 +50,7 @@ pub(in crate::net) async fn dial(
     match reply {
         HelloReply::Accepted { incarnation, info, proof, has_start } => {
             let peer = handshake.admit(incarnation, info, proof, has_start)?;
-            Ok(shared.link(peer, purpose, reader, writer))
+            Ok(shared.connection(peer, purpose, reader, writer))
         }
         HelloReply::Rejected { reason, removed } => Err(handshake.note_rejection(reason, removed)),
         HelloReply::HasStart(_) => {

@@ -6,8 +6,8 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::net::cluster_key::KeyProof;
+use crate::net::connection::{from_payload, invalid, to_payload};
 use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
-use crate::net::link::{from_payload, invalid, to_payload};
 
 const MAGIC: [u8; 4] = *b"QRT1";
 

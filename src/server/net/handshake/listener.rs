@@ -34,7 +34,7 @@ pub(in crate::net) async fn accept_all(
     let mut streams = streams.lock().await;
 
     // A flood on the peer port must leave file descriptors for clients and for the disk.
-    let descriptors = shared.transport.descriptors_max() / DESCRIPTOR_PARTS;
+    let descriptors = shared.network.descriptors_max() / DESCRIPTOR_PARTS;
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX.min(descriptors)));
     let unproven = UnprovenConnections::new(UNPROVEN_MAX.min(descriptors));
 

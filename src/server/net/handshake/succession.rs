@@ -73,7 +73,9 @@ impl Shared {
         // that have both restarted would check each other endlessly.
         let handshake = dial(self, NO_ID, &address, stream, Purpose::Bootstrap);
         match timeout(INCARNATION_TIMEOUT, handshake).await {
-            Ok(Ok(link)) if link.peer_incarnation == start => IncarnationState::Running(address),
+            Ok(Ok(connection)) if connection.peer_incarnation == start => {
+                IncarnationState::Running(address)
+            }
             Ok(_) => IncarnationState::Gone,
             Err(_) => IncarnationState::Unresponsive(address),
         }

@@ -2,10 +2,10 @@
 
 use futures_util::FutureExt;
 
-use super::rpc::links;
-use crate::net::incoming::IncomingLinks;
-use crate::net::links::{NodeInfo, Purpose};
+use super::rpc::transport;
+use crate::net::incoming::IncomingConnections;
 use crate::net::peers::RejectionLog;
+use crate::net::transport::{NodeInfo, Purpose};
 
 /// The handshake of an abandoned connection may finish after that of a newer one.
 #[test]
@@ -16,7 +16,7 @@ fn t7_only_the_connections_that_arrived_last_are_read() {
         (Some(2), Purpose::Election, 64),
         (None, Purpose::Election, 64),
     ] {
-        let incoming = IncomingLinks::default();
+        let incoming = IncomingConnections::default();
         let places = Vec::from_iter((0..100).map(|_| incoming.arrive()));
         let signals = places.into_iter().rev().map(|place| incoming.add(place, member, purpose));
         let newest_first = Vec::from_iter(signals);
@@ -28,8 +28,8 @@ fn t7_only_the_connections_that_arrived_last_are_read() {
 
 #[tokio::test]
 async fn t7_a_long_first_frame_is_not_read() {
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     for (len, is_accepted) in [(200, true), (2_000, false)] {
         one.set_own_info(NodeInfo { release: "x".repeat(len), ..NodeInfo::default() });
         let dial = one.dial(2, &two.local_addr().to_string(), Purpose::Probe).await;

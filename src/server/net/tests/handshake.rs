@@ -6,11 +6,11 @@ use test_kit::golden::Golden;
 use test_kit::variants;
 
 use crate::Versions;
+use crate::net::connection::encode_frame;
 use crate::net::handshake::{Hello, HelloReply};
 use crate::net::identity::PROTOCOL_VERSION;
-use crate::net::link::encode_frame;
 use crate::net::link_table::{LinkReport, Measurement};
-use crate::net::links::{NodeIdentity, NodeInfo, Purpose};
+use crate::net::transport::{NodeIdentity, NodeInfo, Purpose};
 use crate::node::identity::{BootstrapProposal, ClusterRecord};
 use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse};
 use crate::raft::types::ClusterMember;

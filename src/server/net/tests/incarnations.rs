@@ -7,13 +7,13 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::timeout;
 
-use crate::net::link::Link;
-use crate::net::links::{DialError, Links, NodeInfo, Purpose};
+use crate::net::connection::Connection;
 use crate::net::peers::{Admission, AdmissionRule};
+use crate::net::transport::{DialError, NodeInfo, PeerTransport, Purpose};
 use crate::node::identity::{IdentityStore, StoredIdentity, encode_restored};
 use crate::raft::types::ClusterMember;
-use crate::tests::clusters::links::bind;
 use crate::tests::clusters::test_env;
+use crate::tests::clusters::transport::bind;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -36,16 +36,16 @@ pub fn rule(node: NodeId, starts: &[u64]) -> Arc<IdentityStore> {
 }
 
 /// Starts the incarnation that is the last one in this list.
-async fn start(node: NodeId, starts: &[u64]) -> Links {
+async fn start(node: NodeId, starts: &[u64]) -> PeerTransport {
     let incarnation = *starts.last().unwrap();
-    let links = bind(&test_env(), node, incarnation, "127.0.0.1:0").await;
-    links.set_own_info(info(node, incarnation));
-    links.set_admission_rule(rule(node, starts));
-    links
+    let transport = bind(&test_env(), node, incarnation, "127.0.0.1:0").await;
+    transport.set_own_info(info(node, incarnation));
+    transport.set_admission_rule(rule(node, starts));
+    transport
 }
 
 /// Returns the dialled and the accepted end of a new connection.
-async fn connect(from: &Links, to: &Links) -> Result<[Link; 2], DialError> {
+async fn connect(from: &PeerTransport, to: &PeerTransport) -> Result<[Connection; 2], DialError> {
     let mut accepted = to.accept(Purpose::Election);
     let address = to.local_addr().to_string();
     let dialled = from.dial(to.identity().node, &address, Purpose::Election).await?;
@@ -57,26 +57,26 @@ async fn t9_whoever_dials_a_restart_replaces_its_predecessor_and_an_older_copy_i
     for does_peer_dial in [false, true] {
         let peer = start(1, &[10]).await;
         // Returns the peer's end of the connection first.
-        let link_with = async |node: &Links| match does_peer_dial {
+        let connect_with = async |node: &PeerTransport| match does_peer_dial {
             true => connect(&peer, node).await,
             false => connect(node, &peer).await.map(|[theirs, own]| [own, theirs]),
         };
         let first = start(2, &[20]).await;
-        let [mut old, _kept_open] = link_with(&first).await.unwrap();
+        let [mut old, _kept_open] = connect_with(&first).await.unwrap();
 
         // The first incarnation may still be running on another copy of the directory.
         let second = start(2, &[20, 21]).await;
-        let [mut current, _kept_open] = link_with(&second).await.unwrap();
+        let [mut current, _kept_open] = connect_with(&second).await.unwrap();
         assert!(old.writer.send(b"x").await.is_err());
         assert!(timeout(SOON, old.reader.recv()).await.unwrap().is_err());
 
         // This directory was copied before the second start, and has had more starts since.
         let copy = start(2, &[20, 22, 23]).await;
-        let rejected = link_with(&copy).await.err().expect("the copy is rejected");
+        let rejected = connect_with(&copy).await.err().expect("the copy is rejected");
         assert!(rejected.to_string().contains("runs on an older copy"), "{rejected}");
 
         current.writer.send(b"x").await.unwrap();
-        link_with(&second).await.unwrap();
+        connect_with(&second).await.unwrap();
     }
 }
 

@@ -1,8 +1,8 @@
-//! Links between nodes, over real sockets.
+//! Connections between nodes, over real sockets.
 
 mod bounds;
 mod handshake;
 mod incarnations;
-mod links;
 pub mod rpc;
-mod secure_links;
+mod secure_connections;
+mod transport;

@@ -8,31 +8,36 @@ use bytes::Bytes;
 use test_support::own_process::in_own_process;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::net::connection::{Connection, FRAME_LEN_MAX};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
-use crate::net::link::{FRAME_LEN_MAX, Link};
-use crate::net::links::{Links, NodeIdentity, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError};
+use crate::net::transport::{NodeIdentity, PeerTransport, Purpose};
 use crate::tests::clusters::test_env;
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
 
-pub async fn links(node: u64) -> Links {
+pub async fn transport(node: u64) -> PeerTransport {
     let identity = NodeIdentity {
         cluster: "test".into(),
         node,
         incarnation: node * 100,
         policy: "oldest".into(),
     };
-    Links::bind(test_env().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1))
-        .await
-        .unwrap()
+    PeerTransport::bind(
+        test_env().network,
+        identity,
+        "127.0.0.1:0".parse().unwrap(),
+        FaultTable::new(1),
+    )
+    .await
+    .unwrap()
 }
 
-/// Returns both ends of a connection from node 1 to node 2, and the links of both nodes.
-async fn pair() -> (Link, Link, [Links; 2]) {
-    let one = links(1).await;
-    let two = links(2).await;
+/// Returns both ends of a connection from node 1 to node 2, and the transports of both nodes.
+async fn pair() -> (Connection, Connection, [PeerTransport; 2]) {
+    let one = transport(1).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Forward);
     let dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let other = accepted.recv().await.unwrap();
@@ -40,9 +45,9 @@ async fn pair() -> (Link, Link, [Links; 2]) {
 }
 
 /// Returns a client that uses this connection.
-fn connected(link: Link, late: LateResponse) -> RpcClient {
+fn connected(connection: Connection, late: LateResponse) -> RpcClient {
     let (client, mut queue) = rpc::client(8);
-    tokio::spawn(async move { queue.carry(link, late, || {}).await });
+    tokio::spawn(async move { queue.carry(connection, late, || {}).await });
     client
 }
 
@@ -53,8 +58,8 @@ async fn ask(client: &RpcClient, text: &'static str, time: Duration) -> Result<B
 
 #[tokio::test]
 async fn responses_are_matched_to_their_requests_in_any_order() {
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let echo = |_: u64, bytes: &[u8]| {
         let text = Bytes::copy_from_slice(bytes);
         let pause = 10 * bytes.len() as u64;
@@ -102,10 +107,10 @@ async fn a_request_that_never_reached_a_connection_was_not_sent() {
     });
     assert_eq!(result, Err(RpcError::NotSent));
     // A connection that comes later does not send the withdrawn request.
-    let (link, mut other, _links) = pair().await;
-    tokio::spawn(
-        async move { queue.carry(link, LateResponse::ClosesSilentConnection, || {}).await },
-    );
+    let (connection, mut other, _transports) = pair().await;
+    tokio::spawn(async move {
+        queue.carry(connection, LateResponse::ClosesSilentConnection, || {}).await
+    });
     assert!(
         timeout(BRIEFLY, other.reader.recv()).await.is_err(),
         "a withdrawn request has arrived"
@@ -114,8 +119,8 @@ async fn a_request_that_never_reached_a_connection_was_not_sent() {
 
 #[tokio::test]
 async fn a_request_that_is_longer_than_a_frame_fails_alone() {
-    let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateResponse::ClosesSilentConnection);
+    let (connection, mut other, _transports) = pair().await;
+    let client = connected(connection, LateResponse::ClosesSilentConnection);
     let long = Bytes::from(vec![0; FRAME_LEN_MAX]);
     assert_eq!(client.ask(long, Instant::now() + SOON).await, Err(RpcError::Overloaded));
     let (_, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
@@ -125,13 +130,13 @@ async fn a_request_that_is_longer_than_a_frame_fails_alone() {
 #[tokio::test]
 async fn a_request_that_reached_a_connection_may_have_arrived() {
     // The peer reads the request and never responds.
-    let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateResponse::ClosesSilentConnection);
+    let (connection, mut other, _transports) = pair().await;
+    let client = connected(connection, LateResponse::ClosesSilentConnection);
     let (result, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
     assert_eq!((result, read.unwrap().len()), (Err(RpcError::Lost), 8 + 1));
     // The peer reads the request, and then the connection breaks.
-    let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateResponse::ClosesSilentConnection);
+    let (connection, mut other, _transports) = pair().await;
+    let client = connected(connection, LateResponse::ClosesSilentConnection);
     let begun = Instant::now();
     let (result, ()) = tokio::join!(ask(&client, "x", SOON), async {
         other.reader.recv().await.unwrap();
@@ -144,8 +149,8 @@ async fn a_request_that_reached_a_connection_may_have_arrived() {
 /// All clients of a node share its connection to the leader.
 #[tokio::test]
 async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
-    let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateResponse::ClosesSilentConnection);
+    let (connection, mut other, _transports) = pair().await;
+    let client = connected(connection, LateResponse::ClosesSilentConnection);
     let hurried = async {
         for _ in 0..5 {
             assert_eq!(ask(&client, "now", Duration::from_millis(1)).await, Err(RpcError::Lost));
@@ -163,8 +168,8 @@ async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
 
 #[tokio::test]
 async fn a_connection_that_is_silent_for_long_is_closed() {
-    let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateResponse::ClosesSilentConnection);
+    let (connection, mut other, _transports) = pair().await;
+    let client = connected(connection, LateResponse::ClosesSilentConnection);
     let (late, patient, read) =
         tokio::join!(ask(&client, "a", BRIEFLY), ask(&client, "b", SOON + SOON), async {
             while other.reader.recv().await.is_ok() {}
@@ -174,8 +179,8 @@ async fn a_connection_that_is_silent_for_long_is_closed() {
 
 #[tokio::test]
 async fn an_overdue_request_that_a_partition_delays_never_arrives() {
-    let (link, mut other, [one, _two]) = pair().await;
-    let client = connected(link, LateResponse::ClosesConnection);
+    let (connection, mut other, [one, _two]) = pair().await;
+    let client = connected(connection, LateResponse::ClosesConnection);
     one.faults().set([(
         (2, Direction::Outgoing),
         InjectedFault { drop: true, ..InjectedFault::default() },
@@ -197,8 +202,8 @@ fn request(id: u64, len: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() {
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let begun = Arc::new(AtomicUsize::new(0));
     let counter = begun.clone();
     let response = move |_: u64, _: &[u8]| {
@@ -206,8 +211,9 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
         Some(std::future::pending::<Bytes>())
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), response));
-    let mut link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
-    link.writer.send(&request(0, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
+    let mut connection =
+        one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    connection.writer.send(&request(0, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
     let reading = async {
         while begun.load(Ordering::Relaxed) == 0 {
             sleep(BRIEFLY).await;
@@ -216,7 +222,7 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
     timeout(SOON, reading).await.expect("the first request is read");
     let sending = async {
         for id in 1..10 {
-            link.writer.send(&request(id, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
+            connection.writer.send(&request(id, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
         }
     };
     assert!(timeout(Duration::from_secs(1), sending).await.is_err(), "all were read");
@@ -225,8 +231,8 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
 
 #[tokio::test]
 async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let made = Arc::new(AtomicUsize::new(0));
     let counter = made.clone();
     let response = move |_: u64, _: &[u8]| {
@@ -234,10 +240,11 @@ async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
         Some(std::future::ready(Bytes::from(vec![0; FRAME_LEN_MAX / 4])))
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), response));
-    let mut link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    let mut connection =
+        one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let begun = Instant::now();
     for id in 0.. {
-        if link.writer.send(&request(id, 0)).await.is_err() {
+        if connection.writer.send(&request(id, 0)).await.is_err() {
             break;
         }
         assert!(begun.elapsed() < SOON, "the connection stays open");
@@ -256,8 +263,8 @@ async fn t6_a_panic_while_a_peers_request_is_read_or_handled_does_not_end_the_pr
         return;
     }
     crate::end_process_on_panic();
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let respond = |_: u64, bytes: &[u8]| {
         assert_ne!(bytes, b"bug in the decoder");
         let text = Bytes::copy_from_slice(bytes);
@@ -268,8 +275,9 @@ async fn t6_a_panic_while_a_peers_request_is_read_or_handled_does_not_end_the_pr
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), respond));
     let connect = async || {
-        let link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
-        connected(link, LateResponse::ClosesSilentConnection)
+        let connection =
+            one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+        connected(connection, LateResponse::ClosesSilentConnection)
     };
 
     assert!(ask(&connect().await, "bug in the decoder", SOON).await.is_err());

@@ -22,7 +22,7 @@ use super::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     PreVoteDecision, ProbeResult,
 };
-use crate::net::links::{DialError, Purpose};
+use crate::net::transport::{DialError, Purpose};
 use crate::raft::registry::RaftRegistry;
 use crate::raft::replication::message::Candidacy;
 use crate::raft::state_machine::Raft;
@@ -154,20 +154,22 @@ impl Elector {
 
         // A dead predecessor's links stay proven for a moment, and could make a voter look fit.
         if is_new_leader && voters.iter().any(|id| self.registry.is_cut_off(*id)) {
-            self.registry.links.begin_round();
+            self.registry.transport.begin_round();
         }
         self.registry.measure_disk_lags(&voters);
     }
 
     async fn probe(&self, leader: NodeId) -> ProbeResult {
-        let RaftRegistry { leadership, links, timing, .. } = &*self.registry;
+        let RaftRegistry { leadership, transport, timing, .. } = &*self.registry;
         let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
         let deadline = Instant::now() + timing.election_min;
         while let Ok(dialled) =
-            timeout_at(deadline, links.dial(leader, &address, Purpose::Probe)).await
+            timeout_at(deadline, transport.dial(leader, &address, Purpose::Probe)).await
         {
             match dialled {
-                Ok(link) => return ProbeResult::Accepted { incarnation: link.peer_incarnation },
+                Ok(connection) => {
+                    return ProbeResult::Accepted { incarnation: connection.peer_incarnation };
+                }
                 Err(DialError::Rejected(_)) => return ProbeResult::Inconclusive,
                 Err(DialError::Unreachable(e)) if e.kind() == ErrorKind::ConnectionRefused => {
                     return ProbeResult::PortClosed;

@@ -16,7 +16,7 @@ use crate::raft::storage::disk_budget::DiskCapacity;
 impl RaftRegistry {
     /// Measures the links to the members in this node's log, until Raft stops.
     pub async fn measure_links(self: Arc<Self>) {
-        let mut monitor = LinkMonitor::new(self.links.clone());
+        let mut monitor = LinkMonitor::new(self.transport.clone());
         let mut changes = self.leadership.role_changes();
         changes.mark_changed();
         while changes.changed().await.is_ok() {
@@ -44,7 +44,7 @@ impl RaftRegistry {
 
     /// Returns whether a link between this node and another is broken.
     pub(crate) fn is_cut_off(&self, node: NodeId) -> bool {
-        self.links.table().is_broken(self.node, node)
+        self.transport.table().is_broken(self.node, node)
     }
 
     /// Times how the voters store this leader's entries. Call this at short intervals.
@@ -77,7 +77,7 @@ impl RaftRegistry {
         running: &BTreeSet<NodeId>,
         voters: &BTreeSet<NodeId>,
     ) -> Voter {
-        let table = self.links.table();
+        let table = self.transport.table();
         let peers = running.intersection(voters).copied();
         let proven_peers = peers.clone().filter(|peer| table.is_proven(id, *peer)).collect();
         let possible_peers = peers.filter(|peer| !table.is_broken(id, *peer)).collect();

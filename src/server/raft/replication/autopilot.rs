@@ -96,10 +96,10 @@ impl Autopilot {
         let voters = membership.voters();
         let joining = membership.joining();
         // A member that only a peer hears may in turn hear any other.
-        let has_hidden_member = leader.links.table().has_hidden_member();
+        let has_hidden_member = leader.transport.table().has_hidden_member();
         let is_down = |id: &&NodeId| {
             let is_silent = leader.silence(**id) >= leader.timing.election_max * 2;
-            is_silent && !has_hidden_member && !leader.links.table().hears(**id)
+            is_silent && !has_hidden_member && !leader.transport.table().hears(**id)
         };
         note_since(&mut self.down_since, voters.union(&joining).filter(is_down));
         note_since(&mut self.joining_since, joining.iter());

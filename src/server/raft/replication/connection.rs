@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use super::message::{self, RaftResponse};
 use super::validate;
-use crate::net::link::Link;
-use crate::net::links::{DIAL_TIMEOUT, Links, Purpose};
+use crate::net::connection::Connection;
+use crate::net::transport::{DIAL_TIMEOUT, PeerTransport, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::types::{TypeConfig, Vote};
 
@@ -26,7 +26,7 @@ pub type CallError = RPCError<TypeConfig>;
 
 /// A connection whose responses arrive in the order of its requests. It is opened when needed.
 pub struct PeerConnection {
-    pub links: Links,
+    pub transport: PeerTransport,
     pub contacts: Arc<Contacts>,
     pub peer: NodeId,
     addr: String,
@@ -34,10 +34,10 @@ pub struct PeerConnection {
     /// Closes when openraft stops.
     running: watch::Receiver<()>,
     /// Used only through `&mut`. The lock is there because openraft requires `Sync`.
-    link: Option<std::sync::Mutex<Link>>,
+    connection: Option<std::sync::Mutex<Connection>>,
     /// At most one dial. It outlives the RPC that started it, because a dial may take longer than
     /// the timeout of a heartbeat.
-    dialling: JoinSet<Result<Link, String>>,
+    dialling: JoinSet<Result<Connection, String>>,
     /// The number of outstanding responses. Responses arrive in order, so those to abandoned
     /// requests can be skipped by counting.
     outstanding: u32,
@@ -45,7 +45,7 @@ pub struct PeerConnection {
 
 impl PeerConnection {
     pub fn new(
-        links: Links,
+        transport: PeerTransport,
         contacts: Arc<Contacts>,
         running: watch::Receiver<()>,
         peer: NodeId,
@@ -53,13 +53,13 @@ impl PeerConnection {
         purpose: Purpose,
     ) -> Self {
         Self {
-            links,
+            transport,
             contacts,
             peer,
             addr: addr.to_owned(),
             purpose,
             running,
-            link: None,
+            connection: None,
             dialling: JoinSet::new(),
             outstanding: 0,
         }
@@ -67,8 +67,8 @@ impl PeerConnection {
 
     /// Returns another connection to the same peer for the same purpose, which is not open yet.
     pub fn closed_copy(&self) -> Self {
-        let Self { links, contacts, running, peer, addr, purpose, .. } = self;
-        Self::new(links.clone(), contacts.clone(), running.clone(), *peer, addr, *purpose)
+        let Self { transport, contacts, running, peer, addr, purpose, .. } = self;
+        Self::new(transport.clone(), contacts.clone(), running.clone(), *peer, addr, *purpose)
     }
 
     /// Sends a request under this vote, and returns the response. Cancelling loses only the
@@ -83,7 +83,7 @@ impl PeerConnection {
         self.begin_dial();
         // An existing connection is dead if the peer has restarted, so retry once on a new one.
         // Snapshots are not retried, because the new connection would lack their earlier pieces.
-        let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
+        let perhaps_dead = self.connection.is_some() && self.purpose != Purpose::Snapshot;
         let limit = self.limit(time_limit);
         let exchange = async {
             match self.exchange(request).await {
@@ -114,13 +114,13 @@ impl PeerConnection {
 
     fn limit(&self, time: Duration) -> ExchangeLimit {
         let running = self.running.clone();
-        ExchangeLimit { time, running, links: self.links.clone(), peer: self.peer }
+        ExchangeLimit { time, running, transport: self.transport.clone(), peer: self.peer }
     }
 
     /// Closes the connection if a new request would wait behind several abandoned ones.
     pub fn close_if_congested(&mut self) {
         if self.outstanding > ABANDONED_MAX {
-            self.link = None;
+            self.connection = None;
         }
     }
 
@@ -144,21 +144,21 @@ impl PeerConnection {
         // If this is cancelled in the middle of a frame, the writer rejects further frames, and the
         // next RPC opens a new connection.
         let written = self.open().await?.writer.send(request).await;
-        written.inspect_err(|_| self.link = None).map_err(failed)?;
+        written.inspect_err(|_| self.connection = None).map_err(failed)?;
         self.outstanding += 1;
         Ok(())
     }
 
     async fn response(&mut self, later: u32) -> Result<RaftResponse, CallError> {
-        self.read(later).await.inspect_err(|_| self.link = None)
+        self.read(later).await.inspect_err(|_| self.connection = None)
     }
 
     async fn read(&mut self, later: u32) -> Result<RaftResponse, CallError> {
-        let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
+        let Some(Ok(connection)) = self.connection.as_mut().map(std::sync::Mutex::get_mut) else {
             return Err(failed("the connection is gone"));
         };
         loop {
-            let bytes = link.reader.recv().await.map_err(failed)?;
+            let bytes = connection.reader.recv().await.map_err(failed)?;
             self.contacts.heard(self.peer);
             let Some(outstanding) = self.outstanding.checked_sub(1) else {
                 return Err(unexpected());
@@ -179,16 +179,16 @@ impl PeerConnection {
     /// Starts a dial, unless there is a connection or a dial is in progress.
     fn begin_dial(&mut self) {
         // Ignore the error of an abandoned dial, because it is out of date.
-        if let Some(Ok(Ok(link))) = self.dialling.try_join_next() {
-            self.use_link(link);
+        if let Some(Ok(Ok(connection))) = self.dialling.try_join_next() {
+            self.use_connection(connection);
         }
         if self.is_closed() {
-            let links = self.links.clone();
+            let transport = self.transport.clone();
             let peer = self.peer;
             let addr = self.addr.clone();
             let purpose = self.purpose;
             self.dialling.spawn(async move {
-                let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
+                let dialled = timeout(DIAL_TIMEOUT, transport.dial(peer, &addr, purpose)).await;
                 dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
             });
         }
@@ -205,29 +205,29 @@ impl PeerConnection {
 
     /// Returns whether there is neither a connection nor a dial.
     pub fn is_closed(&self) -> bool {
-        self.link.is_none() && self.dialling.is_empty()
+        self.connection.is_none() && self.dialling.is_empty()
     }
 
     pub fn close(&mut self) {
-        self.link = None;
+        self.connection = None;
         self.dialling = JoinSet::new();
     }
 
-    fn use_link(&mut self, link: Link) {
-        self.link = Some(std::sync::Mutex::new(link));
+    fn use_connection(&mut self, connection: Connection) {
+        self.connection = Some(std::sync::Mutex::new(connection));
         self.outstanding = 0;
     }
 
-    pub async fn open(&mut self) -> Result<&mut Link, CallError> {
+    pub async fn open(&mut self) -> Result<&mut Connection, CallError> {
         self.begin_dial();
-        if self.link.is_none() {
+        if self.connection.is_none() {
             let dialled = self.dialling.join_next().await.expect("a dial is under way");
-            let link = dialled.unwrap_or_else(|e| Err(e.to_string()));
-            let link =
-                link.map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))?;
-            self.use_link(link);
+            let connection = dialled.unwrap_or_else(|e| Err(e.to_string()));
+            let connection = connection
+                .map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))?;
+            self.use_connection(connection);
         }
-        Ok(self.link.as_mut().expect("just opened").get_mut().expect("never locked"))
+        Ok(self.connection.as_mut().expect("just opened").get_mut().expect("never locked"))
     }
 }
 
@@ -235,7 +235,7 @@ impl PeerConnection {
 struct ExchangeLimit {
     time: Duration,
     running: watch::Receiver<()>,
-    links: Links,
+    transport: PeerTransport,
     peer: NodeId,
 }
 
@@ -247,7 +247,7 @@ impl ExchangeLimit {
         let exchange = pin!(exchange);
         tokio::select! {
             biased;
-            result = timeout(self.time, self.links.observe(self.peer, exchange)) => {
+            result = timeout(self.time, self.transport.observe(self.peer, exchange)) => {
                 result.map_err(|_| timed_out(self.time))?
             }
             // A replication task holds the log open, so it would delay the end of the node.

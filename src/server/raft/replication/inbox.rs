@@ -9,18 +9,18 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::message::{RaftRequest, decode_request};
 use super::window::{BYTES_MAX, REQUESTS_MAX};
-use crate::net::link::LinkReader;
+use crate::net::connection::ConnectionReader;
 use crate::raft::types::TypeConfig;
 
 /// The incoming requests of one connection.
 pub struct RequestInbox {
-    reader: LinkReader,
+    reader: ConnectionReader,
     /// A frame that was read, but could not be merged.
     left_over: Option<io::Result<Bytes>>,
 }
 
 impl RequestInbox {
-    pub fn new(reader: LinkReader) -> Self {
+    pub fn new(reader: ConnectionReader) -> Self {
         Self { reader, left_over: None }
     }
 

@@ -283,8 +283,8 @@ impl RaftRegistry {
         let ask = async |(id, addr): (NodeId, String)| {
             // Use a new handshake, because the member may have been downgraded since the last one.
             let responds = id == self.node
-                || self.links.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
-            let version = self.links.node_infos().get(&id).map(|info| info.versions.max);
+                || self.transport.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
+            let version = self.transport.node_infos().get(&id).map(|info| info.versions.max);
             (id, if responds { version } else { None })
         };
         join_all(membership.members().into_iter().map(ask)).await.into_iter().collect()
@@ -307,7 +307,7 @@ impl RaftRegistry {
                 continue;
             }
             let membership = self.view.membership().borrow().clone();
-            let about = self.links.node_infos();
+            let about = self.transport.node_infos();
             let changed = membership.stored.membership().nodes().filter_map(|(id, known)| {
                 let about = about
                     .get(id)
@@ -376,7 +376,7 @@ impl RaftRegistry {
         let mut voters = membership.voters().into_iter().filter(|id| self.is_working(*id));
         knows_members
             && self.is_caught_up(learner)
-            && voters.all(|voter| self.links.table().is_proven(learner, voter))
+            && voters.all(|voter| self.transport.table().is_proven(learner, voter))
     }
 
     fn choose_successor(&self, membership: &Membership) -> Option<NodeId> {

@@ -1,4 +1,4 @@
-//! The client side of Raft's RPCs: openraft's network traits, implemented over [`Links`].
+//! The client side of Raft's RPCs: openraft's network traits, implemented over [`PeerTransport`].
 //!
 //! openraft waits for a request as long as this module lets it, even after a step down or a
 //! shutdown. Every request therefore has a timeout, and fails when openraft stops.
@@ -26,7 +26,7 @@ use super::pool::{PeerPool, SharedConnections, lock_within};
 use super::validate;
 use super::window::{SendWindow, SentAppend};
 use crate::net::fault::Direction;
-use crate::net::links::{Links, Purpose, older_copy};
+use crate::net::transport::{PeerTransport, Purpose, older_copy};
 use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT};
 use crate::raft::storage::snapshot::{Snapshot, SnapshotData};
 use crate::raft::storage::trim::SlowFollowers;
@@ -78,10 +78,14 @@ pub struct NetworkFactory {
 }
 
 impl NetworkFactory {
-    pub fn new(links: Links, contacts: Arc<Contacts>, election_timeout: Duration) -> Self {
+    pub fn new(
+        transport: PeerTransport,
+        contacts: Arc<Contacts>,
+        election_timeout: Duration,
+    ) -> Self {
         let running = watch::Sender::new(());
         Self {
-            pool: Arc::new(PeerPool::new(links, contacts, running.subscribe())),
+            pool: Arc::new(PeerPool::new(transport, contacts, running.subscribe())),
             acknowledged: Default::default(),
             slow_followers: Default::default(),
             election_timeout,
@@ -210,7 +214,7 @@ impl PeerClient {
                 Err(AppendError::Conflict { log_id, hint: None })
             }
             (AppendResponse::Conflict, _) => {
-                self.connection.links.reject(peer, &older_copy(peer));
+                self.connection.transport.reject(peer, &older_copy(peer));
                 return Err(failed("the peer has lost log entries that it acknowledged"));
             }
             (AppendResponse::Success, _) => {
@@ -222,7 +226,7 @@ impl PeerClient {
             }
         };
         self.connection.contacts.heard_follower(peer);
-        self.connection.links.note_message(peer, Direction::Outgoing, sent.bytes);
+        self.connection.transport.note_message(peer, Direction::Outgoing, sent.bytes);
         Ok(result)
     }
 
@@ -235,7 +239,7 @@ impl PeerClient {
         let last = snapshot.meta.last_log_id;
         let mut next =
             message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
-        let links = self.connection.links.clone();
+        let transport = self.connection.transport.clone();
         let peer = self.connection.peer;
         for at in 0..pieces {
             let sending =
@@ -245,7 +249,9 @@ impl PeerClient {
                     "timed out sending the snapshot to the peer",
                 ))
             };
-            timeout(REPLICATION_TIMEOUT, links.observe(peer, sending)).await.map_err(late)??;
+            timeout(REPLICATION_TIMEOUT, transport.observe(peer, sending))
+                .await
+                .map_err(late)??;
             next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
         }
         match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
@@ -438,10 +444,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<TransferLeaderResponse<TypeConfig>, CallError> {
         let vote = *req.from_leader();
         let successor = *req.to_node_id();
-        let links = &self.connection.links;
-        let me = links.identity().node;
+        let transport = &self.connection.transport;
+        let me = transport.identity().node;
         // The successor must not wait for entries that cannot arrive. Its voters compare the logs.
-        if links.table().is_broken(me, successor) {
+        if transport.table().is_broken(me, successor) {
             req = TransferLeaderRequest::new(vote, successor, None);
         }
         match self.elect(&SmallRequest::Transfer(req), &vote, option).await? {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::connection::{CallError, PeerConnection, timed_out};
 use super::message::RaftResponse;
 use super::window::RoundTrip;
-use crate::net::links::{Links, Purpose};
+use crate::net::transport::{PeerTransport, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::types::Vote;
 
@@ -22,7 +22,7 @@ const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
 /// The shared connections to every peer.
 pub struct PeerPool {
-    links: Links,
+    transport: PeerTransport,
     contacts: Arc<Contacts>,
     /// Closes when openraft stops.
     running: watch::Receiver<()>,
@@ -30,14 +30,25 @@ pub struct PeerPool {
 }
 
 impl PeerPool {
-    pub fn new(links: Links, contacts: Arc<Contacts>, running: watch::Receiver<()>) -> Self {
-        Self { links, contacts, running, peers: Default::default() }
+    pub fn new(
+        transport: PeerTransport,
+        contacts: Arc<Contacts>,
+        running: watch::Receiver<()>,
+    ) -> Self {
+        Self { transport, contacts, running, peers: Default::default() }
     }
 
     /// Returns a connection that is neither open nor shared.
     pub fn connection(&self, peer: NodeId, addr: &str, purpose: Purpose) -> PeerConnection {
         let running = self.running.clone();
-        PeerConnection::new(self.links.clone(), self.contacts.clone(), running, peer, addr, purpose)
+        PeerConnection::new(
+            self.transport.clone(),
+            self.contacts.clone(),
+            running,
+            peer,
+            addr,
+            purpose,
+        )
     }
 
     /// Returns the connections to a peer, which are replaced when its address changes.

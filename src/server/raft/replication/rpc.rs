@@ -20,9 +20,9 @@ use super::message::{
     encode_response,
 };
 use super::validate::{LogProgress, check_request, term};
+use crate::net::connection::Connection;
 use crate::net::fault::Direction;
-use crate::net::link::Link;
-use crate::net::links::{Links, choose_history};
+use crate::net::transport::{PeerTransport, choose_history};
 use crate::panics::contained;
 use crate::raft::election::driver::Elector;
 use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
@@ -47,7 +47,7 @@ pub struct RpcServer {
     pub log: LogStore,
     pub disk: DiskBudget,
     pub elector: Arc<Elector>,
-    pub links: Links,
+    pub transport: PeerTransport,
     pub contacts: Arc<Contacts>,
     pub timing: Timing,
     /// Receives the leader's snapshots.
@@ -56,24 +56,24 @@ pub struct RpcServer {
 
 impl RpcServer {
     /// Serves every connection of one purpose until the node stops.
-    pub async fn serve(self, mut links: mpsc::Receiver<Link>) {
+    pub async fn serve(self, mut accepted: mpsc::Receiver<Connection>) {
         let mut open = tokio::task::JoinSet::new();
-        while let Some(link) = links.recv().await {
-            open.spawn(contained(self.clone().serve_until_closed(link)));
+        while let Some(connection) = accepted.recv().await {
+            open.spawn(contained(self.clone().serve_until_closed(connection)));
             while open.try_join_next().is_some() {}
         }
     }
 
-    async fn serve_until_closed(self, link: Link) {
-        let peer = PeerProcess { node: link.peer, incarnation: link.peer_incarnation };
-        self.serve_link(link).await;
+    async fn serve_until_closed(self, connection: Connection) {
+        let peer = PeerProcess { node: connection.peer, incarnation: connection.peer_incarnation };
+        self.serve_connection(connection).await;
         if self.contacts.leader().is_some_and(|leader| leader.node == peer.node) {
             self.elector.leader_disconnected(peer);
         }
     }
 
-    async fn serve_link(&self, mut link: Link) {
-        let mut inbox = RequestInbox::new(link.reader);
+    async fn serve_connection(&self, mut connection: Connection) {
+        let mut inbox = RequestInbox::new(connection.reader);
         let mut incoming = None;
         loop {
             let received = match incoming {
@@ -81,11 +81,11 @@ impl RpcServer {
                 None => inbox.recv().await.ok(),
             };
             let Some(bytes) = received else { return };
-            self.contacts.heard(link.peer);
-            self.links.note_message(link.peer, Direction::Incoming, bytes.len());
+            self.contacts.heard(connection.peer);
+            self.transport.note_message(connection.peer, Direction::Incoming, bytes.len());
             let mut request = match decode_request(bytes) {
                 Ok(request) => request,
-                Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
+                Err(e) => return tracing::warn!(peer = connection.peer, "{e}"),
             };
             let mut request_count = 1;
             if let RaftRequest::Append(append) = &mut request {
@@ -93,18 +93,19 @@ impl RpcServer {
             }
             let own = self.progress();
             let reports_capacity = matches!(request, RaftRequest::Heartbeat(..));
-            let response = match check_request(&request, link.peer, own) {
+            let response = match check_request(&request, connection.peer, own) {
                 Ok(()) if self.lacks_committed(&request, own) => {
-                    return self
-                        .links
-                        .reject(link.peer, &lost_writes(link.peer, self.links.identity().node));
+                    return self.transport.reject(
+                        connection.peer,
+                        &lost_writes(connection.peer, self.transport.identity().node),
+                    );
                 }
                 // The leader reads no response before it has sent all pieces, but it notices when
                 // the connection closes.
                 Ok(()) if self.lacks_room_for_snapshot(&request).await => return,
                 Ok(()) => self.respond(request, &mut incoming).await,
                 Err(error) => {
-                    tracing::warn!(peer = link.peer, "a Raft message was rejected: {error}");
+                    tracing::warn!(peer = connection.peer, "a Raft message was rejected: {error}");
                     Some(RaftResponse::Rejected(error))
                 }
             };
@@ -114,7 +115,7 @@ impl RpcServer {
                     RaftResponse::WithCapacity(self.disk.state().capacity, Box::new(response));
             }
             let responses = vec![encode_response(&response).into(); request_count];
-            if link.writer.send_all(&responses).await.is_err() {
+            if connection.writer.send_all(&responses).await.is_err() {
                 return;
             }
         }

@@ -37,7 +37,7 @@ impl RaftRegistry {
 
         for peer in voters.iter().copied().filter(|id| *id != self.node) {
             // The monitor of the links already dials a silent peer, and notices when it returns.
-            if !self.links.table().hears(peer) {
+            if !self.transport.table().hears(peer) {
                 continue;
             }
             let Some(address) = self.leadership.address(peer) else { continue };

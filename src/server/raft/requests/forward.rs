@@ -18,9 +18,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::batcher::{BatchLimits, Batcher};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::net::batch_timer::BatchTimer;
-use crate::net::link::Link;
-use crate::net::links::{DIAL_TIMEOUT, Links, Purpose};
+use crate::net::connection::Connection;
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
+use crate::net::transport::{DIAL_TIMEOUT, PeerTransport, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::log_command::CommandResult;
 use crate::raft::types::{COMMANDS_WEIGHT_MAX, Proposal};
@@ -142,7 +142,7 @@ pub struct Forwarder {
 type RequestBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResult, RpcError>>;
 
 struct Connections {
-    links: Links,
+    transport: PeerTransport,
     contacts: Arc<Contacts>,
     clients: RwLock<BTreeMap<NodeId, PeerForwarder>>,
     address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
@@ -158,12 +158,12 @@ struct PeerForwarder {
 impl Forwarder {
     /// `address` returns a member's address. It is called at each dial.
     pub fn new(
-        links: Links,
+        transport: PeerTransport,
         contacts: Arc<Contacts>,
         address: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
         let connections = Arc::new(Connections {
-            links,
+            transport,
             contacts,
             clients: RwLock::default(),
             address: Box::new(address),
@@ -270,7 +270,7 @@ impl Connections {
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
         let client = self.with_peer(peer, |forwarder| forwarder.client.clone());
         let asking = client.ask(encode_requests(budget_ms, requests), deadline);
-        let response = self.links.observe(peer, asking).await?;
+        let response = self.transport.observe(peer, asking).await?;
         decode_results(&response).filter(|results| results.len() == requests.len()).ok_or_else(
             || {
                 tracing::warn!(peer, "the response to a forwarded request cannot be read");
@@ -315,20 +315,22 @@ async fn run_connection(
         }
 
         let Some(strong) = connections.upgrade() else { return };
-        let links = strong.links.clone();
+        let transport = strong.transport.clone();
         let contacts = strong.contacts.clone();
         let address = (strong.address)(peer);
         drop(strong);
         let dialled = match address {
             Some(address) => {
-                timeout(DIAL_TIMEOUT, links.dial(peer, &address, Purpose::Forward)).await
+                timeout(DIAL_TIMEOUT, transport.dial(peer, &address, Purpose::Forward)).await
             }
             None => Ok(Err(std::io::Error::from(std::io::ErrorKind::NotFound).into())),
         };
         match dialled {
-            Ok(Ok(link)) => {
+            Ok(Ok(connection)) => {
                 requests
-                    .carry(link, LateResponse::ClosesSilentConnection, move || contacts.heard(peer))
+                    .carry(connection, LateResponse::ClosesSilentConnection, move || {
+                        contacts.heard(peer)
+                    })
                     .await
             }
             Ok(Err(_)) | Err(_) => requests.give_up(),
@@ -361,7 +363,7 @@ pub fn ids_of(keep: &KeepAlive) -> usize {
 }
 
 /// Serves forwarded requests concurrently. `respond` executes one request.
-pub async fn serve<F, A>(links: mpsc::Receiver<Link>, contacts: Arc<Contacts>, respond: F)
+pub async fn serve<F, A>(accepted: mpsc::Receiver<Connection>, contacts: Arc<Contacts>, respond: F)
 where
     F: Fn(ForwardRequest, Instant) -> A + Clone + Send + Sync + 'static,
     A: Future<Output = ForwardResult> + Send + 'static,
@@ -373,5 +375,5 @@ where
         let results = join_all(requests.into_iter().map(|request| respond(request, deadline)));
         Some(async move { encode_results(&results.await) })
     };
-    rpc::serve(links, serve_one).await;
+    rpc::serve(accepted, serve_one).await;
 }

@@ -1,4 +1,4 @@
-//! Leases of `cp` over real links and disks: a lease with very many entries.
+//! Leases of `cp` over real TCP and disks: a lease with very many entries.
 
 use quorate_api::{Action, DeleteOutcome, Outcome, Revision};
 

@@ -1,4 +1,4 @@
-//! The `cp` registry: its log, its snapshots, and whole nodes over real links and disks.
+//! The `cp` registry: its log, its snapshots, and whole nodes over real TCP and disks.
 
 mod batch;
 mod cluster;

@@ -10,10 +10,10 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
+use crate::net::connection::Connection;
 use crate::net::fault::{Direction, InjectedFault};
-use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
-use crate::net::tests::rpc::links;
+use crate::net::tests::rpc::transport;
+use crate::net::transport::{PeerTransport, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::replication::inbox::RequestInbox;
 use crate::raft::replication::message::{self, AppendResponse, RaftRequest, RaftResponse};
@@ -23,9 +23,13 @@ use crate::raft::types::{ClusterMember, LogEntry, LogId, TypeConfig, Vote};
 const SOON: Duration = Duration::from_secs(20);
 
 /// Returns a client for node 2, and the factory that must outlive its requests.
-async fn client(links: Links, peer: &Links, purpose: Purpose) -> (PeerClient, NetworkFactory) {
+async fn client(
+    transport: PeerTransport,
+    peer: &PeerTransport,
+    purpose: Purpose,
+) -> (PeerClient, NetworkFactory) {
     let contacts = Arc::new(Contacts::default());
-    let mut factory = NetworkFactory::new(links, contacts, SOON);
+    let mut factory = NetworkFactory::new(transport, contacts, SOON);
     let node = ClusterMember::new(peer.local_addr().to_string());
     let client = match purpose {
         Purpose::Heartbeat => factory.new_heartbeat_client(2, &node).await,
@@ -36,16 +40,16 @@ async fn client(links: Links, peer: &Links, purpose: Purpose) -> (PeerClient, Ne
 
 /// Responds to up to `count` requests on the next connection, and then closes the connection.
 async fn respond(
-    accepted: &mut tokio::sync::mpsc::Receiver<Link>,
+    accepted: &mut tokio::sync::mpsc::Receiver<Connection>,
     count: usize,
     response: RaftResponse,
 ) {
-    let mut link = accepted.recv().await.unwrap();
+    let mut connection = accepted.recv().await.unwrap();
     for _ in 0..count {
-        if link.reader.recv().await.is_err() {
+        if connection.reader.recv().await.is_err() {
             return;
         }
-        link.writer.send(&message::encode_response(&response)).await.unwrap();
+        connection.writer.send(&message::encode_response(&response)).await.unwrap();
     }
 }
 
@@ -53,8 +57,8 @@ async fn respond(
 /// transfer is sent only once, so losing it leaves the cluster without a leader for half a second.
 #[tokio::test]
 async fn a_leadership_transfer_reaches_a_restarted_peer() {
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Election);
     tokio::spawn(async move {
         for _ in 0..3 {
@@ -71,11 +75,11 @@ async fn a_leadership_transfer_reaches_a_restarted_peer() {
 
 #[tokio::test]
 async fn c19_a_vote_request_replaces_the_idle_connections_that_a_firewall_has_forgotten() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut elections = two.accept(Purpose::Election);
     let mut heartbeats = two.accept(Purpose::Heartbeat);
     let mut replications = two.accept(Purpose::Replication);
-    let (mut client, factory) = client(links(1).await, &two, Purpose::Election).await;
+    let (mut client, factory) = client(transport(1).await, &two, Purpose::Election).await;
     let shared = factory.pool().shared(2, &two.local_addr().to_string());
     shared.open_for_votes_and_heartbeats();
     shared.open_for_replication();
@@ -94,19 +98,19 @@ async fn c19_a_vote_request_replaces_the_idle_connections_that_a_firewall_has_fo
 
 #[tokio::test]
 async fn c13_a_candidate_that_has_yielded_discards_its_pending_pre_vote_but_not_the_next() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Election);
     let contacts = Arc::new(Contacts::default());
-    let mut factory = NetworkFactory::new(links(1).await, contacts.clone(), SOON);
+    let mut factory = NetworkFactory::new(transport(1).await, contacts.clone(), SOON);
     let mut client = factory.new_client(2, &ClusterMember::new(two.local_addr().to_string())).await;
 
     let vote = Vote::new(1, 1);
     tokio::spawn(async move {
         let granted = RaftResponse::Vote(VoteResponse::new(vote, None, true));
-        let mut link = accepted.recv().await.unwrap();
+        let mut connection = accepted.recv().await.unwrap();
         contacts.yield_to_candidate();
-        while link.reader.recv().await.is_ok() {
-            link.writer.send(&message::encode_response(&granted)).await.unwrap();
+        while connection.reader.recv().await.is_ok() {
+            connection.writer.send(&message::encode_response(&granted)).await.unwrap();
         }
     });
     for counts in [false, true] {
@@ -120,8 +124,8 @@ async fn c13_a_candidate_that_has_yielded_discards_its_pending_pre_vote_but_not_
 #[tokio::test]
 async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
     const HEARTBEAT: Duration = Duration::from_millis(300);
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let late = InjectedFault { delay: HEARTBEAT * 2 / 3, ..InjectedFault::default() };
     one.faults().set([((2, Direction::Incoming), late)]);
     let mut accepted = two.accept(Purpose::Heartbeat);
@@ -147,9 +151,9 @@ async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
 /// openraft sends a request for each election, and never cancels one.
 #[tokio::test]
 async fn a_vote_request_times_out_while_it_waits_for_an_earlier_one() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Election);
-    let (mut first, mut factory) = client(links(1).await, &two, Purpose::Election).await;
+    let (mut first, mut factory) = client(transport(1).await, &two, Purpose::Election).await;
     let mut second = factory.new_client(2, &ClusterMember::new(two.local_addr().to_string())).await;
     let request = |term| VoteRequest::new(Vote::new(term, 1), None);
 
@@ -165,9 +169,9 @@ async fn a_vote_request_times_out_while_it_waits_for_an_earlier_one() {
 /// openraft lets its requests finish after a shutdown, and their tasks keep the log open.
 #[tokio::test]
 async fn a_request_to_a_silent_peer_fails_when_openraft_stops() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Replication);
-    let (mut client, factory) = client(links(1).await, &two, Purpose::Replication).await;
+    let (mut client, factory) = client(transport(1).await, &two, Purpose::Replication).await;
     let request = AppendEntriesRequest {
         vote: Vote::new_committed(1, 1),
         prev_log_id: None,
@@ -199,24 +203,24 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
     };
     let requests = stream::iter((1..=WRITES).flat_map(write)).chain(stream::pending());
 
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Replication);
     let (mut client, _factory) = client(one, &two, Purpose::Replication).await;
     let responses = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
     let follower = async {
-        let mut link = accepted.recv().await.unwrap();
+        let mut connection = accepted.recv().await.unwrap();
         let mut entries = Vec::new();
         let mut commits_alone = 0;
         let mut committed = 0;
         while committed < WRITES {
-            let request = message::decode_request(link.reader.recv().await.unwrap()).unwrap();
+            let request = message::decode_request(connection.reader.recv().await.unwrap()).unwrap();
             let RaftRequest::Append(append) = request else { panic!("not an append") };
             committed = append.leader_commit.unwrap().index();
             commits_alone += u64::from(append.entries.is_empty());
             entries.extend(append.entries.iter().map(|entry| entry.log_id.index()));
             let success = message::encode_response(&RaftResponse::Append(AppendResponse::Success));
-            link.writer.send(&success).await.unwrap();
+            connection.writer.send(&success).await.unwrap();
         }
         (entries, commits_alone)
     };
@@ -246,22 +250,22 @@ fn append_after(previous: u64, count: u64) -> AppendEntriesRequest<TypeConfig> {
 /// openraft would take such a response as proof that the follower has entries that it lacks.
 #[tokio::test]
 async fn a_response_is_never_mistaken_for_that_to_a_later_request() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Replication);
-    let (mut client, _factory) = client(links(1).await, &two, Purpose::Replication).await;
+    let (mut client, _factory) = client(transport(1).await, &two, Purpose::Replication).await;
     let follower = async {
-        let mut link = accepted.recv().await.unwrap();
+        let mut connection = accepted.recv().await.unwrap();
         for _ in 0..2 {
-            link.reader.recv().await.unwrap();
+            connection.reader.recv().await.unwrap();
         }
         let success = message::encode_response(&RaftResponse::Append(AppendResponse::Success));
-        link.writer.send(&success).await.unwrap();
+        connection.writer.send(&success).await.unwrap();
 
-        link.reader.recv().await.unwrap();
-        link.writer.send(&success).await.unwrap();
+        connection.reader.recv().await.unwrap();
+        connection.writer.send(&success).await.unwrap();
         let conflict = message::encode_response(&RaftResponse::Append(AppendResponse::Conflict));
-        link.writer.send(&conflict).await.unwrap();
-        link
+        connection.writer.send(&conflict).await.unwrap();
+        connection
     };
     let leader = async {
         let requests = stream::iter([append_after(1, 0), append_after(1, 1)]);
@@ -271,19 +275,19 @@ async fn a_response_is_never_mistaken_for_that_to_a_later_request() {
         drop(replies);
         client.append_entries(append_after(7, 1), RPCOption::new(SOON)).await
     };
-    let (reply, _link) = tokio::join!(leader, follower);
+    let (reply, _connection) = tokio::join!(leader, follower);
     assert!(matches!(reply, Ok(Err(AppendError::Conflict { .. }))), "{reply:?}");
 }
 
 #[tokio::test]
 async fn a_follower_merges_queued_requests_until_one_does_not_continue_them() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Replication);
     let address = two.local_addr().to_string();
-    let mut link = links(1).await.dial(2, &address, Purpose::Replication).await.unwrap();
+    let mut connection = transport(1).await.dial(2, &address, Purpose::Replication).await.unwrap();
     let frames = [(0, 1), (1, 0), (1, 2), (9, 1)]
         .map(|(previous, count)| message::encode_append(&append_after(previous, count)).into());
-    link.writer.send_all(&frames).await.unwrap();
+    connection.writer.send_all(&frames).await.unwrap();
 
     let mut inbox = RequestInbox::new(accepted.recv().await.unwrap().reader);
     assert_eq!(inbox.recv().await.unwrap(), frames[0]);
@@ -296,13 +300,13 @@ async fn a_follower_merges_queued_requests_until_one_does_not_continue_them() {
 /// The merged request has only one vote, so entries of a later term would pass under an older one.
 #[tokio::test]
 async fn c20_a_follower_does_not_merge_the_requests_of_different_terms() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Replication);
     let address = two.local_addr().to_string();
-    let mut link = links(1).await.dial(2, &address, Purpose::Replication).await.unwrap();
+    let mut connection = transport(1).await.dial(2, &address, Purpose::Replication).await.unwrap();
     let later = AppendEntriesRequest { vote: Vote::new_committed(2, 1), ..append_after(1, 1) };
     let frames = [append_after(0, 1), later].map(|append| message::encode_append(&append).into());
-    link.writer.send_all(&frames).await.unwrap();
+    connection.writer.send_all(&frames).await.unwrap();
 
     let mut inbox = RequestInbox::new(accepted.recv().await.unwrap().reader);
     assert_eq!(inbox.recv().await.unwrap(), frames[0]);
@@ -312,9 +316,9 @@ async fn c20_a_follower_does_not_merge_the_requests_of_different_terms() {
 
 #[tokio::test]
 async fn t2_a_response_is_validated_before_openraft_sees_it() {
-    let two = links(2).await;
+    let two = transport(2).await;
     let mut accepted = two.accept(Purpose::Election);
-    let (mut client, _factory) = client(links(1).await, &two, Purpose::Election).await;
+    let (mut client, _factory) = client(transport(1).await, &two, Purpose::Election).await;
     let lie = RaftResponse::Vote(VoteResponse::new(Vote::new(9, 1), None, false));
     tokio::spawn(async move { respond(&mut accepted, 1, lie).await });
 

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 use crate::cluster::MembershipChange;
 use crate::feed::Feed;
 use crate::net::fault::FaultTable;
-use crate::net::links::{Links, NodeIdentity};
+use crate::net::transport::{NodeIdentity, PeerTransport};
 use crate::raft::election::leadership::{Contacts, watch_role};
 use crate::raft::log_command::LogCommand;
 use crate::raft::node::end_node_when_raft_fails;
@@ -44,7 +44,7 @@ async fn node(data: &TempDir) -> (Raft, LogStore) {
 async fn network() -> NetworkFactory {
     let identity =
         NodeIdentity { cluster: "test".into(), node: 1, incarnation: 1, policy: "oldest".into() };
-    let links = Links::bind(
+    let transport = PeerTransport::bind(
         test_env().network,
         identity,
         "127.0.0.1:0".parse().unwrap(),
@@ -52,7 +52,7 @@ async fn network() -> NetworkFactory {
     )
     .await;
     let contacts = Arc::new(Contacts::default());
-    NetworkFactory::new(links.unwrap(), contacts, std::time::Duration::from_millis(300))
+    NetworkFactory::new(transport.unwrap(), contacts, std::time::Duration::from_millis(300))
 }
 
 async fn node_over<N>(network: N, data: &TempDir) -> (Raft, LogStore)

@@ -8,10 +8,10 @@ use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use quorate_api::{Command, Consistency, LeaseId, NodeId, UnixMillis};
 
+use crate::net::connection::FRAME_LEN_MAX;
 use crate::net::identity::NextVersion;
-use crate::net::link::FRAME_LEN_MAX;
-use crate::net::links::{Links, Purpose};
-use crate::net::tests::rpc::links;
+use crate::net::tests::rpc::transport;
+use crate::net::transport::{PeerTransport, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::log_command::LogCommand;
 use crate::raft::replication::message::{
@@ -201,17 +201,17 @@ fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
 
 /// Sends these frames to a node, and returns its response.
 async fn say(
-    links: &Links,
+    transport: &PeerTransport,
     to: NodeId,
     at: &str,
     purpose: Purpose,
     frames: &[Vec<u8>],
 ) -> RaftResponse {
-    let mut link = links.dial(to, at, purpose).await.unwrap();
+    let mut connection = transport.dial(to, at, purpose).await.unwrap();
     for frame in frames {
-        link.writer.send(frame).await.unwrap();
+        connection.writer.send(frame).await.unwrap();
     }
-    let response = tokio::time::timeout(SOON, link.reader.recv()).await.unwrap().unwrap();
+    let response = tokio::time::timeout(SOON, connection.reader.recv()).await.unwrap().unwrap();
     message::decode_response(&response).unwrap()
 }
 
@@ -224,7 +224,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let hostile = leader % 3 + 1;
     let victim = (leader + 1) % 3 + 1;
     cluster.stop(hostile).await;
-    let links = cluster.outsider(hostile).await;
+    let transport = cluster.outsider(hostile).await;
     let at = cluster.address(victim);
 
     let term = cluster.nodes[&victim].status().term;
@@ -250,12 +250,12 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
         (Purpose::Snapshot, vec![announced(1), message::encode_piece(&[0; 100_000])]),
     ];
     for (at_which, (purpose, frames)) in said.iter().enumerate() {
-        let response = say(&links, victim, &at, *purpose, frames).await;
+        let response = say(&transport, victim, &at, *purpose, frames).await;
         assert!(matches!(response, RaftResponse::Rejected(_)), "{at_which} was taken in");
     }
     let contacts = Arc::new(Contacts::default());
     let address = cluster.address(leader);
-    let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
+    let forwarder = Forwarder::new(transport.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
     let malformed = Proposal::from_bytes(vec![LOG_COMMAND_VERSION, 0, 9, 9].into());
     // Before an upgrade, some member may be unable to apply this one (protocol V2).
@@ -266,8 +266,8 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
         let reply = forwarder.ask(leader, &request, tokio::time::Instant::now() + SOON).await;
         assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");
     }
-    links.close();
-    drop((links, forwarder));
+    transport.close();
+    drop((transport, forwarder));
     cluster.register(victim, "after", "a").await.unwrap();
     cluster.stop(victim).await;
     cluster.restart(victim).await;
@@ -297,10 +297,10 @@ async fn s4_a_deposed_leaders_snapshot_does_not_block_that_of_its_successor() {
         message::encode_small(&SmallRequest::Snapshot { vote, meta: meta.clone(), pieces })
     };
 
-    let mut link = deposed.dial(3, &at, Purpose::Snapshot).await.unwrap();
-    link.writer.send(&announced(Vote::new_committed(term + 1, 1), 1_000)).await.unwrap();
+    let mut connection = deposed.dial(3, &at, Purpose::Snapshot).await.unwrap();
+    connection.writer.send(&announced(Vote::new_committed(term + 1, 1), 1_000)).await.unwrap();
     let sending = tokio::spawn(async move {
-        while link.writer.send(&message::encode_piece(b"slow")).await.is_ok() {
+        while connection.writer.send(&message::encode_piece(b"slow")).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
@@ -318,8 +318,8 @@ async fn s4_a_deposed_leaders_snapshot_does_not_block_that_of_its_successor() {
 /// exceeded a frame, and all requests through this node failed.
 #[tokio::test]
 async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_requests() {
-    let one = links(1).await;
-    let two = links(2).await;
+    let one = transport(1).await;
+    let two = transport(2).await;
     let response = |ask: ForwardRequest, _| {
         let ForwardRequest::KeepAlive(keep) = ask else { panic!("{ask:?}") };
         std::future::ready(Ok(ForwardReply::KeptAlive {

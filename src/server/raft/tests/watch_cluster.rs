@@ -1,4 +1,4 @@
-//! Watches of `cp` over real links and disks, which are resumed on other nodes.
+//! Watches of `cp` over real TCP and disks, which are resumed on other nodes.
 
 use quorate_api::{
     Action, Change, EndReason, Entry, Holder, LeaseId, Meta, Outcome, Revision, WatchEvent,

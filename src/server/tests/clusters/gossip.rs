@@ -12,12 +12,12 @@ use quorate_api::{
 };
 use tokio::time::Instant;
 
-use super::links::{bind, isolate};
+use super::transport::{bind, isolate};
 use super::{register, temporary, test_env};
 use crate::Env;
 use crate::internals::env::Clock;
 use crate::internals::gossip::{self, GossipConfig, GossipNode};
-use crate::internals::net::{Direction, InjectedFault, Links};
+use crate::internals::net::{Direction, InjectedFault, PeerTransport};
 use crate::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 
 /// A watcher that lags by more events is disconnected.
@@ -25,7 +25,7 @@ pub const WATCH_HISTORY: usize = 200;
 
 pub struct Node {
     pub gossip: GossipNode,
-    pub links: Links,
+    pub transport: PeerTransport,
 }
 
 pub struct Cluster {
@@ -80,7 +80,7 @@ impl Cluster {
         }
         let addrs = bound
             .iter()
-            .map(|links| (links.identity().node, links.local_addr().to_string()))
+            .map(|transport| (transport.identity().node, transport.local_addr().to_string()))
             .collect();
         let mut cluster = Self {
             nodes: BTreeMap::new(),
@@ -91,8 +91,8 @@ impl Cluster {
             env,
             clock,
         };
-        for links in bound {
-            cluster.start_node(links).await;
+        for transport in bound {
+            cluster.start_node(transport).await;
         }
         cluster
             .wait("every node serves and sees all others", |cluster| async move {
@@ -113,45 +113,45 @@ impl Cluster {
         cluster
     }
 
-    pub async fn start_node(&mut self, links: Links) {
-        let node = links.identity().node;
+    pub async fn start_node(&mut self, transport: PeerTransport) {
+        let node = transport.identity().node;
         let data = self.directory.path().join(node.to_string());
         let mut config = GossipConfig::new(node, self.addrs.clone(), data);
         config.env = self.env.clone();
         config.watch_history = WATCH_HISTORY;
         config.watch_progress = Duration::from_millis(300);
         (self.tune)(&mut config);
-        let gossip = gossip::start(config, links.clone()).await.unwrap();
-        self.nodes.insert(node, Node { gossip, links });
+        let gossip = gossip::start(config, transport.clone()).await.unwrap();
+        self.nodes.insert(node, Node { gossip, transport });
     }
 
     /// Stops a node abruptly, like `kill -9`.
     pub fn kill(&mut self, node: NodeId) {
         let node = self.nodes.remove(&node).unwrap();
-        node.links.close();
+        node.transport.close();
     }
 
     pub async fn restart(&mut self, node: NodeId) {
         self.incarnations += 1;
         let addr = self.addrs[&node].clone();
-        let links = bind(&self.env, node, self.incarnations, &addr).await;
-        self.start_node(links).await;
+        let transport = bind(&self.env, node, self.incarnations, &addr).await;
+        self.start_node(transport).await;
     }
 
     /// Starts a new incarnation of a node, which cannot reach any peer yet.
     pub async fn restart_alone(&mut self, node: NodeId) {
         self.incarnations += 1;
-        let links = bind(&self.env, node, self.incarnations, &self.addrs[&node].clone()).await;
+        let transport = bind(&self.env, node, self.incarnations, &self.addrs[&node].clone()).await;
         let drop = InjectedFault { drop: true, ..InjectedFault::default() };
-        links.faults().set(self.addrs.keys().map(|peer| ((*peer, Direction::Outgoing), drop)));
-        self.start_node(links).await;
+        transport.faults().set(self.addrs.keys().map(|peer| ((*peer, Direction::Outgoing), drop)));
+        self.start_node(transport).await;
     }
 
     /// Cuts every link between these nodes and all others, and restores the rest.
     pub fn partition(&self, side: &[NodeId]) {
         for (id, node) in &self.nodes {
             isolate(
-                &node.links,
+                &node.transport,
                 self.addrs.keys().filter(|peer| side.contains(peer) != side.contains(id)),
             );
         }
@@ -159,8 +159,8 @@ impl Cluster {
 
     /// Cuts the link between two nodes. The others still reach both.
     pub fn block_link(&self, one: NodeId, other: NodeId) {
-        isolate(&self.nodes[&one].links, &[other]);
-        isolate(&self.nodes[&other].links, &[one]);
+        isolate(&self.nodes[&one].transport, &[other]);
+        isolate(&self.nodes[&other].transport, &[one]);
     }
 
     pub fn heal(&self) {

@@ -6,10 +6,10 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is test code")]
 
 pub mod gossip;
-pub mod links;
 pub mod raft;
 pub mod raft_leases;
 pub mod raft_watches;
+pub mod transport;
 
 use quorate_api::{Action, Condition, Meta};
 use tempfile::TempDir;

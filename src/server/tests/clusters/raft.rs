@@ -12,11 +12,11 @@ use quorate_api::{
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::links::{bind, isolate};
+use super::transport::{bind, isolate};
 use super::{register, temporary, test_env};
 use crate::Env;
 use crate::internals::injected_bugs::BuggyRegistry;
-use crate::internals::net::{Direction, InjectedFault, Links};
+use crate::internals::net::{Direction, InjectedFault, PeerTransport};
 use crate::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
 use crate::internals::{
     CommandFailure, CommandOptions, MembershipChange, MembershipOutcome, MembershipRejection,
@@ -31,7 +31,7 @@ pub fn timing() -> Timing {
 
 pub struct Cluster {
     pub nodes: BTreeMap<NodeId, RaftNode>,
-    links: BTreeMap<NodeId, Links>,
+    transports: BTreeMap<NodeId, PeerTransport>,
     members: BTreeMap<NodeId, String>,
     /// A simulated disk uses only the path of this directory.
     data: TempDir,
@@ -51,13 +51,13 @@ impl Cluster {
     pub async fn start_in(env: Env, count: u64, tune: fn(&mut RaftConfig)) -> Self {
         let data = temporary();
         let nodes = BTreeMap::new();
-        let links = BTreeMap::new();
+        let transports = BTreeMap::new();
         let members = BTreeMap::new();
-        let mut cluster = Self { nodes, links, members, data, env, tune };
+        let mut cluster = Self { nodes, transports, members, data, env, tune };
         for id in 1..=count {
-            let links = cluster.bind(id, "127.0.0.1:0").await;
-            cluster.members.insert(id, links.local_addr().to_string());
-            cluster.links.insert(id, links);
+            let transport = cluster.bind(id, "127.0.0.1:0").await;
+            cluster.members.insert(id, transport.local_addr().to_string());
+            cluster.transports.insert(id, transport);
         }
         for id in 1..=count {
             cluster.run(id).await.unwrap();
@@ -67,15 +67,15 @@ impl Cluster {
 
     /// Starts a node that is not a member yet, and returns its address for peers.
     pub async fn newcomer(&mut self, id: NodeId) -> String {
-        let links = self.bind(id, "127.0.0.1:0").await;
-        let at = links.local_addr().to_string();
+        let transport = self.bind(id, "127.0.0.1:0").await;
+        let at = transport.local_addr().to_string();
         self.members.insert(id, at.clone());
-        self.links.insert(id, links);
+        self.transports.insert(id, transport);
         self.run(id).await.unwrap();
         at
     }
 
-    async fn bind(&self, id: NodeId, at: &str) -> Links {
+    async fn bind(&self, id: NodeId, at: &str) -> PeerTransport {
         bind(&self.env, id, self.env.random(), at).await
     }
 
@@ -84,7 +84,7 @@ impl Cluster {
         config.timing = timing();
         config.env = self.env.clone();
         (self.tune)(&mut config);
-        self.nodes.insert(id, start(config, self.links[&id].clone()).await?);
+        self.nodes.insert(id, start(config, self.transports[&id].clone()).await?);
         Ok(())
     }
 
@@ -94,17 +94,17 @@ impl Cluster {
 
     /// Stops a node, as if its process had ended.
     pub async fn stop(&mut self, id: NodeId) {
-        self.links.remove(&id).unwrap().close();
+        self.transports.remove(&id).unwrap().close();
         self.nodes.remove(&id).unwrap().stop().await;
     }
 
-    /// Returns links that claim to be this node, which is stopped.
-    pub async fn outsider(&self, id: NodeId) -> Links {
+    /// Returns a transport that claims to be this node, which is stopped.
+    pub async fn outsider(&self, id: NodeId) -> PeerTransport {
         self.bind(id, &self.members[&id]).await
     }
 
-    /// Returns links at another port that claim to be this node, which may be running.
-    pub async fn impostor(&self, id: NodeId) -> Links {
+    /// Returns a transport at another port that claims to be this node, which may be running.
+    pub async fn impostor(&self, id: NodeId) -> PeerTransport {
         self.bind(id, "127.0.0.1:0").await
     }
 
@@ -113,15 +113,15 @@ impl Cluster {
     }
 
     pub async fn try_restart(&mut self, id: NodeId) -> Result<(), RaftStartError> {
-        self.links.insert(id, self.bind(id, &self.members[&id]).await);
+        self.transports.insert(id, self.bind(id, &self.members[&id]).await);
         self.run(id).await
     }
 
     /// Cuts every link between these nodes and all others, and restores the rest.
     pub fn partition(&self, side: &[NodeId]) {
-        for (id, links) in &self.links {
+        for (id, transport) in &self.transports {
             isolate(
-                links,
+                transport,
                 self.members.keys().filter(|peer| side.contains(peer) != side.contains(id)),
             );
         }
@@ -130,9 +130,9 @@ impl Cluster {
     /// Delays everything that this node receives, and restores all other links.
     pub fn delay(&self, node: NodeId, delay: Duration) {
         let late = InjectedFault { delay, ..InjectedFault::default() };
-        for (id, links) in &self.links {
+        for (id, transport) in &self.transports {
             let delays = self.members.keys().map(|peer| ((*peer, Direction::Incoming), late));
-            links.faults().set(if *id == node { delays.collect() } else { Vec::new() });
+            transport.faults().set(if *id == node { delays.collect() } else { Vec::new() });
         }
     }
 

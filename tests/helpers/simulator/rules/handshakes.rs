@@ -9,7 +9,7 @@ use quorate_server::internals::net::{HelloReply, NodeIdentity, Purpose};
 
 use super::Rule;
 use super::wire::Event;
-use super::wire::frames::PeerLink;
+use super::wire::frames::PeerConnection;
 use super::world::World;
 use crate::machines::DiskActivity;
 
@@ -30,12 +30,14 @@ impl Rule for Handshakes {
             Event::Disk(id, DiskActivity::Synced { path }) if path.ends_with("starts") => {
                 self.unsynced_starts.remove(id);
             }
-            Event::Handshake(handshake) if handshake.link.hello.purpose != Purpose::Bootstrap => {
-                let link = &handshake.link;
-                self.note_dialler(link)?;
+            Event::Handshake(handshake)
+                if handshake.connection.hello.purpose != Purpose::Bootstrap =>
+            {
+                let connection = &handshake.connection;
+                self.note_dialler(connection)?;
                 if let HelloReply::Accepted { incarnation, .. } = handshake.reply {
-                    self.check_accepted(world, link, incarnation).with_context(|| {
-                        format!("server {} accepts {:?}", link.listener, link.hello)
+                    self.check_accepted(world, connection, incarnation).with_context(|| {
+                        format!("server {} accepts {:?}", connection.listener, connection.hello)
                     })?;
                 }
             }
@@ -46,7 +48,10 @@ impl Rule for Handshakes {
 }
 
 impl Handshakes {
-    fn note_dialler(&mut self, PeerLink { dialler, hello, .. }: &PeerLink) -> anyhow::Result<()> {
+    fn note_dialler(
+        &mut self,
+        PeerConnection { dialler, hello, .. }: &PeerConnection,
+    ) -> anyhow::Result<()> {
         self.identities.insert(hello.from.incarnation, hello.from.clone());
         let start = hello.info.start.map(u64::to_le_bytes);
         let unsynced = self.unsynced_starts.get(dialler);
@@ -60,17 +65,17 @@ impl Handshakes {
     fn check_accepted(
         &self,
         world: &World,
-        link: &PeerLink,
+        connection: &PeerConnection,
         incarnation: u64,
     ) -> anyhow::Result<()> {
-        let hello = &link.hello;
+        let hello = &connection.hello;
         if let Some(own) = self.identities.get(&incarnation) {
             ensure!(hello.from.cluster == own.cluster, "it is of another cluster (protocol T1)");
             ensure!(hello.to == own.node, "it has dialled another member (protocol T1)");
             ensure!(hello.from.policy == own.policy, "it has another policy (protocol T1)");
         }
 
-        let Some(insight) = &world.servers[&link.listener].raft else { return Ok(()) };
+        let Some(insight) = &world.servers[&connection.listener].raft else { return Ok(()) };
         let member = insight.membership.stored.membership().get_node(&hello.from.node);
         ensure!(
             member.is_none_or(|it| it.name == hello.info.name && it.disk == hello.info.disk),

@@ -117,7 +117,7 @@ impl Rule for MembershipChanges {
 
 impl MembershipChanges {
     fn note_frame(&mut self, world: &World, frame: &Frame) {
-        let hello = &frame.link.hello;
+        let hello = &frame.connection.hello;
         let member = if frame.is_from_dialler { hello.from.node } else { hello.to };
         let view = self.0.entry(frame.to).or_default();
         view.heard.insert(member, (world.now_ms, frame.from));

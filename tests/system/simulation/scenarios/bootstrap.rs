@@ -7,8 +7,8 @@ use bytes::BytesMut;
 use quorate_api::NodeId;
 use quorate_server::Config;
 use quorate_server::internals::net::{
-    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame,
-    to_payload,
+    DialError, FaultTable, HelloReply, NodeIdentity, NodeInfo, PeerTransport, Purpose,
+    encode_frame, to_payload,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
@@ -232,10 +232,10 @@ async fn lie(process: Process, at: SocketAddr) -> String {
 }
 
 /// Starts a fake node that only responds to handshakes.
-async fn bind(process: &Process, cluster: String, node: NodeId) -> Links {
+async fn bind(process: &Process, cluster: String, node: NodeId) -> PeerTransport {
     let me = NodeIdentity { cluster, node, incarnation: 1, policy: "oldest".into() };
     let at = SocketAddr::new(process.machine().ip(), 7501);
-    Links::bind(process.env().network, me, at, FaultTable::new(1)).await.unwrap()
+    PeerTransport::bind(process.env().network, me, at, FaultTable::new(1)).await.unwrap()
 }
 
 async fn cluster_of(nodes: &Nodes) -> String {
@@ -252,7 +252,7 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
         let seeds =
             nodes.nodes.values().map(|node| node.peer_address().to_string()).collect::<Vec<_>>();
         nine.start(|process| async move {
-            quorate_server::internals::clusters::links::join_as_learner(
+            quorate_server::internals::clusters::transport::join_as_learner(
                 &bind(&process, cluster, 9).await,
                 &seeds,
             )

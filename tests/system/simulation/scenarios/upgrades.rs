@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 use quorate_server::Versions;
-use quorate_server::internals::net::{FaultTable, Links, NodeIdentity, Purpose};
+use quorate_server::internals::net::{FaultTable, NodeIdentity, PeerTransport, Purpose};
 use quorate_server::internals::raft::PROTOCOL_VERSION;
 use tokio::time::sleep;
 
@@ -139,7 +139,8 @@ fn v2_an_upgrade_waits_for_a_learner_and_then_running_nodes_reject_the_old_versi
         let cluster = nodes.status(1).await["cluster"].as_str().unwrap().to_owned();
         let me = NodeIdentity { cluster, node: 9, incarnation: 1, policy: "oldest".into() };
         let at = SocketAddr::new(test.machine().ip(), 7501);
-        let old_peer = Links::bind(test.env().network, me, at, FaultTable::new(1)).await.unwrap();
+        let old_peer =
+            PeerTransport::bind(test.env().network, me, at, FaultTable::new(1)).await.unwrap();
         let accepts_old_peer = async |id: NodeId| {
             let address = nodes.nodes[&id].peer_address().to_string();
             old_peer.dial(id, &address, Purpose::Election).await.is_ok()

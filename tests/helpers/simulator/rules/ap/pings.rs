@@ -26,7 +26,7 @@ pub struct Pings {
 }
 
 struct SecondConnection {
-    link: usize,
+    connection: usize,
     /// The pings over the first connection since the last pong, or the last frame over this one.
     lone_pings: u32,
     pinged_ms: u64,
@@ -35,8 +35,12 @@ struct SecondConnection {
 impl Pings {
     pub fn check(&mut self, event: &Event, now_ms: u64) -> Result<()> {
         match event {
-            Event::FrameSent(frame) if frame.link.hello.purpose == Purpose::Sync => {
-                let second = SecondConnection { link: frame.link.id, lone_pings: 0, pinged_ms: 0 };
+            Event::FrameSent(frame) if frame.connection.hello.purpose == Purpose::Sync => {
+                let second = SecondConnection {
+                    connection: frame.connection.id,
+                    lone_pings: 0,
+                    pinged_ms: 0,
+                };
                 self.by_servers.insert((frame.from, frame.to), second);
             }
             Event::FrameSent(frame) if matches!(decode(frame), Some(Message::Ping(_))) => {
@@ -51,7 +55,9 @@ impl Pings {
                 Some(Message::Pull { .. }) => _ = self.pulled_ms.insert(frame.to, now_ms),
                 _ => {}
             },
-            Event::LinkClosed(_, link) => self.by_servers.retain(|_, it| it.link != link.id),
+            Event::ConnectionClosed(_, connection) => {
+                self.by_servers.retain(|_, it| it.connection != connection.id)
+            }
             _ => {}
         }
         Ok(())
@@ -75,7 +81,7 @@ impl Pings {
 }
 
 fn decode(frame: &Frame) -> Option<Message> {
-    match frame.link.hello.purpose {
+    match frame.connection.hello.purpose {
         _ if frame.payload.len() > DECODED_LEN_MAX => None,
         Purpose::Operations | Purpose::Sync => Some(Envelope::decode(&frame.payload)?.message),
         _ => None,

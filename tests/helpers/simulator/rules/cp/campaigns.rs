@@ -36,7 +36,7 @@ impl Check for Campaigns {
             Message::RequestSent(call) => return self.check_request(context, call),
             Message::RequestBegun(call) => {
                 if let RaftRequest::Other(SmallRequest::Transfer(transfer)) = &call.request
-                    && *transfer.to_node_id() == call.link.hello.to
+                    && *transfer.to_node_id() == call.connection.hello.to
                 {
                     let last = transfer.last_log_id().copied();
                     let needed = self.transfers.entry(call.term()).or_insert(last);
@@ -44,13 +44,17 @@ impl Check for Campaigns {
                 }
             }
             Message::ResponseSent(reply) if goes_first(reply) => {
-                let waiting = context.node.links.values().filter(|open| !open.in_flight.is_empty());
-                self.yielded.extend(waiting.map(|open| open.link.id));
+                let waiting =
+                    context.node.connections.values().filter(|open| !open.in_flight.is_empty());
+                self.yielded.extend(waiting.map(|open| open.connection.id));
             }
             Message::ResponseReceived(reply) if reply.is_granted() => {
-                let link = &reply.call.link;
-                if !self.yielded.contains(&link.id) {
-                    self.supporters.entry(reply.call.term()).or_default().insert(link.hello.to);
+                let connection = &reply.call.connection;
+                if !self.yielded.contains(&connection.id) {
+                    self.supporters
+                        .entry(reply.call.term())
+                        .or_default()
+                        .insert(connection.hello.to);
                 }
             }
             _ => {}
@@ -87,7 +91,7 @@ impl Campaigns {
         match &call.request {
             RaftRequest::Other(SmallRequest::PreVote(_)) => {
                 self.campaigned_ms = context.now_ms();
-                self.yielded.remove(&call.link.id);
+                self.yielded.remove(&call.connection.id);
                 if call.is_prompt { check_timing(context) } else { Ok(()) }
             }
             RaftRequest::Other(SmallRequest::Vote(candidacy)) if call.term() > self.term => {
@@ -145,7 +149,7 @@ fn goes_first(reply: &Reply) -> bool {
     else {
         return false;
     };
-    let hello = &reply.call.link.hello;
+    let hello = &reply.call.connection.hello;
     own.vote_granted && (competitor.last_log_id > own.last_log_id || hello.from.node < hello.to)
 }
 
@@ -248,11 +252,11 @@ fn overdue_campaign(
 
 /// Returns whether a request for a pre-vote would have shown on the wire without delay.
 fn has_idle_connection(context: &Context, state: &InnerState, window_ms: u64) -> bool {
-    context.node.links.values().any(|open| {
-        open.link.hello.purpose == Purpose::Election
-            && state.is_voter(open.link.hello.to)
+    context.node.connections.values().any(|open| {
+        open.connection.hello.purpose == Purpose::Election
+            && state.is_voter(open.connection.hello.to)
             && open.in_flight.is_empty()
             && context.age(open.opened_ms) > window_ms
-            && context.is_linked_for(open.link.listener, window_ms)
+            && context.is_linked_for(open.connection.listener, window_ms)
     })
 }

@@ -25,10 +25,11 @@ pub struct Connections {
 
 impl Check for Connections {
     fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
-        if let Message::Closed(link) = message
-            && link.dialler == context.node.server
+        if let Message::Closed(connection) = message
+            && connection.dialler == context.node.server
         {
-            self.closed_ms.insert((link.hello.to, link.hello.purpose), context.now_ms());
+            self.closed_ms
+                .insert((connection.hello.to, connection.hello.purpose), context.now_ms());
         }
         Ok(())
     }
@@ -77,8 +78,8 @@ fn missing_connections(context: &Context, state: &InnerState) -> Vec<(NodeId, Pu
     for voter in state.raft.last_membership.voter_ids().filter(|it| *it != state.member) {
         missing.extend(purposes.iter().map(|purpose| (voter, *purpose)));
     }
-    for open in context.node.links.values() {
-        let hello = &open.link.hello;
+    for open in context.node.connections.values() {
+        let hello = &open.connection.hello;
         missing.retain(|(member, purpose)| *member != hello.to || *purpose != hello.purpose);
     }
     missing

@@ -40,10 +40,10 @@ pub struct LeaderContact {
 
 impl Heard {
     fn of(call: &Call, ms: u64) -> Self {
-        let incarnation = call.link.hello.from.incarnation;
+        let incarnation = call.connection.hello.from.incarnation;
         Self {
             term: call.term(),
-            server: call.link.dialler,
+            server: call.connection.dialler,
             incarnation,
             sent_ms: call.sent.ms,
             ms,

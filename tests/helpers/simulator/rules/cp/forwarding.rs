@@ -56,9 +56,9 @@ impl Check for Forwarding {
             Message::RequestBegun(call) if call.suppresses_elections() => {
                 self.note_leader(context, call.term());
             }
-            Message::Closed(link)
-                if link.hello.purpose == Purpose::Forward
-                    && link.dialler == context.node.server =>
+            Message::Closed(connection)
+                if connection.hello.purpose == Purpose::Forward
+                    && connection.dialler == context.node.server =>
             {
                 self.lost_ms = context.now_ms();
             }

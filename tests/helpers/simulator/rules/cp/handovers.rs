@@ -61,7 +61,7 @@ impl Check for Handovers {
                 matches!(forward.requests[..], [ForwardRequest::TransferLead { .. }])
             }
             Message::RequestBegun(call) => {
-                if successor_in(call) == Some(call.link.hello.to) {
+                if successor_in(call) == Some(call.connection.hello.to) {
                     self.succession = Some((call.term(), context.now_ms()));
                 }
                 false

@@ -34,14 +34,14 @@ impl Check for Heartbeats {
             Message::RequestSent(call) => return self.check_report(context, call),
             Message::RequestBegun(call) if call.is_heartbeat() => {
                 let voted_term = context.node.memory.vote.map_or(0, term_of);
-                self.begun.insert(call.link.id, (context.now_ms(), voted_term));
+                self.begun.insert(call.connection.id, (context.now_ms(), voted_term));
             }
             // A snapshot first waits for the disk to report its room.
             Message::RequestBegun(call) if !is_snapshot(call) => {
                 // A request that has waited may have been merged with its predecessor.
                 let has_waited = call.received_ms.get() != Some(&context.now_ms());
                 if !has_waited && context.stall_ms_min() > at_most(HANG_MS) {
-                    self.must_reject.insert(call.link.id);
+                    self.must_reject.insert(call.connection.id);
                 }
             }
             Message::ResponseSent(reply) if reply.call.is_heartbeat() => {
@@ -86,7 +86,8 @@ impl Check for Heartbeats {
 impl Heartbeats {
     fn check_acknowledgement(&mut self, context: &Context, reply: &Reply) -> Result<()> {
         let term = reply.call.term();
-        let (begun_ms, voted_term) = self.begun.remove(&reply.call.link.id).expect("it has begun");
+        let (begun_ms, voted_term) =
+            self.begun.remove(&reply.call.connection.id).expect("it has begun");
         let took_ms = context.age(begun_ms);
         ensure!(
             took_ms <= at_most(RESPONSE_MS_MAX) || !context.has_run_since(begun_ms),
@@ -125,7 +126,7 @@ impl Heartbeats {
     /// Checks a response to anything but a heartbeat.
     fn check_rejection(&mut self, context: &Context, reply: &Reply) -> Result<()> {
         let is_rejected = matches!(reply.response, RaftResponse::Rejected(_));
-        let must_reject = self.must_reject.remove(&reply.call.link.id);
+        let must_reject = self.must_reject.remove(&reply.call.connection.id);
         ensure!(
             is_rejected || !must_reject,
             "takes a request although its disk has hung for over 5 s (protocol C14)"

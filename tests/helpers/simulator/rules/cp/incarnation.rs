@@ -16,7 +16,7 @@ use super::context::at_most;
 use super::storage::{ProcessWrites, Storage};
 use super::transcript::{Call, Message, term_of};
 use crate::machines::Health;
-use crate::rules::wire::frames::PeerLink;
+use crate::rules::wire::frames::PeerConnection;
 use crate::rules::world::Server;
 
 const MIB: u64 = 1 << 20;
@@ -66,7 +66,7 @@ pub struct Incarnation {
     /// The contacts by member.
     pub followers: BTreeMap<NodeId, FollowerContact>,
     /// The open connections that the process has dialled.
-    pub links: BTreeMap<usize, OpenLink>,
+    pub connections: BTreeMap<usize, OpenConnection>,
     /// The last time at which a connection of each peer's process was closed here.
     pub disconnected_ms: BTreeMap<(NodeId, u64), u64>,
 }
@@ -108,8 +108,8 @@ pub struct OwnEntry {
     pub len: usize,
 }
 
-pub struct OpenLink {
-    pub link: Arc<PeerLink>,
+pub struct OpenConnection {
+    pub connection: Arc<PeerConnection>,
     pub opened_ms: u64,
     pub in_flight: VecDeque<Arc<Call>>,
 }
@@ -199,7 +199,7 @@ impl Incarnation {
             memory,
             leader: LeaderContact::default(),
             followers: BTreeMap::new(),
-            links: BTreeMap::new(),
+            connections: BTreeMap::new(),
             disconnected_ms: BTreeMap::new(),
         }
     }
@@ -320,19 +320,22 @@ impl Incarnation {
 
     pub fn note_message(&mut self, message: &Message, now_ms: u64) {
         match message {
-            Message::Opened(link) => {
+            Message::Opened(connection) => {
                 let in_flight = VecDeque::new();
-                let open = OpenLink { link: link.clone(), opened_ms: now_ms, in_flight };
-                self.links.insert(link.id, open);
+                let open =
+                    OpenConnection { connection: connection.clone(), opened_ms: now_ms, in_flight };
+                self.connections.insert(connection.id, open);
             }
-            Message::Closed(link) if link.dialler == self.server => _ = self.links.remove(&link.id),
-            Message::Closed(link) if link.hello.purpose != Purpose::Probe => {
-                let process = (link.dialler, link.hello.from.incarnation);
+            Message::Closed(connection) if connection.dialler == self.server => {
+                _ = self.connections.remove(&connection.id)
+            }
+            Message::Closed(connection) if connection.hello.purpose != Purpose::Probe => {
+                let process = (connection.dialler, connection.hello.from.incarnation);
                 self.disconnected_ms.insert(process, now_ms);
             }
             Message::RequestSent(call) => {
                 self.note_vote(call);
-                if let Some(open) = self.links.get_mut(&call.link.id) {
+                if let Some(open) = self.connections.get_mut(&call.connection.id) {
                     open.in_flight.push_back(call.clone());
                 }
             }
@@ -344,11 +347,11 @@ impl Incarnation {
                 }
             }
             Message::ResponseReceived(reply) => {
-                let link = &reply.call.link;
-                if let Some(open) = self.links.get_mut(&link.id) {
+                let connection = &reply.call.connection;
+                if let Some(open) = self.connections.get_mut(&connection.id) {
                     open.in_flight.pop_front();
                 }
-                let follower = self.followers.entry(link.hello.to).or_default();
+                let follower = self.followers.entry(connection.hello.to).or_default();
                 follower.note_response(reply, self.timeout_ms, now_ms);
             }
             _ => {}

@@ -275,7 +275,7 @@ impl Leadership {
         }
 
         let now_ms = context.now_ms();
-        let sender = arriving.and_then(|reply| node.followers.get(&reply.call.link.hello.to));
+        let sender = arriving.and_then(|reply| node.followers.get(&reply.call.connection.hello.to));
         let is_working = arriving.is_some_and(|reply| reply.stall_ms() < FOLLOWER_HANG_MS);
         let heard_ms = context.quorum_value(state, now_ms, |follower| {
             let is_sender = sender.is_some_and(|sender| std::ptr::eq(sender, follower));

@@ -10,7 +10,7 @@ use quorate_server::internals::net::{LinkReport, Measurement};
 use super::Check;
 use super::context::{Context, at_least, at_most};
 use super::transcript::{Message, PROBE_LEN};
-use crate::rules::wire::frames::PeerLink;
+use crate::rules::wire::frames::PeerConnection;
 
 const EXCHANGE_EVERY_MS: u64 = 1_000;
 const SILENT_AFTER_MS: u64 = 3_000;
@@ -50,21 +50,25 @@ impl Check for LinkReports {
     fn on_message(&mut self, context: &Context, message: &Message) -> Result<()> {
         let now_ms = context.now_ms();
         match message {
-            Message::ReportSent(link, report) => return self.check_report(context, link, report),
-            Message::ReportReceived(link, report) => {
+            Message::ReportSent(connection, report) => {
+                return self.check_report(context, connection, report);
+            }
+            Message::ReportReceived(connection, report) => {
                 let peer = self.peers.entry(report.from).or_default();
                 peer.heard_ms = Some(now_ms);
                 peer.round = if peer.reported.is_some() { report.round } else { 0 };
-                if link.dialler == context.node.server {
-                    peer.exchange = Some((link.id, now_ms));
+                if connection.dialler == context.node.server {
+                    peer.exchange = Some((connection.id, now_ms));
                 }
             }
-            Message::ProbeEchoed(link) => self.note_large_message(link.hello.to, now_ms),
+            Message::ProbeEchoed(connection) => {
+                self.note_large_message(connection.hello.to, now_ms)
+            }
             Message::ResponseReceived(reply) if reply.call.len >= PROBE_LEN => {
-                self.note_large_message(reply.call.link.hello.to, now_ms);
+                self.note_large_message(reply.call.connection.hello.to, now_ms);
             }
             Message::RequestBegun(call) if call.len >= PROBE_LEN => {
-                self.note_large_message(call.link.hello.from.node, now_ms);
+                self.note_large_message(call.connection.hello.from.node, now_ms);
             }
             _ => {}
         }
@@ -80,7 +84,7 @@ impl LinkReports {
     fn check_report(
         &mut self,
         context: &Context,
-        link: &PeerLink,
+        connection: &PeerConnection,
         report: &LinkReport,
     ) -> Result<()> {
         let is_new_round = std::mem::replace(&mut self.round, report.round) < report.round;
@@ -116,12 +120,13 @@ impl LinkReports {
                 _ => check_failure(context, *member, *outgoing)?,
             }
         }
-        self.check_pace(context, link)
+        self.check_pace(context, connection)
     }
 
-    fn check_pace(&self, context: &Context, link: &PeerLink) -> Result<()> {
-        if let Some((id, last_ms)) = self.peers.get(&link.hello.to).and_then(|peer| peer.exchange)
-            && id == link.id
+    fn check_pace(&self, context: &Context, connection: &PeerConnection) -> Result<()> {
+        if let Some((id, last_ms)) =
+            self.peers.get(&connection.hello.to).and_then(|peer| peer.exchange)
+            && id == connection.id
         {
             let pause_ms = context.age(last_ms);
             ensure!(

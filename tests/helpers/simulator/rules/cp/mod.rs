@@ -225,9 +225,9 @@ impl CpRules {
 impl Facts {
     fn note_message(&mut self, server: NodeId, message: &Message, now_ms: u64) {
         match message {
-            Message::Opened(link) => {
-                self.homes.insert(link.hello.from.node, link.dialler);
-                self.homes.insert(link.hello.to, link.listener);
+            Message::Opened(connection) => {
+                self.homes.insert(connection.hello.from.node, connection.dialler);
+                self.homes.insert(connection.hello.to, connection.listener);
             }
             Message::Rejected => self.rejected_ms = now_ms,
             Message::RequestSent(call) => self.committed = self.committed.max(call.commit_index()),

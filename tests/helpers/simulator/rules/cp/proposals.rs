@@ -36,10 +36,10 @@ impl Check for Proposals {
                 return self.check_window(context, call);
             }
             Message::ResponseReceived(reply) if reply.call.has_entries() => {
-                let link = &reply.call.link;
-                let follower = context.node.followers.get(&link.hello.to);
+                let connection = &reply.call.connection;
+                let follower = context.node.followers.get(&connection.hello.to);
                 if let Some(round_trip_ms) = follower.and_then(|it| it.round_trip_ms()) {
-                    self.round_trips_ms.insert(link.id, round_trip_ms);
+                    self.round_trips_ms.insert(connection.id, round_trip_ms);
                 }
             }
             Message::ForwardSent(forward) => return check_separation(forward),
@@ -80,7 +80,7 @@ impl Check for Proposals {
 
 impl Proposals {
     fn check_window(&self, context: &Context, call: &Call) -> Result<()> {
-        let Some(open) = context.node.links.get(&call.link.id) else { return Ok(()) };
+        let Some(open) = context.node.connections.get(&call.connection.id) else { return Ok(()) };
         // The oldest request may have been abandoned, and then no longer counts.
         let in_flight = || open.in_flight.iter().skip(1);
         let count = in_flight().count();
@@ -97,10 +97,10 @@ impl Proposals {
         let (Some(oldest), Some(newest)) = (with_entries.next(), with_entries.next_back()) else {
             return Ok(());
         };
-        let follower = context.node.followers.get(&call.link.hello.to);
+        let follower = context.node.followers.get(&call.connection.hello.to);
         let latest_ms = follower.and_then(|follower| follower.round_trip_ms());
         let (Some(earlier_ms), Some(latest_ms)) =
-            (self.round_trips_ms.get(&call.link.id), latest_ms)
+            (self.round_trips_ms.get(&call.connection.id), latest_ms)
         else {
             return Ok(());
         };
@@ -164,7 +164,7 @@ fn check_timeout(context: &Context, results: &ForwardResults) -> Result<()> {
     let waited_ms = context.age(arrived_ms);
     let limit_ms = forward.timeout_ms / 2;
     // The response can queue behind large results, which need a round trip to leave.
-    let follower = forward.link.dialler;
+    let follower = forward.connection.dialler;
     let is_late = waited_ms > at_most(limit_ms) + context.round_trip_ms(follower)
         && context.is_linked_for(follower, waited_ms);
     ensure!(

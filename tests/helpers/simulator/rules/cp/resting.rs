@@ -59,10 +59,10 @@ fn check_counts(raft: &RaftNode) -> Result<()> {
 /// time that none is missing.
 fn check_connections(context: &Context, state: &InnerState) -> Result<()> {
     let mut seen = BTreeSet::new();
-    for open in context.node.links.values() {
-        let member = open.link.hello.to;
-        let purpose = open.link.hello.purpose;
-        if purpose == Purpose::Probe || !context.is_linked_for(open.link.listener, REST_MS) {
+    for open in context.node.connections.values() {
+        let member = open.connection.hello.to;
+        let purpose = open.connection.hello.purpose;
+        if purpose == Purpose::Probe || !context.is_linked_for(open.connection.listener, REST_MS) {
             continue;
         }
 
@@ -72,13 +72,13 @@ fn check_connections(context: &Context, state: &InnerState) -> Result<()> {
             || (purpose == Purpose::Replication && state.raft.leads.is_some());
         // The simulated network has no TCP keep-alives, which would close a forgotten connection.
         let is_needed =
-            is_member || context.facts.nodes[&open.link.listener].started_ms > open.opened_ms;
+            is_member || context.facts.nodes[&open.connection.listener].started_ms > open.opened_ms;
         ensure!(
             is_only && is_needed,
             "keeps a spare connection for {purpose:?} to member {member} (protocol C19)"
         );
         let is_sound =
-            context.of(&context.facts.nodes[&open.link.listener]).has_sound_disk_for(REST_MS);
+            context.of(&context.facts.nodes[&open.connection.listener]).has_sound_disk_for(REST_MS);
         // The response to an abandoned request stays unread until the connection is used again.
         let is_awaited = |term| purpose != Purpose::Election && Some(term) == state.raft.leads;
         let awaited = open.in_flight.iter().find(|call| is_awaited(call.term()));
@@ -107,9 +107,10 @@ fn check_resources(context: &Context, state: &InnerState, raft: &RaftNode) -> Re
     // Expiries can make a snapshot due at any time.
     let has_quiet_disk = context.age(context.node.storage.process.snapshot_written_ms) > HANG_MS;
     // `check_connections` limits this wait.
-    let mut links = context.node.links.values();
-    let awaits_snapshot_response = links
-        .any(|open| open.link.hello.purpose == Purpose::Snapshot && !open.in_flight.is_empty());
+    let mut connections = context.node.connections.values();
+    let awaits_snapshot_response = connections.any(|open| {
+        open.connection.hello.purpose == Purpose::Snapshot && !open.in_flight.is_empty()
+    });
     let are_snapshots_at_rest = are_all_sound && has_quiet_disk && !awaits_snapshot_response;
 
     for (name, value) in raft.resources_in_use() {

@@ -17,7 +17,7 @@ use quorate_server::internals::raft::{
 };
 
 use crate::rules::wire::Event;
-use crate::rules::wire::frames::{Frame, PeerLink};
+use crate::rules::wire::frames::{Frame, PeerConnection};
 use crate::rules::wire::http::{Request, Response, StreamEvent};
 
 /// The length of a probe's message (protocol T15).
@@ -34,7 +34,7 @@ pub struct EventTime {
 
 /// A request of Raft.
 pub struct Call {
-    pub link: Arc<PeerLink>,
+    pub connection: Arc<PeerConnection>,
     pub request: RaftRequest,
     pub len: usize,
     pub sent: EventTime,
@@ -51,7 +51,7 @@ pub struct Reply {
 
 /// Some requests of clients that a server passes to its leader together.
 pub struct Forward {
-    pub link: Arc<PeerLink>,
+    pub connection: Arc<PeerConnection>,
     pub timeout_ms: u64,
     pub requests: Vec<ForwardRequest>,
     pub sent: EventTime,
@@ -67,11 +67,11 @@ pub struct ForwardResults {
 #[derive(Clone)]
 pub enum Message {
     /// A connection that the server has dialled was accepted.
-    Opened(Arc<PeerLink>),
+    Opened(Arc<PeerConnection>),
     /// A connection that the server has dialled was rejected.
     Rejected,
     /// The server has closed a connection, whichever end has dialled it.
-    Closed(Arc<PeerLink>),
+    Closed(Arc<PeerConnection>),
     RequestSent(Arc<Call>),
     /// The server has read a request, and has responded to all earlier ones on that connection.
     RequestBegun(Arc<Call>),
@@ -83,9 +83,9 @@ pub enum Message {
     ForwardReceived(Arc<Forward>),
     ResultsSent(Arc<ForwardResults>),
     ResultsReceived(Arc<ForwardResults>),
-    ReportSent(Arc<PeerLink>, Arc<LinkReport>),
-    ReportReceived(Arc<PeerLink>, Arc<LinkReport>),
-    ProbeEchoed(Arc<PeerLink>),
+    ReportSent(Arc<PeerConnection>, Arc<LinkReport>),
+    ReportReceived(Arc<PeerConnection>, Arc<LinkReport>),
+    ProbeEchoed(Arc<PeerConnection>),
     HttpReceived(Arc<Request>),
     /// A response to a client, and the arrival of its request.
     HttpResponded(Arc<Response>, EventTime),
@@ -174,7 +174,7 @@ impl Reply {
 #[derive(Default)]
 pub struct Transcript {
     now: EventTime,
-    links: BTreeMap<usize, Conversation>,
+    connections: BTreeMap<usize, Conversation>,
     /// The arrivals of the clients' requests that have no response yet.
     arrivals: BTreeMap<(usize, usize), EventTime>,
 }
@@ -199,22 +199,22 @@ impl Transcript {
 
         let message = match event {
             Event::FrameSent(frame) => {
-                let conversation = self.links.get_mut(&frame.link.id);
+                let conversation = self.connections.get_mut(&frame.connection.id);
                 return conversation.map_or(Vec::new(), |it| it.send(frame, now));
             }
             Event::FrameReceived(frame) => {
-                let conversation = self.links.get_mut(&frame.link.id);
+                let conversation = self.connections.get_mut(&frame.connection.id);
                 conversation.and_then(|it| Some((frame.to, it.receive(frame, now)?)))
             }
             Event::Handshake(handshake) => {
                 let is_accepted = matches!(handshake.reply, HelloReply::Accepted { .. });
                 if is_accepted {
-                    self.open(&handshake.link)
+                    self.open(&handshake.connection)
                 } else {
-                    Some((handshake.link.dialler, Message::Rejected))
+                    Some((handshake.connection.dialler, Message::Rejected))
                 }
             }
-            Event::LinkClosed(server, link) => self.close(*server, link),
+            Event::ConnectionClosed(server, connection) => self.close(*server, connection),
             Event::RequestReceived(request) => {
                 self.arrivals.insert(request.id, now);
                 Some((request.server, Message::HttpReceived(request.clone())))
@@ -232,29 +232,34 @@ impl Transcript {
         message.map_or(Vec::new(), |message| vec![message])
     }
 
-    fn open(&mut self, link: &Arc<PeerLink>) -> Option<(NodeId, Message)> {
+    fn open(&mut self, connection: &Arc<PeerConnection>) -> Option<(NodeId, Message)> {
         use Purpose::{Election, Forward, Heartbeat, Probe, Replication, Snapshot};
         let purposes = [Election, Forward, Heartbeat, Probe, Replication, Snapshot];
-        if !purposes.contains(&link.hello.purpose) {
+        if !purposes.contains(&connection.hello.purpose) {
             return None;
         }
-        self.links.insert(link.id, Conversation { opened: self.now, ..Conversation::default() });
-        Some((link.dialler, Message::Opened(link.clone())))
+        self.connections
+            .insert(connection.id, Conversation { opened: self.now, ..Conversation::default() });
+        Some((connection.dialler, Message::Opened(connection.clone())))
     }
 
-    fn close(&mut self, server: NodeId, link: &Arc<PeerLink>) -> Option<(NodeId, Message)> {
-        let conversation = self.links.get_mut(&link.id)?;
+    fn close(
+        &mut self,
+        server: NodeId,
+        connection: &Arc<PeerConnection>,
+    ) -> Option<(NodeId, Message)> {
+        let conversation = self.connections.get_mut(&connection.id)?;
         conversation.closed_ends += 1;
         if conversation.closed_ends == 2 {
-            self.links.remove(&link.id);
+            self.connections.remove(&connection.id);
         }
-        Some((server, Message::Closed(link.clone())))
+        Some((server, Message::Closed(connection.clone())))
     }
 }
 
 impl Conversation {
     fn send(&mut self, frame: &Frame, now: EventTime) -> Vec<(NodeId, Message)> {
-        let (sent, received) = match (frame.link.hello.purpose, frame.is_from_dialler) {
+        let (sent, received) = match (frame.connection.hello.purpose, frame.is_from_dialler) {
             (Purpose::Probe, _) => Self::probe(frame),
             (Purpose::Forward, true) => self.forward(frame, now).unzip(),
             (Purpose::Forward, false) => self.results(frame).unzip(),
@@ -295,7 +300,7 @@ impl Conversation {
             return None;
         }
         let call = Arc::new(Call {
-            link: frame.link.clone(),
+            connection: frame.connection.clone(),
             request,
             len: frame.payload.len(),
             sent: now,
@@ -321,9 +326,9 @@ impl Conversation {
     fn forward(&mut self, frame: &Frame, sent: EventTime) -> Option<(Message, Message)> {
         let (id, bytes) = frame.payload.split_first_chunk()?;
         let (timeout_ms, requests) = decode_requests(bytes)?;
-        let link = frame.link.clone();
+        let connection = frame.connection.clone();
         let received = OnceLock::new();
-        let forward = Arc::new(Forward { link, timeout_ms, requests, sent, received });
+        let forward = Arc::new(Forward { connection, timeout_ms, requests, sent, received });
         self.forwards.insert(u64::from_le_bytes(*id), forward.clone());
         Some((Message::ForwardSent(forward.clone()), Message::ForwardReceived(forward)))
     }
@@ -336,15 +341,15 @@ impl Conversation {
     }
 
     fn probe(frame: &Frame) -> (Option<Message>, Option<Message>) {
-        let link = &frame.link;
+        let connection = &frame.connection;
         if frame.payload.len() >= PROBE_LEN {
-            let echo = Message::ProbeEchoed(link.clone());
+            let echo = Message::ProbeEchoed(connection.clone());
             return (None, (!frame.is_from_dialler).then_some(echo));
         }
         let Ok(report) = postcard::from_bytes(&frame.payload).map(Arc::new) else {
             return (None, None);
         };
-        let sent = Message::ReportSent(link.clone(), Arc::clone(&report));
-        (Some(sent), Some(Message::ReportReceived(link.clone(), report)))
+        let sent = Message::ReportSent(connection.clone(), Arc::clone(&report));
+        (Some(sent), Some(Message::ReportReceived(connection.clone(), report)))
     }
 }

@@ -45,10 +45,10 @@ impl Voting {
             RaftRequest::Other(SmallRequest::Vote(_)) => {
                 let arrival =
                     Arrival { live_leader: self.live_leader(context), last: last(context) };
-                self.arrivals.insert(call.link.id, arrival);
+                self.arrivals.insert(call.connection.id, arrival);
             }
             RaftRequest::Other(SmallRequest::Transfer(transfer)) => {
-                if *transfer.to_node_id() == call.link.hello.to {
+                if *transfer.to_node_id() == call.connection.hello.to {
                     self.succession = Some((call.term(), context.now_ms()));
                 }
             }
@@ -73,7 +73,8 @@ impl Voting {
                 Ok(())
             }
             RaftRequest::Other(SmallRequest::Vote(it)) => {
-                let arrival = self.arrivals.remove(&reply.call.link.id).expect("it has begun");
+                let arrival =
+                    self.arrivals.remove(&reply.call.connection.id).expect("it has begun");
                 if !response.vote_granted {
                     return Ok(());
                 }

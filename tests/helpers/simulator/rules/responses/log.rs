@@ -21,7 +21,7 @@ pub struct CommittedLog {
 
 impl CommittedLog {
     pub fn observe(&mut self, frame: &Frame) {
-        if frame.link.hello.purpose != Purpose::Replication || !frame.is_from_dialler {
+        if frame.connection.hello.purpose != Purpose::Replication || !frame.is_from_dialler {
             return;
         }
         let Ok(RaftRequest::Append(append)) = decode_request(frame.payload.clone()) else { return };

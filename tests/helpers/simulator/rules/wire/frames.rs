@@ -13,7 +13,7 @@ const HEADER_LEN: usize = 8;
 
 /// A connection between two servers.
 #[derive(Debug)]
-pub struct PeerLink {
+pub struct PeerConnection {
     /// No other connection of the run has this number.
     pub id: usize,
     pub dialler: NodeId,
@@ -24,14 +24,14 @@ pub struct PeerLink {
 /// The last reply in a handshake.
 #[derive(Debug)]
 pub struct Handshake {
-    pub link: Arc<PeerLink>,
+    pub connection: Arc<PeerConnection>,
     pub reply: HelloReply,
 }
 
 /// A frame that follows the handshake.
 #[derive(Debug)]
 pub struct Frame {
-    pub link: Arc<PeerLink>,
+    pub connection: Arc<PeerConnection>,
     pub from: NodeId,
     pub to: NodeId,
     pub is_from_dialler: bool,
@@ -44,18 +44,18 @@ pub(super) struct FrameParser {
     dialler: NodeId,
     listener: NodeId,
     /// `None` until the hello has been sent.
-    link: Option<Arc<PeerLink>>,
+    connection: Option<Arc<PeerConnection>>,
     is_accepted: bool,
 }
 
 impl FrameParser {
     pub fn new(id: usize, dialler: NodeId, listener: NodeId) -> Self {
-        Self { id, dialler, listener, link: None, is_accepted: false }
+        Self { id, dialler, listener, connection: None, is_accepted: false }
     }
 
-    /// Returns the link, once it has been accepted.
-    pub fn link(&self) -> Option<Arc<PeerLink>> {
-        if self.is_accepted { self.link.clone() } else { None }
+    /// Returns the connection, once it has been accepted.
+    pub fn connection(&self) -> Option<Arc<PeerConnection>> {
+        if self.is_accepted { self.connection.clone() } else { None }
     }
 
     /// Takes one frame from the buffer, if it is complete.
@@ -74,22 +74,22 @@ impl FrameParser {
         let payload = buffer.split_to(len).split_off(HEADER_LEN).freeze();
 
         let Self { id, dialler, listener, .. } = *self;
-        let Some(link) = self.link.clone() else {
+        let Some(connection) = self.connection.clone() else {
             let hello = postcard::from_bytes(&payload).expect("a server begins with a hello");
-            self.link = Some(Arc::new(PeerLink { id, dialler, listener, hello }));
+            self.connection = Some(Arc::new(PeerConnection { id, dialler, listener, hello }));
             return;
         };
 
         if self.is_accepted {
             let (from, to) =
                 if is_from_dialler { (dialler, listener) } else { (listener, dialler) };
-            let frame = Frame { link, from, to, is_from_dialler, sent_ms: now_ms, payload };
+            let frame = Frame { connection, from, to, is_from_dialler, sent_ms: now_ms, payload };
             events.push(Event::FrameSent(Arc::new(frame)));
         } else if !is_from_dialler {
             let reply = postcard::from_bytes(&payload).expect("a server replies to a hello");
             self.is_accepted = matches!(reply, HelloReply::Accepted { .. });
             if !matches!(reply, HelloReply::HasStart(_)) {
-                events.push(Event::Handshake(Arc::new(Handshake { link, reply })));
+                events.push(Event::Handshake(Arc::new(Handshake { connection, reply })));
             }
         }
     }

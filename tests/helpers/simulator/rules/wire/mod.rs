@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use quorate_api::NodeId;
 
-use self::frames::{Frame, FrameParser, Handshake, PeerLink};
+use self::frames::{Frame, FrameParser, Handshake, PeerConnection};
 use self::http::{HttpParser, Request, Response, StreamEvent};
 use crate::HTTP_PORT;
 use crate::machines::{Activity, DiskActivity, EndId, Step};
@@ -28,8 +28,8 @@ pub enum Event {
     Handshake(Arc<Handshake>),
     FrameSent(Arc<Frame>),
     FrameReceived(Arc<Frame>),
-    /// A server has closed its end of a link, or the link has broken there.
-    LinkClosed(NodeId, Arc<PeerLink>),
+    /// A server has closed its end of a connection, or the connection has broken there.
+    ConnectionClosed(NodeId, Arc<PeerConnection>),
     RequestSent(Arc<Request>),
     RequestReceived(Arc<Request>),
     /// A stream counts as a response without a body as soon as its head is sent.
@@ -96,9 +96,9 @@ impl Wire {
                         if connection.directions[0].is_closed
                             && matches!(events[known..], [Event::Handshake(_), ..])
                             && let Parser::Frames(parser) = &connection.parser
-                            && let Some(link) = parser.link()
+                            && let Some(connection) = parser.connection()
                         {
-                            events.push(Event::LinkClosed(link.dialler, link));
+                            events.push(Event::ConnectionClosed(connection.dialler, connection));
                         }
                     }
                 }
@@ -133,9 +133,9 @@ impl Wire {
         let connection = self.connections.get_mut(&id)?;
         connection.directions[end & 1].is_closed = true;
         let event = match &connection.parser {
-            Parser::Frames(parser) => {
-                parser.link().map(|link| Event::LinkClosed(self.servers[&machine], link))
-            }
+            Parser::Frames(parser) => parser
+                .connection()
+                .map(|connection| Event::ConnectionClosed(self.servers[&machine], connection)),
             Parser::Http(HttpParser { server, .. }) => Some(match end == id {
                 true => Event::ClientLeft { server: *server, connection: id },
                 false => Event::ClientDropped { server: *server, connection: id },

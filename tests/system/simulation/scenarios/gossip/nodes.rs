@@ -136,7 +136,7 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
         // Node 3 lags briefly: its streams are delayed, and the others need not wait for it.
         let late = InjectedFault { delay: Duration::from_millis(300), ..InjectedFault::default() };
         for peer in [1, 2] {
-            cluster.nodes[&peer].links.faults().set([((3, Direction::Outgoing), late)]);
+            cluster.nodes[&peer].transport.faults().set([((3, Direction::Outgoing), late)]);
         }
         let reply = cluster.execute(1, unregister("b", None), 2).await;
         assert_eq!(cluster.owner(3, "b").await.as_deref(), Some("o"), "it has not heard of it");
@@ -195,7 +195,7 @@ fn a_node_that_stops_replicates_its_writes_first() {
             })
             .await;
         assert!(cluster.all_say("last", Some("words")).await);
-        gone.links.close();
+        gone.transport.close();
     });
 }
 

@@ -142,7 +142,7 @@ async fn distant_cluster(env: Env) -> Cluster {
     let cluster = Cluster::start_in(env, 3).await;
     let delay = InjectedFault { delay: Duration::from_millis(35), ..InjectedFault::default() };
     for node in cluster.nodes.values() {
-        node.links.faults().set((1..=3).map(|peer| ((peer, Direction::Outgoing), delay)));
+        node.transport.faults().set((1..=3).map(|peer| ((peer, Direction::Outgoing), delay)));
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster
@@ -344,7 +344,7 @@ fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 2).await;
         let late = InjectedFault { delay: Duration::from_millis(50), ..InjectedFault::default() };
-        cluster.nodes[&1].links.faults().set([((2, Direction::Outgoing), late)]);
+        cluster.nodes[&1].transport.faults().set([((2, Direction::Outgoing), late)]);
         reads_of_all_nodes_have_the_last_write(&cluster).await;
     });
 }

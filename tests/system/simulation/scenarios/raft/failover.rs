@@ -107,7 +107,7 @@ fn one_follower_that_suspects_the_leader_cannot_depose_it() {
         let deceive = async |follower: u64| {
             let impostor = cluster.impostor(leader).await;
             impostor.set_own_info(NodeInfo { peer: "127.0.0.1:9".into(), ..NodeInfo::default() });
-            let mut link = impostor
+            let mut connection = impostor
                 .dial(follower, &cluster.address(follower), Purpose::Heartbeat)
                 .await
                 .unwrap();
@@ -118,8 +118,8 @@ fn one_follower_that_suspects_the_leader_cannot_depose_it() {
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            link.writer.send(&rpc::encode_append(&beat)).await.unwrap();
-            let response = rpc::decode_response(&link.reader.recv().await.unwrap()).unwrap();
+            connection.writer.send(&rpc::encode_append(&beat)).await.unwrap();
+            let response = rpc::decode_response(&connection.reader.recv().await.unwrap()).unwrap();
             assert!(matches!(response, RaftResponse::Append(_)));
         };
         let one = leader % 3 + 1;

@@ -30,9 +30,10 @@ fn t9_a_node_rejects_a_leader_that_contradicts_a_committed_entry_unless_it_is_de
         // A node that rejects a leader closes the connection without a response.
         let leader = cluster.outsider(1).await;
         let is_rejected = async |request: &AppendEntriesRequest<TypeConfig>| {
-            let mut link = leader.dial(3, &cluster.address(3), Purpose::Replication).await.unwrap();
-            link.writer.send(&rpc::encode_append(request)).await.unwrap();
-            link.reader.recv().await.is_err()
+            let mut connection =
+                leader.dial(3, &cluster.address(3), Purpose::Replication).await.unwrap();
+            connection.writer.send(&rpc::encode_append(request)).await.unwrap();
+            connection.reader.recv().await.is_err()
         };
         let id = LogId::new_term_index;
         let after = |term, index| AppendEntriesRequest {

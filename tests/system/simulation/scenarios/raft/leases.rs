@@ -241,11 +241,12 @@ fn a_forwarded_expiry_is_rejected_and_the_lease_survives() {
         // Stop a node, and impersonate it with its address and id.
         let deposed = leader % 3 + 1;
         cluster.stop(deposed).await;
-        let links = cluster.outsider(deposed).await;
+        let transport = cluster.outsider(deposed).await;
         let addresses =
             (1..=3).map(|node| (node, cluster.address(node))).collect::<BTreeMap<_, _>>();
         let contacts = Arc::new(Contacts::default());
-        let forwarder = Forwarder::new(links, contacts, move |node| addresses.get(&node).cloned());
+        let forwarder =
+            Forwarder::new(transport, contacts, move |node| addresses.get(&node).cloned());
         let until = Instant::now() + Duration::from_secs(10);
         for step in [
             LogCommand::Expire { leases: vec![1] },

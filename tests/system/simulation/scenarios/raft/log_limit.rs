@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use quorate_server::internals::Registry;
 use quorate_server::internals::clusters::raft::{Cluster, command_call, with_meta};
-use quorate_server::internals::net::{Link, Purpose};
+use quorate_server::internals::net::{Connection, Purpose};
 use quorate_server::internals::raft::{SmallRequest, SnapshotMeta, Vote, rpc};
 use tokio::time::{sleep, timeout};
 
@@ -34,16 +34,16 @@ fn log_len(cluster: &Cluster, id: NodeId) -> u64 {
 }
 
 /// Announces a snapshot to a node, and sends none of its pieces.
-async fn announce_snapshot(cluster: &Cluster, to: NodeId, pieces: u32) -> Link {
+async fn announce_snapshot(cluster: &Cluster, to: NodeId, pieces: u32) -> Connection {
     let insight = cluster.nodes[&to].insight();
     let last_membership = (*insight.last_membership).clone();
     let meta = SnapshotMeta { last_log_id: insight.applied, last_membership };
     let vote = Vote::new_committed(insight.term, 9);
     let sender = cluster.impostor(9).await;
-    let mut link = sender.dial(to, &cluster.address(to), Purpose::Snapshot).await.unwrap();
+    let mut connection = sender.dial(to, &cluster.address(to), Purpose::Snapshot).await.unwrap();
     let announcement = SmallRequest::Snapshot { vote, meta, pieces };
-    link.writer.send(&rpc::encode_small(&announcement)).await.unwrap();
-    link
+    connection.writer.send(&rpc::encode_small(&announcement)).await.unwrap();
+    connection
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn s4_a_log_at_its_limit_accepts_no_entries_until_it_is_purged() {
             sleep(Duration::from_secs(1)).await;
 
             // While a snapshot seems to arrive, the node cannot build the one that a purge needs.
-            let link = announce_snapshot(&cluster, blocked, 1).await;
+            let connection = announce_snapshot(&cluster, blocked, 1).await;
 
             let before = log_len(&cluster, blocked);
             for _ in 0..LIMIT + 6 {
@@ -84,7 +84,7 @@ fn s4_a_log_at_its_limit_accepts_no_entries_until_it_is_purged() {
             let accepted = log_len(&cluster, blocked) - before;
             assert!((LIMIT / 2..=LIMIT + 2).contains(&accepted), "{accepted} entries");
 
-            drop(link);
+            drop(connection);
             sleep(Duration::from_secs(3)).await;
             assert!(write(&cluster, leader).await);
             sleep(Duration::from_secs(3)).await;
@@ -100,8 +100,9 @@ fn s4_a_node_does_not_begin_to_receive_a_snapshot_that_does_not_fit() {
         let cluster = start_on_small_disk(&test, 1).await;
         cluster.register(cluster.leader().await, "a", "o").await.unwrap();
         for (pieces, fits) in [(10_000, false), (1, true)] {
-            let mut link = announce_snapshot(&cluster, 1, pieces).await;
-            let stays_open = timeout(Duration::from_secs(1), link.reader.recv()).await.is_err();
+            let mut connection = announce_snapshot(&cluster, 1, pieces).await;
+            let stays_open =
+                timeout(Duration::from_secs(1), connection.reader.recv()).await.is_err();
             assert_eq!(stays_open, fits, "{pieces} pieces");
         }
     });

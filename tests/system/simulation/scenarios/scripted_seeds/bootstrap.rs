@@ -49,7 +49,7 @@ impl ThreeSeeds {
     async fn state(&self) -> Option<EmptyNode> {
         sleep(SEVERAL_ROUNDS).await;
         let address = self.nodes.nodes[&1].peer_address().to_string();
-        let reply = ask(&self.scripted[0].links, &address, &SeedQuestion::default()).await;
+        let reply = ask(&self.scripted[0].transport, &address, &SeedQuestion::default()).await;
         reply.unwrap().response.empty_node()
     }
 
@@ -201,7 +201,7 @@ fn t4_empty_nodes_that_have_seen_a_member_do_not_bootstrap_when_it_disappears() 
         }
         sleep(SEVERAL_ROUNDS).await;
 
-        member.links.close();
+        member.transport.close();
         nodes.set_dns(1..=3);
         sleep(SEVERAL_ROUNDS).await;
         for id in 1..=3 {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 use quorate_server::internals::net::{
-    EmptyNode, FaultTable, Links, NodeIdentity, NodeInfo, Purpose, SeedResponse, to_payload,
+    EmptyNode, FaultTable, NodeIdentity, NodeInfo, PeerTransport, Purpose, SeedResponse, to_payload,
 };
 
 use crate::machines::{Process, lock};
@@ -25,7 +25,7 @@ const SEVERAL_ROUNDS: Duration = Duration::from_secs(4);
 
 /// A seed on the test's machine.
 struct ScriptedSeed {
-    links: Links,
+    transport: PeerTransport,
     address: String,
     /// `None` while the seed accepts requests without responding.
     response: Arc<Mutex<Option<SeedResponse>>>,
@@ -34,37 +34,37 @@ struct ScriptedSeed {
 impl ScriptedSeed {
     /// Starts a seed that is silent until it gets a response.
     async fn start(test: &Process, port: u16) -> Self {
-        let links = bind(test, "", 0, port).await;
+        let transport = bind(test, "", 0, port).await;
         let response = Arc::<Mutex<Option<SeedResponse>>>::default();
-        let mut dials = links.accept(Purpose::Bootstrap);
+        let mut dials = transport.accept(Purpose::Bootstrap);
         let script = response.clone();
         tokio::spawn(async move {
             let mut kept_open = Vec::new();
-            while let Some(mut link) = dials.recv().await {
-                let _ = link.reader.recv().await;
+            while let Some(mut connection) = dials.recv().await {
+                let _ = connection.reader.recv().await;
                 let payload = lock(&script).as_ref().map(to_payload);
                 match payload {
-                    Some(payload) => drop(link.writer.send(&payload).await),
-                    None => kept_open.push(link),
+                    Some(payload) => drop(connection.writer.send(&payload).await),
+                    None => kept_open.push(connection),
                 }
             }
         });
-        Self { address: links.local_addr().to_string(), links, response }
+        Self { address: transport.local_addr().to_string(), transport, response }
     }
 
     /// Responds as the node with this name from now on.
     fn respond(&self, name: &str, response: impl Into<Option<SeedResponse>>) {
-        self.links.set_own_info(NodeInfo { name: name.to_owned(), ..NodeInfo::default() });
+        self.transport.set_own_info(NodeInfo { name: name.to_owned(), ..NodeInfo::default() });
         *lock(&self.response) = response.into();
     }
 }
 
-/// Returns the links of a node on the test's machine. Its port is also its incarnation.
-async fn bind(test: &Process, cluster: &str, node: NodeId, port: u16) -> Links {
+/// Returns the transport of a node on the test's machine. Its port is also its incarnation.
+async fn bind(test: &Process, cluster: &str, node: NodeId, port: u16) -> PeerTransport {
     let cluster = cluster.to_owned();
     let me = NodeIdentity { cluster, node, incarnation: port.into(), policy: "oldest".into() };
     let at = SocketAddr::new(test.machine().ip(), port);
-    Links::bind(test.env().network, me, at, FaultTable::new(1)).await.unwrap()
+    PeerTransport::bind(test.env().network, me, at, FaultTable::new(1)).await.unwrap()
 }
 
 /// Returns the state of an empty node that would bootstrap a cluster of these seeds.

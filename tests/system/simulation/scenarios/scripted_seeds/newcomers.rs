@@ -13,7 +13,7 @@ async fn ask_to_join(nodes: &Nodes, asker: &ScriptedSeed, address: &str) -> Seed
     let question =
         SeedQuestion { disk: DISK, join_at: Some(address.to_owned()), ..SeedQuestion::default() };
     let leader = nodes.nodes[&1].peer_address().to_string();
-    ask(&asker.links, &leader, &question).await.unwrap().response
+    ask(&asker.transport, &leader, &question).await.unwrap().response
 }
 
 #[test]

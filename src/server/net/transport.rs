@@ -13,16 +13,16 @@ use quorate_api::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 
+use super::connection::Connection;
 use super::dialer::Dialer;
 use super::fault::{Direction, FaultTable};
 use super::handshake::{dial, listener};
-use super::incoming::IncomingLinks;
-use super::link::Link;
+use super::incoming::IncomingConnections;
 use super::link_responder;
 use super::link_table::LinkTable;
 use super::peers::{
-    AdmissionRule, OpenLinks, RejectedConnections, RejectedTraffic, RejectionLog, Rejections,
-    RemovedNodes,
+    AdmissionRule, ConnectionsByPeer, RejectedConnections, RejectedTraffic, RejectionLog,
+    Rejections, RemovedNodes,
 };
 use super::security::PeerSecurity;
 use super::shared::Shared;
@@ -43,26 +43,26 @@ const ACCEPTED_MAX: usize = 64;
 
 /// The connections of one node to its peers. Clones share them.
 #[derive(Clone)]
-pub struct Links {
+pub struct PeerTransport {
     pub(super) shared: Arc<Shared>,
 }
 
-impl Links {
+impl PeerTransport {
     /// Listens at an address, without encryption.
     #[cfg(any(test, feature = "injected-bugs"))]
     pub async fn bind(
-        transport: Arc<dyn Transport>,
+        network: Arc<dyn Transport>,
         identity: NodeIdentity,
         listen: SocketAddr,
         faults: FaultTable,
     ) -> io::Result<Self> {
-        let bound = transport.bind(listen).await?;
-        Ok(Self::new(transport, bound, identity, faults, None))
+        let bound = network.bind(listen).await?;
+        Ok(Self::new(network, bound, identity, faults, None))
     }
 
     /// Listens at an address that is already bound. Without `security`, traffic is not encrypted.
     pub fn new(
-        transport: Arc<dyn Transport>,
+        network: Arc<dyn Transport>,
         bound: BoundAddress,
         identity: NodeIdentity,
         faults: FaultTable,
@@ -71,8 +71,8 @@ impl Links {
         let shared = Arc::new(Shared {
             table: watch::Sender::new(LinkTable::new(identity.node)),
             identity,
-            dialer: Dialer::new(transport.clone()),
-            transport,
+            dialer: Dialer::new(network.clone()),
+            network,
             faults,
             removed: RemovedNodes::default(),
             at: bound.at,
@@ -83,23 +83,23 @@ impl Links {
             rule: OnceLock::new(),
             leader_source: OnceLock::new(),
             copies: Mutex::default(),
-            open: OpenLinks::default(),
+            open: ConnectionsByPeer::default(),
             members_changed: watch::Sender::default(),
             security,
-            incoming: IncomingLinks::default(),
+            incoming: IncomingConnections::default(),
             rejected: RejectedConnections::default(),
             tasks: Mutex::default(),
         });
 
-        let links = Self { shared: shared.clone() };
-        let probes = links.accept(Purpose::Probe);
+        let transport = Self { shared: shared.clone() };
+        let probes = transport.accept(Purpose::Probe);
         let tasks = [
             tokio::spawn(listener::accept_all(shared.clone(), bound.streams)).abort_handle(),
             tokio::spawn(link_responder::respond_to_all(probes, shared.table.clone()))
                 .abort_handle(),
         ];
         shared.tasks.lock().expect("no panic while held").extend(tasks);
-        links
+        transport
     }
 
     pub fn local_addr(&self) -> SocketAddr {
@@ -116,7 +116,7 @@ impl Links {
 
     /// Returns the connections that peers open for one purpose from now on. Connections for a
     /// purpose without a receiver wait for one until the handshake times out.
-    pub fn accept(&self, purpose: Purpose) -> mpsc::Receiver<Link> {
+    pub fn accept(&self, purpose: Purpose) -> mpsc::Receiver<Connection> {
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
         self.shared.acceptors.send_modify(|acceptors| {
             acceptors.insert(purpose, sender);
@@ -126,7 +126,12 @@ impl Links {
 
     /// Opens a connection to a peer at a HOST:PORT, or at a newer address if this node knows one.
     /// With [`NO_ID`], any node may respond. The caller must apply a timeout.
-    pub async fn dial(&self, to: NodeId, addr: &str, purpose: Purpose) -> Result<Link, DialError> {
+    pub async fn dial(
+        &self,
+        to: NodeId,
+        addr: &str,
+        purpose: Purpose,
+    ) -> Result<Connection, DialError> {
         self.dial_and_notify(to, addr, purpose, || {}).await
     }
 
@@ -137,7 +142,7 @@ impl Links {
         addr: &str,
         purpose: Purpose,
         on_accepted: impl FnOnce(),
-    ) -> Result<Link, DialError> {
+    ) -> Result<Connection, DialError> {
         let shared = &self.shared;
         if let Some(reason) = shared.removal(to) {
             return Err(DialError::Rejected(reason));
@@ -160,9 +165,9 @@ impl Links {
     /// Returns whether a peer responds before the deadline.
     pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> bool {
         let echo = timeout_at(deadline, async {
-            let mut link = self.dial(to, addr, Purpose::Probe).await.ok()?;
-            link.writer.send(b"ping").await.ok()?;
-            link.reader.recv().await.ok()
+            let mut connection = self.dial(to, addr, Purpose::Probe).await.ok()?;
+            connection.writer.send(b"ping").await.ok()?;
+            connection.reader.recv().await.ok()
         });
         matches!(echo.await, Ok(Some(_)))
     }
@@ -271,7 +276,7 @@ impl Links {
         self.shared.rejected.traffic()
     }
 
-    /// Stops listening. Open links live until they are dropped.
+    /// Stops listening. Open connections live until they are dropped.
     pub fn close(&self) {
         for task in self.shared.tasks.lock().expect("no panic while held").drain(..) {
             task.abort();

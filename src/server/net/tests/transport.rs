@@ -1,4 +1,4 @@
-//! Links between nodes: handshake, frames, faults.
+//! Connections between nodes: handshake, frames, faults.
 
 use std::io;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::Versions;
 use crate::gossip::{self, GossipConfig};
+use crate::net::connection::Connection;
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
-use crate::net::link::Link;
-use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
+use crate::net::transport::{DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose};
 use crate::tests::clusters::test_env;
 
 const SOON: Duration = Duration::from_secs(5);
@@ -22,19 +22,19 @@ fn identity(node: u64) -> NodeIdentity {
     NodeIdentity { cluster: "test".into(), node, incarnation: node * 100, policy: "oldest".into() }
 }
 
-async fn links(identity: NodeIdentity) -> Links {
+async fn transport(identity: NodeIdentity) -> PeerTransport {
     let at = "127.0.0.1:0".parse().unwrap();
-    Links::bind(test_env().network, identity, at, FaultTable::new(1)).await.unwrap()
+    PeerTransport::bind(test_env().network, identity, at, FaultTable::new(1)).await.unwrap()
 }
 
-fn partition(links: &Links, peer: u64, direction: Direction) {
-    links
+fn partition(transport: &PeerTransport, peer: u64, direction: Direction) {
+    transport
         .faults()
         .set([((peer, direction), InjectedFault { drop: true, ..InjectedFault::default() })]);
 }
 
 /// Returns both ends of a connection from node 1 to node 2.
-async fn pair(one: &Links, two: &Links) -> (Link, Link) {
+async fn pair(one: &PeerTransport, two: &PeerTransport) -> (Connection, Connection) {
     let mut accepted = two.accept(Purpose::Forward);
     let dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     (dialled, accepted.recv().await.unwrap())
@@ -42,8 +42,8 @@ async fn pair(one: &Links, two: &Links) -> (Link, Link) {
 
 #[tokio::test]
 async fn frames_arrive_whole_and_in_order() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     assert_eq!((a.peer, a.peer_incarnation, b.peer, b.peer_incarnation), (2, 200, 1, 100));
     let large = vec![7u8; 3_000_000];
@@ -63,7 +63,7 @@ async fn frames_arrive_whole_and_in_order() {
 
 #[tokio::test]
 async fn incompatible_nodes_reject_each_other_with_a_reason() {
-    let two = links(identity(2)).await;
+    let two = transport(identity(2)).await;
     let at = two.local_addr().to_string();
     let misfits = [
         (NodeIdentity { cluster: "other".into(), ..identity(1) }, 2, "different clusters"),
@@ -72,7 +72,7 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
         (identity(2), 2, "ids have to be unique"),
     ];
     for (identity, to, expected) in misfits {
-        let misfit = links(identity).await;
+        let misfit = transport(identity).await;
         match misfit.dial(to, &at, Purpose::Forward).await {
             Err(DialError::Rejected(reason)) => {
                 assert!(reason.contains(expected), "{reason}");
@@ -91,11 +91,11 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
 }
 
 #[tokio::test]
-async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is_named() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
-    let speak = |links: &Links, min, max| {
-        links.set_own_info(NodeInfo { versions: Versions { min, max }, ..NodeInfo::default() })
+async fn a_connection_has_the_highest_common_version_or_the_older_node_is_named() {
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
+    let speak = |transport: &PeerTransport, min, max| {
+        transport.set_own_info(NodeInfo { versions: Versions { min, max }, ..NodeInfo::default() })
     };
     speak(&one, 2, 3);
     for (min, max, common) in [(1, 2, 2), (2, 3, 3), (3, 4, 3)] {
@@ -121,8 +121,8 @@ async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is
 /// The first vote of a new cluster often comes before all nodes know of the cluster.
 #[tokio::test]
 async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
-    let one = links(identity(1)).await;
-    let two = links(NodeIdentity { cluster: String::new(), ..identity(2) }).await;
+    let one = transport(identity(1)).await;
+    let two = transport(NodeIdentity { cluster: String::new(), ..identity(2) }).await;
     let at = two.local_addr().to_string();
     let mut dialling =
         tokio::spawn(async move { one.dial(2, &at, Purpose::Election).await.map(drop) });
@@ -135,8 +135,8 @@ async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
 #[tokio::test]
 async fn a_stream_waits_until_a_partition_heals() {
     for (at_sender, direction) in [(true, Direction::Outgoing), (false, Direction::Incoming)] {
-        let one = links(identity(1)).await;
-        let two = links(identity(2)).await;
+        let one = transport(identity(1)).await;
+        let two = transport(identity(2)).await;
         let (mut a, mut b) = pair(&one, &two).await;
         let (cutter, peer) = if at_sender { (&one, 2) } else { (&two, 1) };
         partition(cutter, peer, direction);
@@ -156,8 +156,8 @@ async fn a_stream_waits_until_a_partition_heals() {
 
 #[tokio::test]
 async fn a_dial_across_a_partition_hangs_and_succeeds_after_it_heals() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let _accepted = two.accept(Purpose::Forward);
     let at = two.local_addr().to_string();
     // If only the far end drops the traffic, the handshake gets no response.
@@ -172,8 +172,8 @@ async fn a_dial_across_a_partition_hangs_and_succeeds_after_it_heals() {
 
 #[tokio::test]
 async fn a_probe_fails_across_a_partition() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let there = two.local_addr().to_string();
     let probe = async |time| one.probe(2, &there, Instant::now() + time).await;
     assert!(probe(SOON).await);
@@ -198,8 +198,8 @@ async fn a_write_fails_if_the_other_side_does_not_read() {
 
 #[tokio::test]
 async fn late_frames_arrive_after_the_delay() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     let delay = Duration::from_millis(60);
     one.faults()
@@ -212,8 +212,8 @@ async fn late_frames_arrive_after_the_delay() {
 
 #[tokio::test]
 async fn the_delays_of_incoming_frames_do_not_add_up() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     let delay = Duration::from_millis(500);
     two.faults()
@@ -232,7 +232,7 @@ async fn the_delays_of_incoming_frames_do_not_add_up() {
 
 #[tokio::test]
 async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
-    let two = links(identity(2)).await;
+    let two = transport(identity(2)).await;
     for (garbage, responded) in
         [(&[0xff_u8; 4096][..], ""), (b"GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 Bad Request\r\n")]
     {
@@ -251,8 +251,8 @@ async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
 /// Each connection could buffer a large frame that is never completed.
 #[tokio::test]
 async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let (_older, mut older) = pair(&one, &two).await;
     let (mut latest, mut accepted) = pair(&one, &two).await;
     let ended = timeout(SOON, older.reader.recv()).await.expect("it is not read").unwrap_err();
@@ -263,8 +263,8 @@ async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
 
 #[tokio::test]
 async fn a_megabyte_frame_on_a_vote_connection_is_rejected() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let mut accepted = two.accept(Purpose::Election);
     let mut dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Election).await.unwrap();
     let mut accepted = accepted.recv().await.unwrap();
@@ -276,10 +276,10 @@ async fn a_megabyte_frame_on_a_vote_connection_is_rejected() {
 /// With a node's disk id, an outsider could impersonate that node.
 #[tokio::test]
 async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     two.set_own_info(NodeInfo { disk: 7, ..NodeInfo::default() });
-    let outsider = links(NodeIdentity { cluster: String::new(), ..identity(1) }).await;
+    let outsider = transport(NodeIdentity { cluster: String::new(), ..identity(1) }).await;
     for (from, purpose, disk) in [(&outsider, Purpose::Bootstrap, 0), (&one, Purpose::Forward, 7)] {
         let _accepted = two.accept(purpose);
         from.dial(2, &two.local_addr().to_string(), purpose).await.unwrap();
@@ -291,8 +291,8 @@ async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn an_idle_connection_is_checked_by_both_sides() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let _open = pair(&one, &two).await;
     let port = format!(":{:04X}", two.local_addr().port());
     let begun = Instant::now();
@@ -316,8 +316,8 @@ async fn an_idle_connection_is_checked_by_both_sides() {
 /// On a lossy network, a single connection can stall long enough for a live peer to be marked down.
 #[tokio::test]
 async fn a_peer_that_responds_late_gets_pings_and_pongs_over_the_other_connection_too() {
-    let one = links(identity(1)).await;
-    let two = links(identity(2)).await;
+    let one = transport(identity(1)).await;
+    let two = transport(identity(2)).await;
     let _stalled = two.accept(Purpose::Operations);
     let mut accepted = two.accept(Purpose::Sync);
     let dir = test_support::temporary();

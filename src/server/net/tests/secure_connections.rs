@@ -1,4 +1,4 @@
-//! Links between nodes with mutual TLS and the cluster's key.
+//! Connections between nodes with mutual TLS and the cluster's key.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::cluster_key::ClusterKeys;
+use crate::net::connection::{encode_frame, from_payload, read_frame, to_payload};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
 use crate::net::handshake::{Hello, HelloReply};
-use crate::net::link::{encode_frame, from_payload, read_frame, to_payload};
-use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
 use crate::net::security::PeerSecurity;
 use crate::net::tls::{PeerTls, certificate_name};
+use crate::net::transport::{DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose};
 use crate::tests::clusters::test_env;
 use crate::trust::Trusted;
 
@@ -42,14 +42,14 @@ fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
     PeerSecurity { tls: Trusted::new(tls), keys: Trusted::new(ClusterKeys::parse(keys).unwrap()) }
 }
 
-async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> Links {
+async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> PeerTransport {
     let at = "127.0.0.1:0".parse().unwrap();
-    let transport = test_env().network;
-    let bound = transport.bind(at).await.unwrap();
+    let network = test_env().network;
+    let bound = network.bind(at).await.unwrap();
     let name = format!("node-{}", identity.node);
-    let links = Links::new(transport, bound, identity, FaultTable::new(1), security);
-    links.set_own_info(NodeInfo { name, ..NodeInfo::default() });
-    links
+    let transport = PeerTransport::new(network, bound, identity, FaultTable::new(1), security);
+    transport.set_own_info(NodeInfo { name, ..NodeInfo::default() });
+    transport
 }
 
 /// A certificate authority, and the directory with its files.
@@ -67,13 +67,13 @@ impl Cluster {
         tls(&self.authority, self.dir.path(), named)
     }
 
-    async fn node(&self, node: u64, incarnation: u64) -> Links {
+    async fn node(&self, node: u64, incarnation: u64) -> PeerTransport {
         bind(identity(node, incarnation), Some(security(self.tls(node), &key(1)))).await
     }
 }
 
 /// Completes a handshake.
-async fn shake_hands(one: &Links, two: &Links) {
+async fn shake_hands(one: &PeerTransport, two: &PeerTransport) {
     let mut accepted = two.accept(Purpose::Forward);
     let to = two.identity().node;
     timeout(SOON, one.dial(to, &two.local_addr().to_string(), Purpose::Forward))
@@ -120,7 +120,7 @@ async fn frames_and_faults_are_the_same_through_tls() {
     assert!(one.probe(2, &two.local_addr().to_string(), Instant::now() + SOON).await);
 }
 
-async fn rejection(from: &Links, at: &Links) -> String {
+async fn rejection(from: &PeerTransport, at: &PeerTransport) -> String {
     let to = at.identity().node;
     match timeout(SOON, from.dial(to, &at.local_addr().to_string(), Purpose::Forward))
         .await
@@ -137,10 +137,10 @@ async fn rejection(from: &Links, at: &Links) -> String {
 }
 
 /// Waits for a rejected connection at a node, and returns its log line.
-async fn rejection_at(links: &Links) -> String {
+async fn rejection_at(transport: &PeerTransport) -> String {
     let begun = Instant::now();
     loop {
-        if let Some(last) = links.rejected().last {
+        if let Some(last) = transport.rejected().last {
             return last;
         }
         assert!(begun.elapsed() < SOON);
@@ -305,7 +305,7 @@ async fn t1_a_proof_of_the_key_is_required_and_works_only_for_the_name_of_its_au
 }
 
 #[tokio::test]
-async fn t1_either_end_closes_an_idle_link_when_its_key_or_ca_is_withdrawn() {
+async fn t1_either_end_closes_an_idle_connection_when_its_key_or_ca_is_withdrawn() {
     for (end, is_key) in [(0, true), (1, true), (0, false), (1, false)] {
         let cluster = Cluster::new();
         let secured = [1, 2].map(|node| security(cluster.tls(node), &key(1)));

@@ -14,15 +14,15 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::fault::{Direction, FaultEffect, FaultTable};
-use super::peers::LinkGuard;
+use super::peers::ConnectionGuard;
 use crate::env::network::{ReadHalf, WriteHalf};
 
 /// Maximum length of a frame's payload. It fits the largest response: a batch in which every
 /// command was rejected, and each rejection returns an entry with the largest possible metadata.
 pub const FRAME_LEN_MAX: usize = 32 * 1024 * 1024;
 const HEADER_LEN: usize = 8;
-/// Maximum number of bytes that a partitioned or delayed link buffers. Beyond that the connection
-/// breaks, as a real connection with a full socket buffer eventually would.
+/// Maximum number of bytes that a connection buffers while its link is partitioned or delayed.
+/// Beyond that the connection breaks, as a real one with a full socket buffer eventually would.
 const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of incoming frames that wait for an injected delay at the same time.
 const READ_AHEAD_LEN_MAX: usize = 1_000;
@@ -101,7 +101,7 @@ pub fn from_payload<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> io::Result<T> 
 }
 
 /// A connection after its handshake.
-pub struct Link {
+pub struct Connection {
     pub peer: NodeId,
     /// The peer's incarnation, which changes with each restart.
     pub peer_incarnation: u64,
@@ -110,17 +110,17 @@ pub struct Link {
     pub peer_memory: Option<u64>,
     /// The highest protocol version that both nodes support.
     pub version: u16,
-    pub reader: LinkReader,
-    pub writer: LinkWriter,
+    pub reader: ConnectionReader,
+    pub writer: ConnectionWriter,
 }
 
-/// The receiving half of a [`Link`].
+/// The receiving half of a [`Connection`].
 ///
 /// - Frames are returned in the order of their arrival, as TCP guarantees, even if an injected
 ///   delay has ended in between. While any frame is held, later frames queue behind it.
 /// - An error that is found while reading ahead is held too, so that it cannot overtake the frames
 ///   before it.
-pub struct LinkReader {
+pub struct ConnectionReader {
     peer: NodeId,
     reader: ReadHalf,
     buffer: BytesMut,
@@ -129,7 +129,7 @@ pub struct LinkReader {
     /// Notified when a newer connection replaces this one.
     replaced: Arc<Notify>,
     faults: FaultTable,
-    guard: LinkGuard,
+    guard: ConnectionGuard,
     /// Frames that were read and that a fault holds back, in order of arrival.
     held: VecDeque<DelayedFrame>,
 }
@@ -140,7 +140,7 @@ struct DelayedFrame {
     due: Instant,
 }
 
-impl LinkReader {
+impl ConnectionReader {
     /// Creates a reader. `buffer` holds any bytes that were already read beyond the handshake.
     pub(super) fn new(
         peer: NodeId,
@@ -148,7 +148,7 @@ impl LinkReader {
         buffer: BytesMut,
         len_max: usize,
         faults: FaultTable,
-        guard: LinkGuard,
+        guard: ConnectionGuard,
     ) -> Self {
         Self {
             peer,
@@ -173,12 +173,12 @@ impl LinkReader {
     }
 
     /// Replaces the guard of the handshake with that of the established connection.
-    pub(super) fn guarded_by(self, guard: LinkGuard) -> Self {
+    pub(super) fn guarded_by(self, guard: ConnectionGuard) -> Self {
         Self { guard, ..self }
     }
 
-    /// Returns the next payload, or `UnexpectedEof` if the peer has closed the connection. The link
-    /// is unusable after an error. This method is cancel safe.
+    /// Returns the next payload, or `UnexpectedEof` if the peer has closed the connection. The
+    /// connection is unusable after an error. This method is cancel safe.
     pub async fn recv(&mut self) -> io::Result<Bytes> {
         // Without an injected fault, a frame is returned as soon as it has been read.
         if self.held.is_empty() {
@@ -236,16 +236,16 @@ impl LinkReader {
     }
 }
 
-/// The sending half of a [`Link`].
+/// The sending half of a [`Connection`].
 ///
 /// - The socket has one owner: this writer, or the task that drains the held frames. While that
 ///   task runs, new frames queue behind the held ones, so that frames are never reordered.
 /// - If a write to the socket fails or is cancelled, the socket is dropped, because the peer would
 ///   misread whatever followed a partial frame. All later writes fail.
-pub struct LinkWriter {
+pub struct ConnectionWriter {
     peer: NodeId,
     faults: FaultTable,
-    guard: LinkGuard,
+    guard: ConnectionGuard,
     /// None while a task sends the held frames, and after a write was cancelled.
     writer: Option<WriteHalf>,
     held: Arc<Mutex<HeldFrames>>,
@@ -267,12 +267,12 @@ struct HeldFrames {
     is_broken: bool,
 }
 
-impl LinkWriter {
+impl ConnectionWriter {
     pub(super) fn new(
         peer: NodeId,
         writer: WriteHalf,
         faults: FaultTable,
-        guard: LinkGuard,
+        guard: ConnectionGuard,
     ) -> Self {
         Self {
             peer,
@@ -285,7 +285,7 @@ impl LinkWriter {
     }
 
     /// Writes one frame to the socket. If this fails or is cancelled, the peer cannot have received
-    /// the whole frame, and the link is unusable.
+    /// the whole frame, and the connection is unusable.
     pub async fn send(&mut self, payload: &[u8]) -> io::Result<()> {
         self.out.clear();
         encode_frame(payload, &mut self.out)?;
@@ -386,7 +386,7 @@ async fn drain(
     }
 }
 
-/// Waits until the [`LinkWriter`] has been dropped.
+/// Waits until the [`ConnectionWriter`] has been dropped.
 async fn wait_until_dropped(held: &Arc<Mutex<HeldFrames>>) {
     while Arc::strong_count(held) > 1 {
         sleep(Duration::from_millis(100)).await;

@@ -1,4 +1,4 @@
-//! The links between the nodes of a cluster, which both modes bind and partition alike.
+//! The transports of the nodes of a cluster, which both modes bind and partition alike.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use tokio::time::Instant;
 
 use crate::Env;
 use crate::internals::net::{
-    Direction, EmptyNode, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose,
-    SeedQuestion, SeedResponse, ask, to_payload,
+    Direction, EmptyNode, FaultTable, InjectedFault, NodeIdentity, NodeInfo, PeerTransport,
+    Purpose, SeedQuestion, SeedResponse, ask, to_payload,
 };
 
-/// Binds the links of one incarnation of a node, and waits if the port is still in use.
-pub async fn bind(env: &Env, node: NodeId, incarnation: u64, at: &str) -> Links {
+/// Binds the transport of one incarnation of a node, and waits if the port is still in use.
+pub async fn bind(env: &Env, node: NodeId, incarnation: u64, at: &str) -> PeerTransport {
     let identity =
         NodeIdentity { cluster: "test".into(), node, incarnation, policy: "oldest".into() };
     let began = Instant::now();
     loop {
-        let bound = Links::bind(
+        let bound = PeerTransport::bind(
             env.network.clone(),
             identity.clone(),
             at.parse().unwrap(),
@@ -25,7 +25,7 @@ pub async fn bind(env: &Env, node: NodeId, incarnation: u64, at: &str) -> Links 
         )
         .await;
         match bound {
-            Ok(links) => return links,
+            Ok(transport) => return transport,
             // A node that was just killed may still hold the port.
             Err(error) => assert!(began.elapsed() < Duration::from_secs(5), "{error}"),
         }
@@ -34,22 +34,22 @@ pub async fn bind(env: &Env, node: NodeId, incarnation: u64, at: &str) -> Links 
 }
 
 /// Drops all traffic between a node and these peers, and removes the node's other faults.
-pub fn isolate<'a>(links: &Links, peers: impl IntoIterator<Item = &'a NodeId>) {
+pub fn isolate<'a>(transport: &PeerTransport, peers: impl IntoIterator<Item = &'a NodeId>) {
     let drop = InjectedFault { drop: true, ..InjectedFault::default() };
     let both = |peer: &NodeId| {
         [Direction::Incoming, Direction::Outgoing].map(|direction| ((*peer, direction), drop))
     };
-    links.faults().set(peers.into_iter().flat_map(both));
+    transport.faults().set(peers.into_iter().flat_map(both));
 }
 
-/// Joins a cluster of real nodes with only the link layer, following the steps of a node with an
-/// empty disk. The node id of `links` must be unused.
-pub async fn join_as_learner(links: &Links, seeds: &[String]) {
+/// Joins a cluster of real nodes with only a transport, following the steps of a node with an
+/// empty disk. The node id of `transport` must be unused.
+pub async fn join_as_learner(transport: &PeerTransport, seeds: &[String]) {
     let disk = 44;
-    let peer = links.local_addr().to_string();
-    let name = format!("node-{}", links.identity().node);
-    links.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
-    let mut dials = links.accept(Purpose::Bootstrap);
+    let peer = transport.local_addr().to_string();
+    let name = format!("node-{}", transport.identity().node);
+    transport.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
+    let mut dials = transport.accept(Purpose::Bootstrap);
     let responding = async {
         let empty = to_payload(&SeedResponse::Bootstrapping(EmptyNode {
             disk,
@@ -58,16 +58,16 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
             expected: None,
             proposal: None,
         }));
-        while let Some(mut link) = dials.recv().await {
-            let _ = link.reader.recv().await;
-            let _ = link.writer.send(&empty).await;
+        while let Some(mut connection) = dials.recv().await {
+            let _ = connection.reader.recv().await;
+            let _ = connection.writer.send(&empty).await;
         }
     };
     let question =
         SeedQuestion { disk, stays_learner: true, join_at: Some(peer), ..SeedQuestion::default() };
     let asking = async {
         for seed in seeds.iter().cycle() {
-            match ask(links, seed, &question).await.map(|reply| reply.response) {
+            match ask(transport, seed, &question).await.map(|reply| reply.response) {
                 Ok(SeedResponse::Member(_)) => return,
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
