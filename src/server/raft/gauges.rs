@@ -24,8 +24,12 @@ impl RaftNode {
             VoteProgress::Saving(vote) => Some(vote),
             VoteProgress::Unchanged | VoteProgress::Saved { .. } => registry.log.stored_vote(),
         };
-        let lease_timers = registry.renewer.clock.timers(|it| (it.leadership(), it.count()));
-        RaftGauges { latest_vote, lease_timers, backlog_bytes: registry.backlog.reserved().0 }
+        let lease_timers = registry.leases.clock().timers(|timers| (timers.term(), timers.count()));
+        RaftGauges {
+            latest_vote,
+            lease_timers,
+            backlog_bytes: registry.admission.backlog_bytes().0,
+        }
     }
 
     /// Returns the log entries from this index on, as far as they are in memory.
@@ -36,16 +40,16 @@ impl RaftNode {
     /// Returns the name and the value of everything that is zero while no request is in progress.
     pub fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
         let registry = &self.registry;
-        let (backlog_bytes, large_bytes) = registry.backlog.reserved();
+        let (backlog_bytes, large_bytes) = registry.admission.backlog_bytes();
         vec![
             ("bytes of the backlog", backlog_bytes),
             ("bytes of the backlog for large commands", large_bytes),
             ("bytes reserved in the table", registry.admission.reserved_bytes()),
-            ("permits for forwarded commands", registry.admitted_commands()),
-            ("queued proposals", registry.proposals.queued()),
-            ("queued keep-alives", registry.keep_alives.queued()),
+            ("permits for forwarded commands", registry.admission.forwarded_permits()),
+            ("queued proposals", registry.proposer.queued()),
+            ("queued keep-alives", registry.leases.queued()),
             ("queued reads", registry.reads.queued()),
-            ("requests and permits of the forwarder", registry.forwarder.queued()),
+            ("requests and permits of the forwarder", registry.router.queued()),
             ("snapshots that are being sent", self.snapshots.is_read().into()),
             ("snapshots that are being written", self.snapshots.try_reserve().is_none().into()),
         ]

@@ -2,8 +2,8 @@
 //!
 //! To follow a registration, read in this order:
 //!
-//! - [`registry`]: the interface, and how a request reaches the leader
-//! - [`requests`]: forwards, batches and proposes commands, and serves reads and watches
+//! - [`registry`]: the interface, which hands each request to the part that serves it
+//! - [`requests`]: routes, batches and proposes commands, and serves reads and watches
 //! - [`storage`]: the log and the snapshots
 //! - [`replication`]: Raft's messages, and changes of the membership
 //! - [`state_machine`]: applies each entry's [`log_command`] to the [`table`]

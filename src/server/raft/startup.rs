@@ -12,7 +12,7 @@ use super::election::driver::Elector;
 use super::election::leadership::{Contacts, Leadership};
 use super::election::status::{LeaderStatus, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
-use super::lease::keep_alive::LeaseRenewer;
+use super::lease::keep_alive::LeaseService;
 use super::lease::timers::LeaseClock;
 use super::node::{
     RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure,
@@ -21,9 +21,13 @@ use super::registry::RaftRegistry;
 use super::replication::network::NetworkFactory;
 use super::replication::pool::PeerPool;
 use super::replication::rpc::RpcServer;
+use super::requests::admission::CommandAdmission;
 use super::requests::forward::{self, Forwarder};
-use super::requests::propose::proposals;
+use super::requests::history::RevisionHistory;
+use super::requests::propose::Proposer;
+use super::requests::quorum_disks::QuorumDisks;
 use super::requests::reads::{ReadContext, Reads};
+use super::requests::router::Router;
 use super::requests::watch::{WatchSource, cluster_hash};
 use super::state_machine::{Raft, StateMachine, StateView};
 use super::storage::disk_budget::DiskBudget;
@@ -33,7 +37,6 @@ use super::storage::log::store::{CloseSignal, LogStore};
 use super::storage::snapshot::SnapshotStore;
 use super::storage::trim::{SlowFollowers, Trimmer};
 use crate::feed::Feed;
-use crate::limits::Backlog;
 use crate::net::connection::Connection;
 use crate::net::transport::{PeerTransport, Purpose};
 
@@ -202,62 +205,63 @@ fn build_registry(
     leader_status: watch::Receiver<LeaderStatus>,
 ) -> RaftRegistry {
     let Consensus { raft, log, view, lease_clock, contacts, pool, .. } = consensus;
-    let leadership = Arc::new(Leadership::new(
-        config.node,
-        &raft,
-        view.clone(),
-        contacts.clone(),
-        config.timing,
-    ));
+    let RaftConfig { node, timing, bugs, .. } = *config;
+    let leadership = Arc::new(Leadership::new(node, &raft, view.clone(), contacts.clone(), timing));
+
+    // Any node forwards requests to the leader, and serves reads and watches.
     let addresses = leadership.clone();
     let forwarder =
         Forwarder::new(transport.clone(), contacts.clone(), move |node| addresses.address(node));
-    let reads = Arc::new(Reads::new(ReadContext {
+    let context = ReadContext {
         raft: raft.clone(),
         leadership: leadership.clone(),
-        forwarder: forwarder.clone(),
+        forwarder,
         view: view.clone(),
         log: log.clone(),
-        timing: config.timing,
-    }));
-    let renewer = Arc::new(LeaseRenewer {
-        view: view.clone(),
-        reads: reads.clone(),
-        clock: lease_clock,
-        leadership: leadership.clone(),
-        bugs: config.bugs,
-    });
+        timing,
+    };
+    let reads = Arc::new(Reads::new(context.clone()));
+    let router = Router::new(context, reads.clone(), bugs);
+
     let watches = WatchSource {
         cluster: cluster_hash(&transport.identity().cluster),
         feed: view.events().clone(),
         leader_status,
         progress_period: config.watch_progress,
     };
+    let history = RevisionHistory::new(watches, view.clone(), router.clone());
+
+    // Only a leader proposes commands and renews leases, but any node may become the leader.
+    let proposer = Proposer::new(raft.clone(), leadership.clone(), bugs);
+    let leases =
+        LeaseService::new(view.clone(), reads.clone(), lease_clock, leadership.clone(), bugs);
+
+    let disk = DiskBudget::new(&config.env, &config.data_dir);
+    let disks =
+        QuorumDisks::new(node, disk.clone(), view.clone(), leadership.clone(), contacts.clone());
+    let memory = config.budget.clone();
+    let admission =
+        CommandAdmission::new(raft.clone(), view.clone(), leadership.clone(), memory, disks);
 
     RaftRegistry {
-        node: config.node,
-        raft: raft.clone(),
+        node,
+        raft,
         view,
         log,
-        proposals: proposals(raft.clone(), leadership.clone()),
-        backlog: Backlog::default(),
-        admission: Default::default(),
+        disk,
         leadership,
-        keep_alives: renewer.batcher(),
-        renewer,
+        contacts,
         transport: transport.clone(),
         pool,
-        forwarder,
-        reads,
         env: config.env.clone(),
-        commands: RaftRegistry::commands(),
-        budget: config.budget.clone(),
-        disk: DiskBudget::new(&config.env, &config.data_dir),
-        quorum_capacity: std::sync::Mutex::default(),
-        bugs: config.bugs,
-        watches,
-        contacts,
-        timing: config.timing,
+        timing,
+        bugs,
+        router,
+        reads,
+        history,
+        admission,
+        proposer,
+        leases,
         change: tokio::sync::Mutex::default(),
         handovers: Default::default(),
     }
@@ -300,7 +304,7 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         env: config.env.clone(),
         raft: raft.clone(),
         view: view.clone(),
-        clock: registry.renewer.clock.clone(),
+        clock: registry.leases.clock().clone(),
         expired: config.meter.leases_expired.clone(),
         leadership: leadership.clone(),
         log: log.clone(),

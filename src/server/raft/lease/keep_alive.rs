@@ -14,114 +14,177 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::injected_bugs::InjectedBugs;
-use quorate_api::{FailureReason, LeaseId, Token, injected};
+use quorate_api::{FailureReason, LeaseId, injected};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::timers::{LeaseClock, TimerState};
+use super::timers::{LeaseClock, LeaseTimers, TimerState};
 use crate::net::batch_timer::BatchTimer;
 use crate::raft::election::leadership::{KnownLeader, Leadership};
-use crate::raft::requests::batcher::{BatchLimits, Batcher};
+use crate::raft::requests::batcher::{BatchLimits, Batcher, until_deadline};
 use crate::raft::requests::forward::{
-    ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, ids_of,
+    ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, count_ids,
 };
 use crate::raft::requests::reads::Reads;
 use crate::raft::state_machine::StateView;
+use crate::raft::table::Table;
 use crate::registry::{CommandFailure, KeepAlive};
 
 /// How often a waiting request retries if no change to the lease timers wakes it.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// Batches keep-alives at the leader. The `Instant` is the time at which a request times out.
-pub type KeepAliveBatcher = Batcher<(KeepAlive, Instant), ForwardResult>;
+/// The part of a leader that serves requests about leases. It gathers keep-alives into rounds.
+pub struct LeaseService {
+    renewer: Arc<LeaseRenewer>,
+    batcher: Batcher<QueuedKeepAlive, ForwardResult>,
+}
 
-/// Renews leases while this node leads.
-pub struct LeaseRenewer {
-    pub view: StateView,
-    pub reads: Arc<Reads>,
-    pub clock: Arc<LeaseClock>,
-    pub leadership: Arc<Leadership>,
-    pub bugs: InjectedBugs,
+/// A keep-alive that waits for its round.
+struct QueuedKeepAlive {
+    request: KeepAlive,
+    /// The time at which the request times out.
+    deadline: Instant,
+}
+
+impl LeaseService {
+    pub fn new(
+        view: StateView,
+        reads: Arc<Reads>,
+        clock: Arc<LeaseClock>,
+        leadership: Arc<Leadership>,
+        bugs: InjectedBugs,
+    ) -> Self {
+        let renewer = Arc::new(LeaseRenewer { view, reads, clock, leadership, bugs });
+
+        let limits = BatchLimits {
+            weight: |queued: &QueuedKeepAlive| count_ids(&queued.request),
+            weight_max: IDS_MAX,
+            pace: Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)),
+        };
+        let shared_renewer = renewer.clone();
+        let batcher = Batcher::new(limits, move |batch| shared_renewer.clone().renew_batch(batch));
+
+        Self { renewer, batcher }
+    }
+
+    /// Renews the leases of a keep-alive in the next round.
+    pub fn keep_alive(
+        &self,
+        request: KeepAlive,
+        deadline: Instant,
+    ) -> impl Future<Output = ForwardResult> {
+        until_deadline(deadline, self.batcher.call(QueuedKeepAlive { request, deadline }))
+    }
+
+    /// Returns how much time a lease has left.
+    pub fn time_left(&self, lease: &LeaseId) -> impl Future<Output = ForwardResult> {
+        self.renewer.time_left(lease)
+    }
+
+    pub fn clock(&self) -> &Arc<LeaseClock> {
+        &self.renewer.clock
+    }
+
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn queued(&self) -> usize {
+        self.batcher.queued()
+    }
+}
+
+/// The handles with which a round renews leases.
+struct LeaseRenewer {
+    view: StateView,
+    reads: Arc<Reads>,
+    clock: Arc<LeaseClock>,
+    leadership: Arc<Leadership>,
+    bugs: InjectedBugs,
 }
 
 /// The state at the start of a keep-alive round.
 struct Round {
-    leadership: u64,
-    /// The leases whose deadline was extended.
-    moved: BTreeSet<u64>,
+    /// The term whose timers were extended. The round acknowledges nothing in any other term,
+    /// because another leader may have expired the leases in between.
+    term: u64,
+    /// The numbers of the leases whose deadline was extended.
+    extended: BTreeSet<u64>,
     /// True if one of the leases is being expired, so the round has to wait.
-    expiring: bool,
+    has_expiring: bool,
 }
 
 impl LeaseRenewer {
-    /// Gathers keep-alives into rounds.
-    pub fn batcher(self: &Arc<Self>) -> KeepAliveBatcher {
-        let renewer = self.clone();
-        let weight = |(caller, _): &(KeepAlive, Instant)| ids_of(caller);
-        let limits = BatchLimits {
-            weight,
-            weight_max: IDS_MAX,
-            pace: Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)),
+    /// Renews the leases of a batch, for as long as any of its requests waits. Returns a result for
+    /// each request.
+    async fn renew_batch(self: Arc<Self>, batch: Vec<QueuedKeepAlive>) -> Vec<ForwardResult> {
+        let deadline = batch.iter().map(|queued| queued.deadline).max().expect("there is a call");
+        let requests = batch.into_iter().map(|queued| queued.request).collect::<Vec<_>>();
+
+        let failure = match timeout_at(deadline, self.renew(&requests)).await {
+            Ok(Ok(replies)) => return replies.into_iter().map(Ok).collect(),
+            Ok(Err(failure)) => failure,
+            Err(_) => CommandFailure::Unknown(FailureReason::Timeout),
         };
-        Batcher::new(limits, move |calls: Vec<(KeepAlive, Instant)>| {
-            let renewer = renewer.clone();
-            async move {
-                let until =
-                    calls.iter().map(|(_, deadline)| *deadline).max().expect("there is a call");
-                let callers = calls.into_iter().map(|(caller, _)| caller).collect::<Vec<_>>();
-                let replies = timeout_at(until, renewer.keep(&callers)).await;
-                match replies.unwrap_or(Err(CommandFailure::Unknown(FailureReason::Timeout))) {
-                    Ok(replies) => replies.into_iter().map(Ok).collect(),
-                    Err(failure) => vec![Err(failure); callers.len()],
-                }
-            }
-        })
+        vec![Err(failure); requests.len()]
     }
 
-    /// Renews the leases of all requests. Returns a reply for each request, or one failure for all.
-    async fn keep(&self, callers: &[KeepAlive]) -> Result<Vec<ForwardReply>, CommandFailure> {
-        if !self.leadership.has_quorum() && !injected!(self.bugs, KeepAliveWithoutRound) {
-            return Err(CommandFailure::NotApplied(FailureReason::NoQuorum));
-        }
+    /// Runs rounds until one succeeds. Returns a reply for each request, or one failure for all.
+    async fn renew(&self, requests: &[KeepAlive]) -> Result<Vec<ForwardReply>, CommandFailure> {
+        self.check_quorum()?;
+
         let mut clock_changed = self.clock.subscribe();
         loop {
             clock_changed.borrow_and_update();
-            let Some(round) = self.begin_round(callers) else {
-                // A new leader may not have started its timers yet.
-                if self.leadership.leader() != KnownLeader::ThisNode {
-                    return Err(NOT_LEADER);
-                }
-                wait(&mut clock_changed).await;
+
+            // The deadlines move first, so that no lease comes due while a quorum responds.
+            let Some(round) = self.begin_round(requests) else {
+                self.wait_for_timers(&mut clock_changed).await?;
                 continue;
             };
-            let counts = injected!(self.bugs, KeepAliveWithoutRound)
-                || (!round.expiring && self.confirm(&round).await?);
-            if counts && let Some(replies) = self.replies(&round, callers) {
+
+            if self.may_acknowledge(&round).await?
+                && let Some(replies) = self.finish_round(&round, requests)
+            {
                 return Ok(replies);
             }
+
+            // Deadlines may have moved by now, so the failure can no longer be "not applied".
             if !self.leadership.has_quorum() {
                 return Err(CommandFailure::Unknown(FailureReason::NoQuorum));
             }
-            wait(&mut clock_changed).await;
+            wait_for_change(&mut clock_changed).await;
         }
     }
 
+    /// Rejects keep-alives that no quorum would confirm, before they have changed anything.
+    fn check_quorum(&self) -> Result<(), CommandFailure> {
+        if injected!(self.bugs, KeepAliveWithoutRound) {
+            return Ok(());
+        }
+
+        if !self.leadership.has_quorum() {
+            return Err(CommandFailure::NotApplied(FailureReason::NoQuorum));
+        }
+        Ok(())
+    }
+
     /// Extends the deadlines. Returns `None` if this node is not running lease timers.
-    fn begin_round(&self, callers: &[KeepAlive]) -> Option<Round> {
+    fn begin_round(&self, requests: &[KeepAlive]) -> Option<Round> {
         let state = self.view.now();
         self.clock.timers(|timers| {
             let now = Instant::now();
-            let leadership = timers.leadership();
-            let mut round = Round { leadership, moved: BTreeSet::new(), expiring: false };
-            for caller in callers {
-                let live = caller
-                    .leases
-                    .iter()
-                    .filter_map(|id| state.table.renewable(id, caller.by.as_ref()).ok());
-                for facts in live {
-                    match timers.renew(facts.number, now) {
-                        TimerState::Running => _ = round.moved.insert(facts.number),
-                        TimerState::Expiring => round.expiring = true,
+            let mut round =
+                Round { term: timers.term(), extended: BTreeSet::new(), has_expiring: false };
+
+            for request in requests {
+                for id in &request.leases {
+                    // This state may be stale, so a rejection must wait for the end of the round
+                    // (protocol C2).
+                    let Ok(lease) = state.table.renewable(id, request.by.as_ref()) else {
+                        continue;
+                    };
+
+                    match timers.renew(lease.number, now) {
+                        TimerState::Running => _ = round.extended.insert(lease.number),
+                        TimerState::Expiring => round.has_expiring = true,
                         TimerState::Unknown => {}
                     }
                 }
@@ -130,78 +193,119 @@ impl LeaseRenewer {
         })
     }
 
-    /// Confirms the leadership with a majority, and waits until the read index is applied. Returns
-    /// false if that must be retried.
-    async fn confirm(&self, round: &Round) -> Result<bool, CommandFailure> {
-        let reading = async {
-            let read = self.reads.leaders_index().await?;
-            self.view.wait_for(read.index).await.map(|()| read)
-        };
-        match reading.await {
-            Ok(read) if read.leadership == round.leadership => Ok(true),
-            // The majority confirmed another term, so these timers have stopped or soon will.
+    /// Returns true once no leader can expire the round's leases before their extended deadlines.
+    /// Returns false if the round must be repeated. Every lock depends on this condition.
+    async fn may_acknowledge(&self, round: &Round) -> Result<bool, CommandFailure> {
+        if injected!(self.bugs, KeepAliveWithoutRound) {
+            return Ok(true);
+        }
+
+        // An expiry that is already proposed may still commit, so no renewal is guaranteed yet.
+        if round.has_expiring {
+            return Ok(false);
+        }
+
+        // A deposed leader does not know that it is deposed. Only a majority can confirm that
+        // nobody else has begun to expire these leases.
+        match self.apply_read_index().await {
+            Ok(confirmed_term) if confirmed_term == round.term => Ok(true),
+            // The term of these timers is over, so they have stopped or soon will.
             Ok(_) | Err(FailureReason::NotLeader { .. }) => Err(NOT_LEADER),
             Err(FailureReason::NoQuorum | FailureReason::NoLeader) => Ok(false),
-            Err(error) => Err(CommandFailure::Unknown(error)),
+            Err(reason) => Err(CommandFailure::Unknown(reason)),
         }
     }
 
-    /// Returns the replies if the deadlines of all existing leases were extended. Returns `None` if
-    /// the round must be repeated.
-    fn replies(&self, round: &Round, callers: &[KeepAlive]) -> Option<Vec<ForwardReply>> {
-        let state = self.view.now();
-        let revision = state.table.revision();
-        let replies = self.clock.timers_of(round.leadership, |timers| {
-            let renewed = |(id, tokens): (&LeaseId, &[Token]), caller: &KeepAlive| {
-                let facts = match state.table.renewable(id, caller.by.as_ref()) {
-                    Ok(facts) => facts,
-                    Err(rejection) => return Some(Err(rejection)),
-                };
-                let is_running = timers.state(facts.number) == TimerState::Running;
-                if !round.moved.contains(&facts.number)
-                    || !(is_running || injected!(self.bugs, KeepAliveWithoutRound))
-                {
-                    return None;
-                }
-                Some(Ok(state.table.keep_alive_reply(&facts, tokens)))
-            };
-            let reply = |caller: &KeepAlive| {
-                let leases =
-                    caller.each().map(|lease| renewed(lease, caller)).collect::<Option<_>>()?;
-                Some(ForwardReply::KeptAlive { leases, revision })
-            };
-            callers.iter().map(reply).collect::<Option<_>>()
-        });
-        replies.flatten()
+    /// Runs a quorum round, and waits until its read index is applied, so that the table reflects
+    /// every expiry that was committed before. Returns the term that the quorum confirmed.
+    async fn apply_read_index(&self) -> Result<u64, FailureReason> {
+        let read = self.reads.leaders_index().await?;
+        self.view.wait_for(read.index).await?;
+        Ok(read.term)
     }
 
-    /// Returns how much time a lease has left.
-    pub async fn time_left(&self, lease: &LeaseId) -> ForwardResult {
+    /// Returns the replies if the deadlines of all existing leases were extended, and the round's
+    /// timers are still running. Returns `None` if the round must be repeated.
+    fn finish_round(&self, round: &Round, requests: &[KeepAlive]) -> Option<Vec<ForwardReply>> {
+        let table = &self.view.now().table;
+        self.clock.timers_of(round.term, |timers| {
+            requests.iter().map(|request| self.reply(request, round, table, timers)).collect()
+        })?
+    }
+
+    /// Returns the reply to one request, or `None` if one of its live leases was not renewed.
+    fn reply(
+        &self,
+        request: &KeepAlive,
+        round: &Round,
+        table: &Table,
+        timers: &LeaseTimers,
+    ) -> Option<ForwardReply> {
+        let mut leases = Vec::with_capacity(request.leases.len());
+        for (id, tokens) in request.each() {
+            match table.renewable(id, request.by.as_ref()) {
+                Ok(lease) if self.is_renewed(lease.number, round, timers) => {
+                    leases.push(Ok(table.keep_alive_reply(&lease, tokens)));
+                }
+                Ok(_) => return None,
+                Err(rejection) => leases.push(Err(rejection)),
+            }
+        }
+        Some(ForwardReply::KeptAlive { leases, revision: table.revision() })
+    }
+
+    /// Returns whether the round has extended a lease's deadline, and no expiry has begun since.
+    fn is_renewed(&self, number: u64, round: &Round, timers: &LeaseTimers) -> bool {
+        // The lease or its timer may have appeared only after the round began.
+        if !round.extended.contains(&number) {
+            return false;
+        }
+
+        if injected!(self.bugs, KeepAliveWithoutRound) {
+            return true;
+        }
+
+        // A quorum round can take longer than the TTL, so even the extended deadline may be over.
+        timers.state(number) == TimerState::Running
+    }
+
+    /// Returns how much time a lease has left, according to the timers of a confirmed leader.
+    async fn time_left(&self, id: &LeaseId) -> ForwardResult {
         let read = self.reads.leaders_index().await.map_err(CommandFailure::NotApplied)?;
+
         let mut clock_changed = self.clock.subscribe();
         loop {
             clock_changed.borrow_and_update();
             self.view.wait_for(read.index).await.map_err(CommandFailure::NotApplied)?;
-            let number =
-                self.view.now().table.renewable(lease, None).ok().map(|facts| facts.number);
-            let left = self.clock.timers_of(read.leadership, |timers| {
-                number.and_then(|number| timers.time_left(number, Instant::now()))
-            });
-            match left {
-                Some(left) => {
-                    let left_ms = left.map(|left| left.as_millis() as u64);
-                    return Ok(ForwardReply::Lease { index: read.index, left_ms });
-                }
-                // A new leader may not have started its timers yet.
-                None if self.leadership.leader() == KnownLeader::ThisNode => {
-                    wait(&mut clock_changed).await
-                }
-                None => return Err(NOT_LEADER),
-            }
+
+            let number = self.view.now().table.renewable(id, None).ok().map(|lease| lease.number);
+            let Some(left) =
+                self.clock.timers_of(read.term, |timers| timers.time_left(number?, Instant::now()))
+            else {
+                self.wait_for_timers(&mut clock_changed).await?;
+                continue;
+            };
+
+            let left_ms = left.map(|left| left.as_millis() as u64);
+            return Ok(ForwardReply::Lease { index: read.index, left_ms });
         }
+    }
+
+    /// Waits briefly for the timers of a new leader, which may not have started them yet. Fails if
+    /// this node does not lead.
+    async fn wait_for_timers(
+        &self,
+        clock_changed: &mut watch::Receiver<()>,
+    ) -> Result<(), CommandFailure> {
+        if self.leadership.leader() != KnownLeader::ThisNode {
+            return Err(NOT_LEADER);
+        }
+
+        wait_for_change(clock_changed).await;
+        Ok(())
     }
 }
 
-async fn wait(clock_changed: &mut watch::Receiver<()>) {
+async fn wait_for_change(clock_changed: &mut watch::Receiver<()>) {
     let _ = timeout(POLL_PERIOD, clock_changed.changed()).await;
 }

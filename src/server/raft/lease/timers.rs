@@ -42,7 +42,7 @@ const CHECKED_LEN_MAX: usize = 256;
 ///   extend it, because the expiry may already be committed.
 #[derive(Debug)]
 pub struct LeaseTimers {
-    leadership: u64,
+    term: u64,
     leases: HashMap<u64, Timer>,
     queue: BinaryHeap<Reverse<(Instant, u64)>>,
 }
@@ -70,14 +70,14 @@ pub enum TimerState {
 impl LeaseTimers {
     /// Starts each timer with the lease's full TTL, because the keep-alives that former leaders
     /// received are not in the log. The leader must have applied the first entry of its term.
-    pub fn begin(leadership: u64, leases: impl Iterator<Item = LeaseFacts>, now: Instant) -> Self {
-        let mut timers = Self { leadership, leases: HashMap::new(), queue: BinaryHeap::new() };
+    pub fn begin(term: u64, leases: impl Iterator<Item = LeaseFacts>, now: Instant) -> Self {
+        let mut timers = Self { term, leases: HashMap::new(), queue: BinaryHeap::new() };
         leases.for_each(|facts| timers.insert(facts.number, facts.ttl_ms, now));
         timers
     }
 
-    pub fn leadership(&self) -> u64 {
-        self.leadership
+    pub fn term(&self) -> u64 {
+        self.term
     }
 
     #[cfg(any(test, feature = "injected-bugs"))]
@@ -317,18 +317,17 @@ impl LeaseClock {
         }
     }
 
-    /// Like [`timers`](Self::timers), but only if the timers belong to the term `leadership`.
-    pub fn timers_of<T>(
-        &self,
-        leadership: u64,
-        work: impl FnOnce(&mut LeaseTimers) -> T,
-    ) -> Option<T> {
-        self.timers(|timers| (timers.leadership() == leadership).then(|| work(timers))).flatten()
+    /// Like [`timers`](Self::timers), but only if the timers belong to `term`.
+    pub fn timers_of<T>(&self, term: u64, work: impl FnOnce(&mut LeaseTimers) -> T) -> Option<T> {
+        match &mut *self.phase() {
+            Phase::Leading(timers) if timers.term == term => Some(work(timers)),
+            Phase::Idle | Phase::Loading(_) | Phase::Leading(_) => None,
+        }
     }
 
     /// Postpones expiries that were definitely not proposed.
-    pub fn postpone(&self, leadership: u64, numbers: &[u64]) {
-        self.timers_of(leadership, |timers| timers.postpone(numbers, Instant::now()));
+    pub fn postpone(&self, term: u64, numbers: &[u64]) {
+        self.timers_of(term, |timers| timers.postpone(numbers, Instant::now()));
         self.changed.send_replace(());
     }
 

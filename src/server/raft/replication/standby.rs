@@ -43,7 +43,7 @@ impl RaftRegistry {
             let Some(address) = self.leadership.address(peer) else { continue };
 
             // Any voter may become the leader, to which even a learner forwards its requests.
-            self.forwarder.open(peer);
+            self.router.open_connection(peer);
             if !voters.contains(&self.node) {
                 continue;
             }

@@ -1,43 +1,123 @@
 //! Admission control at the leader. Before it proposes a log command, the leader checks the cluster
 //! version, and that there is space in the backlog, in memory and on the disks of a quorum.
 
+use std::sync::Arc;
+
 use openraft::async_runtime::WatchReceiver;
-use quorate_api::{Action, FailureReason, NodeId};
+use quorate_api::{Action, FailureReason};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
-use super::forward::NOT_LEADER;
+use super::forward::{ForwardRequest, NOT_LEADER};
+use super::quorum_disks::QuorumDisks;
 use crate::limits::{
-    BACKLOG_BYTES_MAX, Growth, ProposalPermit, Reservation, TableLimits, TableUsage,
+    BACKLOG_BYTES_MAX, Backlog, Budget, Growth, ProposalPermit, Reservation, TableAdmission,
+    TableLimits, TableUsage,
 };
 use crate::net::identity::PROTOCOL_VERSION_MIN;
-use crate::raft::election::leadership::KnownLeader;
-use crate::raft::registry::RaftRegistry;
+use crate::raft::election::leadership::Leadership;
+use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::cache::ENTRY_OVERHEAD_BYTES;
 use crate::raft::table::GROWTH_FACTOR_MAX;
 use crate::raft::types::{LOG_COMMAND_LEN_MAX, Proposal, version_of};
 use crate::registry::CommandFailure;
 
+/// Maximum number of forwarded commands in flight, in case a peer ignores the limits on its
+/// clients. A large command counts once for each [`COMMAND_UNIT`] bytes.
+const COMMANDS_MAX: usize = 16 * 1024;
+const COMMAND_UNIT: usize = 4 * 1024;
+
 const _: () = assert!(LOG_COMMAND_LEN_MAX <= BACKLOG_BYTES_MAX);
 
-impl RaftRegistry {
+/// The part of a node that decides whether there is room for a command.
+///
+/// - A command holds its [`ProposalPermit`] until its log entry is applied or discarded. Otherwise
+///   clients that time out and write again could grow the log without limit (protocol C17).
+/// - A command holds no room in the table while it waits for room in the backlog, because that
+///   would keep the room from commands that could proceed.
+/// - Every rejection happens before the command is proposed, so it is certainly not applied.
+pub struct CommandAdmission {
+    /// Permits for the commands and keep-alives that peers have forwarded.
+    forwarded: Semaphore,
+    /// The bytes that are proposed but not yet applied.
+    backlog: Backlog,
+    /// The room that those commands may take in a nearly full table.
+    table: TableAdmission,
+    memory: Budget,
+    disks: QuorumDisks,
+
+    raft: Raft,
+    view: StateView,
+    leadership: Arc<Leadership>,
+}
+
+impl CommandAdmission {
+    pub fn new(
+        raft: Raft,
+        view: StateView,
+        leadership: Arc<Leadership>,
+        memory: Budget,
+        disks: QuorumDisks,
+    ) -> Self {
+        Self {
+            forwarded: Semaphore::new(COMMANDS_MAX),
+            backlog: Backlog::default(),
+            table: TableAdmission::default(),
+            memory,
+            disks,
+            raft,
+            view,
+            leadership,
+        }
+    }
+
+    /// Admits a request that a peer has forwarded. Commands and keep-alives get a permit, which the
+    /// caller holds until it has the response.
+    pub fn admit_forwarded(
+        &self,
+        request: &ForwardRequest,
+    ) -> Result<Option<SemaphorePermit<'_>>, CommandFailure> {
+        let len = match request {
+            ForwardRequest::Command { proposal } => {
+                proposal.check_forwarded().map_err(rejected)?;
+                proposal.bytes().len()
+            }
+            ForwardRequest::KeepAlive(_) => 0,
+            ForwardRequest::TransferLead { .. }
+            | ForwardRequest::ReadIndex
+            | ForwardRequest::Lease(_) => return Ok(None),
+        };
+
+        match self.forwarded.try_acquire_many(1 + (len / COMMAND_UNIT) as u32) {
+            Ok(permit) => Ok(Some(permit)),
+            Err(_) => Err(CommandFailure::NotApplied(FailureReason::Overloaded)),
+        }
+    }
+
     /// Admits a proposal to the log, or rejects it as not applied.
-    pub(crate) async fn admit_to_log(
+    pub async fn admit_to_log(
         &self,
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<ProposalPermit, CommandFailure> {
+        self.check_version(proposal)?;
+
+        // Usually there is room everywhere, and the command does not wait.
         let reserved = self.reserve_room(proposal)?;
         let bytes = proposal.bytes().len() + ENTRY_OVERHEAD_BYTES;
         match self.backlog.try_reserve(bytes, proposal.is_large()) {
-            Some(permit) if self.disk.may_append() => return Ok((permit, reserved)),
+            Some(permit) if self.disks.own().may_append() => return Ok((permit, reserved)),
             Some(_) | None => drop(reserved),
         }
-        let term = self.leadership.current().1;
+
+        // The backlog is full, or the log has to be purged first. The command waits for up to half
+        // of its time (protocol C17), unless there is a new leader that can take it.
+        let (_, term) = self.leadership.current();
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
         let reserving = async {
             let permit = self.backlog.reserve(bytes, proposal.is_large()).await;
-            self.disk.wait_to_append().await;
+            self.disks.own().wait_to_append().await;
             permit
         };
         let waiting = Box::pin(async {
@@ -51,59 +131,27 @@ impl RaftRegistry {
             }
         });
         let permit = waiting.await;
+
         // The table may have grown meanwhile, or a disk may have filled up.
         let reserved = self.reserve_room(proposal)?;
         Ok((permit?, reserved))
     }
 
-    /// Caches the disk capacity of a quorum, so that it is not computed for each command.
-    pub(crate) fn refresh_quorum_capacity(&self) {
-        let capacity = self.leadership.quorum_capacity(self.disk.state().capacity);
-        *self.quorum_capacity.lock().expect("no panic while held") = capacity;
-        if self.leadership.leader() != KnownLeader::ThisNode {
-            // The followers' reports would be out of date when this node leads again.
-            self.contacts.forget_capacities();
+    /// Rejects a log command that some member may be unable to apply (protocol V2).
+    fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
+        if proposal.version() <= PROTOCOL_VERSION_MIN {
+            return Ok(());
         }
-    }
 
-    fn disk_capacity(&self) -> DiskCapacity {
-        // A quorum's capacity is unknown during an outage, and for one heartbeat afterwards.
-        self.quorum_capacity
-            .lock()
-            .expect("no panic while held")
-            .unwrap_or_else(|| self.disk.state().capacity)
-    }
-
-    /// Returns the voter whose disk limits the table, and that limit in bytes. A follower knows
-    /// only its own disk, whereas a leader returns the disk that completes its quorum.
-    pub(crate) fn limiting_disk(&self) -> (NodeId, u64) {
-        let own = self.disk.state().capacity;
-        let leads = self.leadership.leader() == KnownLeader::ThisNode;
-        let needed = Some(self.disk_capacity()).filter(|needed| leads && *needed < own);
-        let voters = self.view.membership().borrow().voters();
-        let follower = needed.and_then(|needed| {
-            let is_needed = |id: &NodeId| self.leadership.follower_capacity(*id) == Some(needed);
-            Some((voters.into_iter().find(is_needed)?, needed))
-        });
-        let (node, capacity) = follower.unwrap_or((self.node, own));
-        (node, capacity.table_limit())
-    }
-
-    /// Returns the usage of the table, and its limits as far as this node knows them.
-    pub(crate) fn table_usage(&self) -> (TableUsage, TableLimits) {
-        // Only a leader knows the disks of the others.
-        let leads = self.leadership.leader() == KnownLeader::ThisNode;
-        let disk = if leads { self.disk_capacity() } else { self.disk.state().capacity };
-        (self.view.now().table.usage(), disk.restrict(TableLimits::of_memory(self.budget.table())))
-    }
-
-    /// Reports the table's usage to admission control, once this node has recovered its data after
-    /// a restart.
-    pub(crate) fn observe_usage(&self, tenants: usize) {
-        if self.is_recovered(&self.view.now()) && self.leadership.staleness().is_some() {
-            let (usage, limits) = self.table_usage();
-            self.admission.observe(&usage, limits, tenants);
+        // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
+        let metrics = self.raft.server_metrics();
+        let allowed = version_of(metrics.borrow_watched().membership_config.nodes());
+        if proposal.version() > allowed {
+            let reason =
+                "this command needs a higher cluster version: run `quorate cluster upgrade`";
+            return Err(rejected(reason));
         }
+        Ok(())
     }
 
     /// Rejects a log command that does not fit in memory, or on the disks of a quorum. Only the
@@ -111,39 +159,70 @@ impl RaftRegistry {
     /// M2 and S4).
     fn reserve_room(&self, proposal: &Proposal) -> Result<Option<Reservation>, CommandFailure> {
         let table = &self.view.now().table;
-        let capacity = self.disk_capacity();
-        let limits = capacity.restrict(TableLimits::of_memory(self.budget.table()));
+        let capacity = self.disks.capacity();
+        let limits = self.table_limits(capacity);
+
         // The log command need not be decoded if not even a whole backlog could reach the reserve.
         if table.bytes() + GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX < limits.unreserved() {
             return Ok(None);
         }
-        let log_command = proposal
-            .decode()
-            .map_err(|error| CommandFailure::NotApplied(FailureReason::Internal(error)))?;
+
+        let log_command = proposal.decode().map_err(rejected)?;
         let actions = log_command.commands().iter().map(|command| &command.action);
         let reserved = match capacity {
+            // Deleting is how clients make room on a nearly full disk.
             DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
             DiskCapacity::Table(_) => {
                 let growth = Growth::of(actions, log_command.credential(), table);
-                self.admission.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
+                self.table.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
             }
         };
         reserved.map_err(CommandFailure::NotApplied)
     }
 
-    /// Rejects a log command that some member may be unable to apply (protocol V2).
-    pub(crate) fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
-        // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
-        let allowed =
-            || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
-        if proposal.version() > PROTOCOL_VERSION_MIN && proposal.version() > allowed() {
-            let reason =
-                "this command needs a higher cluster version: run `quorate cluster upgrade`";
-            return Err(CommandFailure::NotApplied(FailureReason::Internal(reason.to_owned())));
-        }
-        Ok(())
+    /// Returns the limits that the memory budget and a disk of this capacity set for the table.
+    fn table_limits(&self, disk: DiskCapacity) -> TableLimits {
+        disk.restrict(TableLimits::of_memory(self.memory.table()))
     }
+
+    /// Returns the usage of the table, and its limits as far as this node knows them.
+    pub fn table_usage(&self) -> (TableUsage, TableLimits) {
+        let disk = self.disks.known_capacity();
+        (self.view.now().table.usage(), self.table_limits(disk))
+    }
+
+    /// Reports the table's usage to the [`TableAdmission`].
+    pub fn observe_usage(&self, tenants: usize) {
+        let (usage, limits) = self.table_usage();
+        self.table.observe(&usage, limits, tenants);
+    }
+
+    pub fn disks(&self) -> &QuorumDisks {
+        &self.disks
+    }
+}
+
+/// Gauges for the simulation.
+#[cfg(any(test, feature = "injected-bugs"))]
+impl CommandAdmission {
+    /// Returns the reserved bytes of the whole backlog, and of its part for large commands.
+    pub fn backlog_bytes(&self) -> (usize, usize) {
+        self.backlog.reserved()
+    }
+
+    pub fn reserved_bytes(&self) -> usize {
+        self.table.reserved_bytes()
+    }
+
+    pub fn forwarded_permits(&self) -> usize {
+        COMMANDS_MAX - self.forwarded.available_permits()
+    }
+}
+
+/// Returns the failure for a command that is invalid, and was therefore not proposed.
+pub fn rejected(reason: impl Into<String>) -> CommandFailure {
+    CommandFailure::NotApplied(FailureReason::Internal(reason.into()))
 }
 
 fn is_delete(action: &Action) -> bool {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_api::FailureReason;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::net::batch_timer::BatchTimer;
 use crate::registry::CommandFailure;
@@ -69,6 +69,19 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let overloaded = |_| CommandFailure::NotApplied(FailureReason::Overloaded);
         self.queue.try_send((request, response)).map_err(overloaded)?;
         responded.await.map_err(|_| CommandFailure::Unknown(FailureReason::stopping()))
+    }
+}
+
+/// Waits for the result of a [`Batcher::call`] until the deadline. The outcome of a timeout is
+/// unknown, because the request's batch may have started.
+pub async fn until_deadline<T>(
+    deadline: Instant,
+    call: impl Future<Output = Result<Result<T, CommandFailure>, CommandFailure>>,
+) -> Result<T, CommandFailure> {
+    match timeout_at(deadline, call).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(failure)) => Err(failure),
+        Err(_) => Err(CommandFailure::Unknown(FailureReason::Timeout)),
     }
 }
 

@@ -95,8 +95,8 @@ pub fn unexpected_reply() -> CommandFailure {
 }
 
 impl ForwardRequest {
-    /// Returns whether the request is idempotent.
-    pub fn is_repeatable(&self) -> bool {
+    /// Returns whether the request may be sent again after an attempt with an unknown outcome.
+    pub fn is_idempotent(&self) -> bool {
         match self {
             ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {
                 true
@@ -111,7 +111,7 @@ impl ForwardRequest {
             ForwardRequest::Command { proposal } => {
                 proposal.weight().max(self.batch_results_weight())
             }
-            ForwardRequest::KeepAlive(keep) => ids_of(keep),
+            ForwardRequest::KeepAlive(keep) => count_ids(keep),
             ForwardRequest::ReadIndex
             | ForwardRequest::TransferLead { .. }
             | ForwardRequest::Lease(_) => 1,
@@ -358,7 +358,7 @@ pub fn decode_results(bytes: &[u8]) -> Option<Vec<ForwardResult>> {
 }
 
 /// Returns the number of lease ids and fencing tokens in a keep-alive.
-pub fn ids_of(keep: &KeepAlive) -> usize {
+pub fn count_ids(keep: &KeepAlive) -> usize {
     keep.leases.len() + keep.tokens.len()
 }
 

@@ -1,15 +1,21 @@
 //! The path of a client's request, from this node to the leader and into the log.
 //!
+//! - [`router`]: finds the leader, and retries while the leadership changes
 //! - [`forward`]: requests from a follower to the leader
 //! - [`batcher`]: combines concurrent requests into batches
 //! - [`admission`]: what the leader checks before it proposes a command
+//! - [`quorum_disks`]: how much room the disks of a quorum have
 //! - [`propose`]: writes commands to the Raft log
 //! - [`reads`]: when this node's state is new enough for a linearizable read
+//! - [`history`]: where a client's position is in this node's history
 //! - [`watch`]: streams of changes
 
 pub mod admission;
 pub mod batcher;
 pub mod forward;
+pub mod history;
 pub mod propose;
+pub mod quorum_disks;
 pub mod reads;
+pub mod router;
 pub mod watch;

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::impls::ProgressResponder;
-use quorate_api::FailureReason;
+use quorate_api::injected_bugs::InjectedBugs;
+use quorate_api::{FailureReason, injected};
+use tokio::time::Instant;
 
-use super::batcher::{BatchLimits, Batcher};
+use super::batcher::{BatchLimits, Batcher, until_deadline};
 use super::forward::NOT_LEADER;
 use crate::limits::ProposalPermit;
 use crate::raft::election::leadership::Leadership;
@@ -20,43 +22,77 @@ use crate::registry::{CommandFailure, limit_rejected_metas};
 /// The results of a log entry's commands, or one failure for all.
 type ProposalResult = Result<Vec<CommandResult>, CommandFailure>;
 
-/// Commands to propose, each with a result of its own.
-pub type Proposals = Batcher<(Proposal, Option<ProposalPermit>), ProposalResult>;
+/// The part of a leader that writes its clients' commands to the log.
+pub struct Proposer {
+    batcher: Batcher<AdmittedProposal, ProposalResult>,
+    bugs: InjectedBugs,
+}
 
-pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
-    let weight = |(proposal, _): &(Proposal, _)| proposal.weight();
-    let limits = BatchLimits { weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
-    Batcher::new(limits, move |calls: Vec<(Proposal, Option<ProposalPermit>)>| {
-        let raft = raft.clone();
-        let leadership = leadership.clone();
-        async move {
-            // Hold the permits until the entries are decided, even if all clients have given up.
-            let (proposals, _permits): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
-            let entries = Proposal::join(&proposals).into_iter();
-            let results = entries.map(|(log_command, callers)| {
-                let proposed = propose(&raft, &leadership, log_command);
-                async move { share(proposed.await, callers) }
-            });
-            join_all(results).await.into_iter().flatten().collect()
+/// A proposal, and the room that was reserved for it. Only an injected bug leaves out the permit.
+struct AdmittedProposal {
+    proposal: Proposal,
+    permit: Option<ProposalPermit>,
+}
+
+impl Proposer {
+    pub fn new(raft: Raft, leadership: Arc<Leadership>, bugs: InjectedBugs) -> Self {
+        let weight = |admitted: &AdmittedProposal| admitted.proposal.weight();
+        let limits = BatchLimits { weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
+        let batcher = Batcher::new(limits, move |batch| {
+            propose_batch(raft.clone(), leadership.clone(), batch)
+        });
+        Self { batcher, bugs }
+    }
+
+    /// Proposes a command or a client's batch, and waits until it is applied.
+    pub fn propose(
+        &self,
+        proposal: Proposal,
+        permit: ProposalPermit,
+        deadline: Instant,
+    ) -> impl Future<Output = ProposalResult> {
+        let mut admitted = AdmittedProposal { proposal, permit: Some(permit) };
+        if injected!(self.bugs, UnlimitedBacklog) {
+            admitted.permit = None;
         }
-    })
+
+        until_deadline(deadline, self.batcher.call(admitted))
+    }
+
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn queued(&self) -> usize {
+        self.batcher.queued()
+    }
+}
+
+/// Combines proposals into few log entries, and returns a result for each proposal.
+async fn propose_batch(
+    raft: Raft,
+    leadership: Arc<Leadership>,
+    batch: Vec<AdmittedProposal>,
+) -> Vec<ProposalResult> {
+    // Hold the permits until the entries are decided, even if all clients have given up.
+    let (proposals, _permits): (Vec<_>, Vec<_>) =
+        batch.into_iter().map(|admitted| (admitted.proposal, admitted.permit)).unzip();
+
+    let results = Proposal::join(&proposals).into_iter().map(|(entry, callers)| {
+        let proposed = propose_entry(&raft, &leadership, entry);
+        async move { distribute(proposed.await, callers) }
+    });
+    join_all(results).await.into_iter().flatten().collect()
 }
 
 /// Proposes one log entry, and waits until it is applied.
-async fn propose(raft: &Raft, leadership: &Leadership, log_command: Proposal) -> ProposalResult {
-    let rejected = |reason| match reason {
-        // The majority has only just stopped responding and may be back soon, so allow a retry.
-        ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
-        reason => not_appended(reason),
-    };
+async fn propose_entry(raft: &Raft, leadership: &Leadership, entry: Proposal) -> ProposalResult {
     // Without this check, openraft would keep appending for seconds, with unknown outcomes.
     if !leadership.has_majority() {
-        return Err(rejected(ForwardReason::LeaseExpired));
+        return Err(client_entry_not_appended(ForwardReason::LeaseExpired, leadership));
     }
-    match raft.client_write(log_command).await {
+
+    match raft.client_write(entry).await {
         Ok(response) => Ok(response.data),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-            Err(rejected(forward.reason))
+            Err(client_entry_not_appended(forward.reason, leadership))
         }
         // The entry was discarded here although another leader may still have it, or this node is
         // stopping. The outcome is unknown, which is not a bug.
@@ -68,7 +104,7 @@ async fn propose(raft: &Raft, leadership: &Leadership, log_command: Proposal) ->
 }
 
 /// Distributes the results of a log entry among the requests that it combines.
-fn share(proposed: ProposalResult, callers: usize) -> Vec<ProposalResult> {
+fn distribute(proposed: ProposalResult, callers: usize) -> Vec<ProposalResult> {
     match proposed {
         Ok(results) if callers > 1 => {
             assert_eq!(results.len(), callers, "each command has its own result (protocol C9)");
@@ -84,6 +120,15 @@ fn share(proposed: ProposalResult, callers: usize) -> Vec<ProposalResult> {
     }
 }
 
+/// Returns the failure for clients whose entry was not appended.
+fn client_entry_not_appended(reason: ForwardReason, leadership: &Leadership) -> CommandFailure {
+    match reason {
+        // The majority has only just stopped responding and may be back soon, so allow a retry.
+        ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
+        reason => not_appended(reason),
+    }
+}
+
 /// Returns the failure for an entry that openraft rejected without appending it. A test verifies
 /// that behaviour of openraft.
 fn not_appended(reason: ForwardReason) -> CommandFailure {
@@ -93,21 +138,20 @@ fn not_appended(reason: ForwardReason) -> CommandFailure {
     }
 }
 
-/// Proposes an internal log command, provided that this node still leads in the term `leadership`,
-/// and waits until it is applied.
+/// Proposes an internal log command, provided that this node still leads in `term`, and waits until
+/// it is applied.
 pub async fn propose_internal(
     raft: &Raft,
-    leadership: u64,
+    term: u64,
     log_command: &LogCommand,
 ) -> Result<(), CommandFailure> {
     let stopping = || CommandFailure::Unknown(FailureReason::stopping());
     let proposal = Proposal::encode(log_command).expect("internal steps are short");
+
+    // openraft compares the term when it appends the entry. A check here could be outdated by then.
     let (responder, done) = ProgressResponder::complete_only();
-    raft.write(proposal)
-        .with_leader(leadership)
-        .responder(responder)
-        .await
-        .map_err(|_| stopping())?;
+    raft.write(proposal).with_leader(term).responder(responder).await.map_err(|_| stopping())?;
+
     match done.await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(not_appended(forward.reason)),

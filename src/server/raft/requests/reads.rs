@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::Linearizer;
-use quorate_api::FailureReason;
+use quorate_api::{FailureReason, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::batcher::{BatchLimits, Batcher};
@@ -26,14 +26,14 @@ use crate::raft::types::TypeConfig;
 /// A leader's commit index and term, confirmed by a quorum after the read arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadIndex {
-    pub leadership: u64,
+    pub term: u64,
     pub index: u64,
 }
 
 impl ReadIndex {
-    fn of(linearizer: &Linearizer<TypeConfig>) -> Self {
+    fn from_linearizer(linearizer: &Linearizer<TypeConfig>) -> Self {
         let read = linearizer.read_log_id();
-        Self { leadership: read.committed_leader_id().term, index: read.index() }
+        Self { term: read.committed_leader_id().term, index: read.index() }
     }
 }
 
@@ -75,15 +75,18 @@ pub struct ReadContext {
 }
 
 impl Reads {
-    pub fn new(sources: ReadContext) -> Self {
-        let leadership = sources.leadership.clone();
-        let leading = sources.clone();
+    pub fn new(context: ReadContext) -> Self {
+        let leadership = context.leadership.clone();
+
+        let leader_context = context.clone();
         let indexes = Arc::new(rounds(move || {
-            let leading = leading.clone();
-            async move { leading.leaders_index().await }
+            let context = leader_context.clone();
+            async move { context.run_quorum_round().await }
         }));
+
         let shared_indexes = indexes.clone();
-        let served = rounds(move || sources.clone().serve(shared_indexes.clone()));
+        let served = rounds(move || context.clone().run_read_round(shared_indexes.clone()));
+
         Self { served, indexes, leadership }
     }
 
@@ -108,66 +111,74 @@ impl Reads {
 }
 
 impl ReadContext {
-    async fn serve(self, indexes: Arc<Rounds<ReadIndex>>) -> Result<(), FailureReason> {
-        let leadership = self.leadership.current();
-        let index = match leadership.0 {
+    /// Gets a read index from the leader, which may be this node, and waits until it is applied.
+    async fn run_read_round(self, indexes: Arc<Rounds<ReadIndex>>) -> Result<(), FailureReason> {
+        let (leader, term) = self.leadership.current();
+        let index = match leader {
             KnownLeader::ThisNode => indexes.call(()).await??.index,
-            KnownLeader::Other(leader) => {
-                let asking = self.forwarder.ask(
-                    leader,
-                    &ForwardRequest::ReadIndex,
-                    Instant::now() + self.timing.election_limit(),
-                );
-                let response = tokio::select! {
-                    biased;
-                    response = asking => response,
-                    () = self.leader_lost(leadership) => Err(RpcError::Lost),
-                };
-                match response {
-                    Ok(Ok(ForwardReply::Index(index))) => index,
-                    Ok(Ok(_)) => return Err(unexpected_reply().into()),
-                    Ok(Err(failure)) => return Err(failure.into()),
-                    Err(RpcError::Overloaded) => return Err(FailureReason::Overloaded),
-                    Err(RpcError::NotSent | RpcError::Lost) => return Err(FailureReason::NoLeader),
-                }
-            }
+            KnownLeader::Other(peer) => self.request_index(peer, term).await?,
             KnownLeader::Nobody => return Err(FailureReason::NoLeader),
         };
+
         loop {
+            // A node with a hanging disk can still serve an index that it has already applied.
             if self.view.now().next_index() <= index {
                 check_disk(&self.log)?;
             }
-            match timeout(self.timing.heartbeat, self.view.wait_for(index)).await {
-                Ok(applied) => return applied,
-                // This node is behind. A new index would be even further ahead.
-                Err(_)
-                    if self.leadership.current() == leadership && self.leadership.has_quorum() => {}
-                // The index of a deposed or partitioned leader may never be replicated to this
-                // node.
-                Err(_) => return Err(FailureReason::NoLeader),
+
+            if let Ok(applied) = timeout(self.timing.heartbeat, self.view.wait_for(index)).await {
+                return applied;
             }
+
+            // The index of a deposed or partitioned leader may never be replicated to this node.
+            // Otherwise this node is only behind, and a new index would be even further ahead.
+            if self.leadership.current() != (leader, term) || !self.leadership.has_quorum() {
+                return Err(FailureReason::NoLeader);
+            }
+        }
+    }
+
+    /// Requests the read index from the peer that leads in `term`.
+    async fn request_index(&self, leader: NodeId, term: u64) -> Result<u64, FailureReason> {
+        let deadline = Instant::now() + self.timing.election_limit();
+        let asking = self.forwarder.ask(leader, &ForwardRequest::ReadIndex, deadline);
+        let response = tokio::select! {
+            biased;
+            response = asking => response,
+            () = self.wait_until_lost(leader, term) => Err(RpcError::Lost),
+        };
+
+        match response {
+            Ok(Ok(ForwardReply::Index(index))) => Ok(index),
+            Ok(Ok(_)) => Err(unexpected_reply().into()),
+            Ok(Err(failure)) => Err(failure.into()),
+            Err(RpcError::Overloaded) => Err(FailureReason::Overloaded),
+            Err(RpcError::NotSent | RpcError::Lost) => Err(FailureReason::NoLeader),
         }
     }
 
     /// Returns once this leader is silent or replaced.
-    async fn leader_lost(&self, leadership: (KnownLeader, u64)) {
-        while self.leadership.current() == leadership {
+    async fn wait_until_lost(&self, leader: NodeId, term: u64) {
+        while self.leadership.current() == (KnownLeader::Other(leader), term) {
             sleep(self.timing.heartbeat / 4).await;
         }
     }
 
-    async fn leaders_index(&self) -> Result<ReadIndex, FailureReason> {
+    /// Confirms with a quorum that this node still leads, and returns the read index.
+    async fn run_quorum_round(&self) -> Result<ReadIndex, FailureReason> {
         // A round waits for the heartbeats in flight, and then for its own.
         let time_limit = self.timing.election_max * 3 / 2;
+
         // Fail early: no quorum has responded for so long that the round would only time out.
         if !self.leadership.has_quorum() {
             return Err(FailureReason::NoQuorum);
         }
+
         // Only heartbeat responses from after this call count, so no leader lease is involved.
         let option =
             LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time_limit);
         match self.raft.get_read_linearizer(option).await {
-            Ok(linearizer) => Ok(ReadIndex::of(&linearizer)),
+            Ok(linearizer) => Ok(ReadIndex::from_linearizer(&linearizer)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
                 Err(FailureReason::NotLeader { leader: None })
             }

@@ -165,7 +165,7 @@ impl TestCluster {
             let timers =
                 LeaseTimers::begin(cluster.leadership, cluster.table.leases(), cluster.now());
             let last = std::mem::replace(&mut cluster.timers, timers);
-            cluster.old.insert(last.leadership(), last);
+            cluster.old.insert(last.term(), last);
         };
         if self.bugs.before_first_entry {
             first(self);

@@ -1,0 +1,157 @@
+//! Resolves the positions that clients send, for watches and for reads with a minimum revision.
+//!
+//! A position may come from a node that is ahead of this one, from a part of the history that has
+//! been compacted, or from another cluster (protocol C10).
+
+use quorate_api::{
+    Consistency, FailureReason, Filter, Name, Position, Revision, WatchFrom, WatchRequest,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::router::Router;
+use super::watch::{RaftWatch, WatchSource};
+use crate::raft::state_machine::{PublishedState, StateView};
+use crate::registry::{HistoryCheck, QueryOptions, WatchFailure};
+
+/// The revisions that this node has applied, and the changes that it still has of them.
+pub struct RevisionHistory {
+    source: WatchSource,
+    view: StateView,
+    router: Router,
+}
+
+impl RevisionHistory {
+    pub fn new(source: WatchSource, view: StateView, router: Router) -> Self {
+        Self { source, view, router }
+    }
+
+    /// Begins a watch, once this node has reached the position at which the watch starts.
+    pub async fn watch(
+        &self,
+        request: WatchRequest,
+        deadline: Instant,
+    ) -> Result<RaftWatch, WatchFailure> {
+        let WatchRequest { filter, from, initial } = request;
+        match from {
+            WatchFrom::Now => {
+                // Changes that were acknowledged before the request must not appear as new events.
+                let call = QueryOptions::new(deadline, Consistency::Linearizable);
+                self.router.catch_up(&call).await.map_err(WatchFailure::Failed)?;
+
+                let table = self.view.now().table.clone();
+                Ok(self.source.after_state(table, filter, initial))
+            }
+
+            // If the history lacks the position, `After` fails and `Resume` begins with a resync.
+            WatchFrom::After(position) => match self.reach(&position, deadline).await? {
+                Some(revision) => self.source.after(self.bridge_gap(revision, &filter), filter),
+                None => Err(self.source.compacted()),
+            },
+            WatchFrom::Resume(position) => match self.reach(&position, deadline).await? {
+                Some(revision) => {
+                    Ok(self.source.resume(self.bridge_gap(revision, &filter), filter))
+                }
+                None => Ok(self.source.lost(filter)),
+            },
+        }
+    }
+
+    /// Waits until this node has reached a position, which may come from a node that was ahead, and
+    /// returns its revision. Returns `None` if the position is not in this cluster's history
+    /// (protocol C10).
+    async fn reach(
+        &self,
+        position: &Position,
+        deadline: Instant,
+    ) -> Result<Option<u64>, WatchFailure> {
+        if self.source.is_foreign(position) {
+            return Ok(None);
+        }
+
+        // Either this node is behind, or the cluster has never reached the revision, for example
+        // because it was rebuilt. Only a linearizable read can distinguish the two.
+        if self.is_ahead(position) {
+            let call = QueryOptions::new(deadline, Consistency::Linearizable);
+            let has_caught_up = self.router.catch_up(&call).await.is_ok();
+            if has_caught_up && self.is_ahead(position) {
+                return Ok(None);
+            }
+        }
+
+        self.wait_for(position, deadline).await.map(Some).map_err(WatchFailure::Failed)
+    }
+
+    /// Returns whether a position is beyond the last revision that this node has applied.
+    fn is_ahead(&self, position: &Position) -> bool {
+        let Revision::Cp(wanted) = position.revision else { return false };
+        wanted > self.view.now().table.revision()
+    }
+
+    /// Waits until this node has applied a position's revision, and returns that revision.
+    pub async fn wait_for(
+        &self,
+        position: &Position,
+        deadline: Instant,
+    ) -> Result<u64, FailureReason> {
+        let Revision::Cp(wanted) = &position.revision else {
+            return Err(FailureReason::Internal("the revision belongs to the other mode".into()));
+        };
+
+        // The same revision in this cluster would not include the writes that the client has seen.
+        if self.source.is_foreign(position) {
+            return Err(self.behind());
+        }
+
+        let is_reached = |state: &PublishedState| state.table.revision() >= *wanted;
+        match timeout_at(deadline, self.view.wait_until(is_reached)).await {
+            Ok(reached) => reached.map(|()| *wanted),
+            Err(_) => Err(self.behind()),
+        }
+    }
+
+    /// Returns the failure for a position that this node has not reached.
+    fn behind(&self) -> FailureReason {
+        FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) }
+    }
+
+    /// Returns the revision after which a watch resumes, which is normally `revision`. If that has
+    /// been compacted, a watch of a single unchanged name can skip to the current revision, because
+    /// it has missed nothing.
+    fn bridge_gap(&self, revision: u64, filter: &Filter) -> u64 {
+        let table = &self.view.now().table;
+        let Some(name) = filter.only_name() else { return revision };
+        let Some(entry) = table.name(name) else { return revision };
+
+        let is_unchanged = matches!(entry.revision, Revision::Cp(last) if last <= revision);
+        let (oldest_kept, _) = self.source.feed.bounds();
+        if is_unchanged && revision + 1 < oldest_kept { table.revision() } else { revision }
+    }
+
+    /// Returns the current position, and whether the history proves that no name that the caller
+    /// `wants` has changed after `since`. Returns `None` while the history is incomplete.
+    pub fn check(
+        &self,
+        since: Option<&Position>,
+        wants: &dyn Fn(&Name) -> bool,
+    ) -> Option<HistoryCheck> {
+        let table = &self.view.now().table;
+
+        // While a large lease is being deleted, reads already omit entries whose events are not in
+        // the history yet (protocol C5).
+        if !table.ending().is_empty() {
+            return None;
+        }
+
+        let is_unchanged = match since {
+            Some(position) if self.source.is_foreign(position) => false,
+            Some(Position { revision: Revision::Cp(since), .. }) => {
+                self.source.feed.is_unchanged(since.saturating_add(1)..table.revision() + 1, wants)
+            }
+            Some(_) | None => false,
+        };
+
+        let revision = Revision::Cp(table.revision());
+        let position = Position { revision, cluster: Some(self.source.cluster) };
+        Some(HistoryCheck { position, is_unchanged })
+    }
+}

@@ -1,0 +1,240 @@
+//! Gets a request to the leader, and retries it while the leadership changes. Each failure says
+//! whether the request may have been applied (protocol C3).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::injected_bugs::InjectedBugs;
+use quorate_api::{FailureReason, NodeId, injected};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::forward::{ForwardRequest, ForwardResult, Forwarder};
+use super::reads::{ReadContext, Reads};
+use crate::net::rpc::RpcError;
+use crate::raft::election::leadership::{KnownLeader, Leadership, Timing};
+use crate::raft::state_machine::StateView;
+use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
+
+/// A forwarded request fails after this many "not leader" responses. Several can occur in a row,
+/// because this node may be late to learn of a new leader, and because a leader that is being
+/// removed first transfers the leadership.
+const FORWARDS_MAX: u32 = 10;
+/// The pause after the first forwarding attempt. Later pauses grow linearly.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The part of a node that finds the leader for each request. Clones share the connections.
+///
+/// Two rules hold for every request, however often the leader changes (protocol C3):
+/// - A request that is not idempotent is sent again only if the last attempt was certainly not
+///   executed. Otherwise a command could be applied twice.
+/// - A request fails as "not applied" only if none of its attempts can have been executed, because
+///   the client may then safely repeat it.
+#[derive(Clone)]
+pub struct Router {
+    leadership: Arc<Leadership>,
+    forwarder: Forwarder,
+    reads: Arc<Reads>,
+    view: StateView,
+    timing: Timing,
+    bugs: InjectedBugs,
+}
+
+impl Router {
+    pub fn new(context: ReadContext, reads: Arc<Reads>, bugs: InjectedBugs) -> Self {
+        let ReadContext { leadership, forwarder, view, timing, .. } = context;
+        Self { leadership, forwarder, reads, view, timing, bugs }
+    }
+
+    /// Executes a request at the leader. If this node leads, `respond_locally` executes it.
+    pub async fn at_leader<F: Future<Output = ForwardResult>>(
+        &self,
+        request: ForwardRequest,
+        call: &CommandOptions,
+        respond_locally: impl Fn(ForwardRequest, Instant) -> F + Copy,
+    ) -> ForwardResult {
+        use CommandFailure::{NotApplied, Unknown};
+
+        let retry_until = halfway_to(call.deadline);
+        let mut forwards = 0;
+        let mut may_be_applied = false;
+
+        let reason = loop {
+            let (target, term) = self.leadership.current();
+            if !call.forward
+                && let KnownLeader::Other(leader) = target
+            {
+                break FailureReason::NotLeader { leader: Some(leader) };
+            }
+
+            let mut wait_until = retry_until;
+            match self.ask(target, term, &request, call, respond_locally).await {
+                // The peer no longer leads, or does not lead yet. It executed nothing.
+                Ok(Err(NotApplied(FailureReason::NotLeader { .. })))
+                    if target != KnownLeader::ThisNode =>
+                {
+                    forwards += 1;
+                    if forwards == FORWARDS_MAX {
+                        break FailureReason::NoLeader;
+                    }
+                    wait_until = retry_until.min(Instant::now() + PAUSE * forwards);
+                }
+
+                // This node cannot act as the leader, or the request never left this node.
+                Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) | Err(RpcError::NotSent) => {}
+
+                // Any other response is final, and so is a full queue.
+                Ok(Err(NotApplied(reason))) => break reason,
+                Ok(result) => return result,
+                Err(RpcError::Overloaded) => break FailureReason::Overloaded,
+
+                // The request timed out, the connection broke, or the leader was replaced. The
+                // leader may have executed the request, so only an idempotent one is sent again.
+                Err(RpcError::Lost) if Instant::now() >= call.deadline => {
+                    return Err(Unknown(FailureReason::Timeout));
+                }
+                Err(RpcError::Lost) if request.is_idempotent() => may_be_applied = true,
+                Err(RpcError::Lost) => return Err(Unknown(FailureReason::NoLeader)),
+            }
+
+            if self.knows_leader_after(term) && Instant::now() < call.deadline {
+                continue;
+            }
+            if let Err(reason) = self.check_worth_waiting(retry_until) {
+                break reason;
+            }
+            Box::pin(self.leadership.wait(target, wait_until)).await;
+        };
+
+        Err(if may_be_applied { Unknown(reason) } else { NotApplied(reason) })
+    }
+
+    /// Sends a request to the leader of this term, once. Gives up when a new leader is known,
+    /// because the old leader may be paused, or blocked by a hanging disk (protocol C3).
+    async fn ask<F: Future<Output = ForwardResult>>(
+        &self,
+        target: KnownLeader,
+        term: u64,
+        request: &ForwardRequest,
+        call: &CommandOptions,
+        respond_locally: impl Fn(ForwardRequest, Instant) -> F,
+    ) -> Result<ForwardResult, RpcError> {
+        let asking = async move {
+            match target {
+                KnownLeader::ThisNode => Ok(respond_locally(request.clone(), call.deadline).await),
+                KnownLeader::Other(leader) => {
+                    self.forwarder.ask(leader, request, call.deadline).await
+                }
+                KnownLeader::Nobody => Err(RpcError::NotSent),
+            }
+        };
+
+        tokio::select! {
+            biased;
+            response = asking => response,
+            () = self.wait_to_abandon(request, term) => Err(RpcError::Lost),
+        }
+    }
+
+    /// Returns when a request should stop waiting for the leader of `term`.
+    async fn wait_to_abandon(&self, request: &ForwardRequest, term: u64) {
+        self.leadership.replaced(term).await;
+
+        if injected!(self.bugs, WaitForOldLeader) && matches!(request, ForwardRequest::KeepAlive(_))
+        {
+            return std::future::pending().await;
+        }
+
+        // After a leadership transfer, the old leader still reports the outcome. A request that
+        // cannot be sent again waits briefly for that report.
+        let grace_period = match request {
+            ForwardRequest::Command { .. } => self.timing.election_min / 2,
+            ForwardRequest::TransferLead { .. } => self.timing.election_max,
+            ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {
+                return;
+            }
+        };
+        sleep(grace_period).await;
+    }
+
+    /// Waits until this node has applied every write that was committed before this call.
+    pub async fn catch_up(&self, call: &QueryOptions) -> Result<(), FailureReason> {
+        let retry_until = halfway_to(call.deadline);
+
+        loop {
+            let (target, term) = self.leadership.current();
+            if !call.forward
+                && let KnownLeader::Other(leader) = target
+            {
+                return Err(FailureReason::NotLeader { leader: Some(leader) });
+            }
+
+            match timeout_at(call.deadline, self.reads.catch_up()).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(reason)) if is_leader_failure(&reason) => {}
+                Ok(Err(reason)) => return Err(reason),
+                Err(_) => return Err(FailureReason::Timeout),
+            }
+
+            if self.knows_leader_after(term) {
+                continue;
+            }
+            self.check_worth_waiting(retry_until)?;
+            Box::pin(self.leadership.wait(target, retry_until)).await;
+        }
+    }
+
+    /// Returns whether this node knows a leader of a later term, which it can try immediately.
+    fn knows_leader_after(&self, term: u64) -> bool {
+        let (_, current_term) = self.leadership.current();
+        current_term > term
+    }
+
+    /// Fails if a request should not wait for a leader any longer.
+    fn check_worth_waiting(&self, retry_until: Instant) -> Result<(), FailureReason> {
+        if !self.leadership.has_quorum() {
+            // If this node has stopped because of its own failure, that is the real cause.
+            return Err(self
+                .view
+                .failure()
+                .map_or(FailureReason::NoQuorum, FailureReason::Internal));
+        }
+
+        if Instant::now() >= retry_until {
+            return Err(FailureReason::NoLeader);
+        }
+        Ok(())
+    }
+
+    /// Opens the connection for requests to a peer in the background, unless it is open.
+    pub fn open_connection(&self, peer: NodeId) {
+        self.forwarder.open(peer);
+    }
+
+    /// Returns the number of queued requests, plus the weight of the outstanding batch results.
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn queued(&self) -> usize {
+        self.forwarder.queued()
+    }
+}
+
+/// Returns the time halfway to a deadline. A request stops waiting for a leader then, so that its
+/// last attempt has time to complete.
+fn halfway_to(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now) / 2
+}
+
+/// Returns whether a read failed for lack of a working leader, so that a retry may succeed.
+fn is_leader_failure(reason: &FailureReason) -> bool {
+    match reason {
+        FailureReason::NoLeader
+        | FailureReason::NoQuorum
+        | FailureReason::NotLeader { .. }
+        | FailureReason::Timeout => true,
+        FailureReason::Starting
+        | FailureReason::Behind { .. }
+        | FailureReason::Overloaded
+        | FailureReason::Full
+        | FailureReason::Internal(_) => false,
+    }
+}
