@@ -264,35 +264,29 @@ impl RaftNode {
         let leader = latest
             .map(|leader| leader.node)
             .filter(|leader| quorum && membership.get_node(leader).is_some());
-        let role = |id: &NodeId| match () {
-            () if leader == Some(*id) => Role::Leader,
-            () if membership.voter_ids().any(|voter| voter == *id) => Role::Voter,
-            () => Role::Learner,
-        };
-        let index = |id: Option<LogId>| id.map_or(0, |id| id.index());
-        let leads = latest.is_some_and(|leader| leader.node == self.registry.node);
-        let members = membership.nodes().map(|(id, node)| {
-            let behind = leads.then(|| self.registry.lag(*id));
-            let disk_stall = self.registry.disk_stall(*id);
-            let RaftRegistry { leadership, .. } = &*self.registry;
-            let responds = leadership.follower_capacity(*id).is_some();
-            let replication_stall = match responds && self.registry.is_cut_off(*id) {
-                true => leadership.replication_stall(*id),
-                false => None,
+
+        let is_leading = latest.is_some_and(|leader| leader.node == self.registry.node);
+        let members = membership.nodes().map(|(id, member)| {
+            let role = if leader == Some(*id) {
+                Role::Leader
+            } else if membership.voter_ids().any(|voter| voter == *id) {
+                Role::Voter
+            } else {
+                Role::Learner
             };
-            (
-                *id,
-                MemberStatus {
-                    name: node.name.clone(),
-                    peer: node.addr.clone(),
-                    role: role(id),
-                    behind,
-                    disk_stall,
-                    replication_stall,
-                    is_joining: role(id) == Role::Learner && !node.stays_learner,
-                },
-            )
+            let status = MemberStatus {
+                name: member.name.clone(),
+                peer: member.addr.clone(),
+                role,
+                behind: is_leading.then(|| self.registry.lag(*id)),
+                disk_stall: self.registry.disk_stall(*id),
+                replication_stall: self.stall_by_broken_link(*id),
+                is_joining: role == Role::Learner && !member.stays_learner,
+            };
+            (*id, status)
         });
+
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index());
         RaftStatus {
             leader,
             quorum,
@@ -303,6 +297,20 @@ impl RaftNode {
         }
     }
 
+    /// Returns how long a broken link has kept entries from a member, if that is unusually long. A
+    /// member that is silent, or whose disk hangs, lacks entries for another reason.
+    fn stall_by_broken_link(&self, member: NodeId) -> Option<Duration> {
+        let leadership = &self.registry.leadership;
+        let is_working = leadership.follower_capacity(member).is_some();
+
+        if is_working && self.registry.is_cut_off(member) {
+            leadership.replication_stall(member)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the state that tests compare between nodes.
     pub fn insight(&self) -> RaftInsight {
         let metrics = self.raft.server_metrics();
         let state = self.registry.view.now();
@@ -383,69 +391,84 @@ impl RaftNode {
     /// Writes a snapshot of everything applied before this call. Returns the index of its last
     /// entry.
     pub async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
-        let internal = |e: &dyn std::fmt::Display| FailureReason::Internal(e.to_string());
         let Some(applied) = self.registry.view.now().applied else {
             return Err(FailureReason::Starting);
         };
         if !self.registry.disk.state().capacity.fits_snapshot() {
             return Err(internal(
-                &"this server's disk has no room for a snapshot: free up disk space",
+                "this server's disk has no room for a snapshot: free up disk space",
             ));
         }
-        let is_new = |snapshot: Option<LogId>| {
-            snapshot.filter(|snapshot| snapshot.index() >= applied.index())
-        };
-        let mut metrics = self.raft.metrics();
-        let appeared = async {
-            loop {
-                if let Some(snapshot) = is_new(metrics.borrow_and_update().snapshot) {
-                    return Ok(snapshot.index());
-                }
-                metrics.changed().await.map_err(|e| internal(&e))?;
+
+        let taking = async {
+            tokio::select! {
+                biased;
+                taken = self.wait_for_snapshot(applied.index()) => taken,
+                failure = self.request_snapshots() => Err(failure),
             }
         };
+        let taken = timeout_at(deadline, taking).await.unwrap_or(Err(FailureReason::Timeout));
+
+        self.registry.view.want_snapshot(false);
+        taken
+    }
+
+    /// Waits for a snapshot that includes `index`, and returns the index of its last entry.
+    async fn wait_for_snapshot(&self, index: u64) -> Result<u64, FailureReason> {
+        let mut metrics = self.raft.metrics();
+        loop {
+            let snapshot = metrics.borrow_and_update().snapshot;
+            if let Some(snapshot) = snapshot
+                && snapshot.index() >= index
+            {
+                return Ok(snapshot.index());
+            }
+
+            metrics.changed().await.map_err(internal)?;
+        }
+    }
+
+    /// Requests snapshots until it is cancelled, or until Raft fails.
+    async fn request_snapshots(&self) -> FailureReason {
         // Repeat the request, because a snapshot that was already in progress may be too old. Use a
         // timer for that: each request changes the metrics, so reacting to them would be a busy
         // loop.
-        let requests = async {
-            loop {
-                self.registry.view.want_snapshot(true);
-                self.raft.trigger().snapshot().await.map_err(|e| internal(&e))?;
-                tokio::time::sleep(SNAPSHOT_POLL).await;
+        loop {
+            self.registry.view.want_snapshot(true);
+            if let Err(e) = self.raft.trigger().snapshot().await {
+                return internal(e);
             }
-        };
-        let taken = async {
-            tokio::select! {
-                biased;
-                taken = appeared => taken,
-                failed = requests => failed,
-            }
-        };
-        let taken = timeout_at(deadline, taken).await.unwrap_or(Err(FailureReason::Timeout));
-        self.registry.view.want_snapshot(false);
-        taken
+            tokio::time::sleep(SNAPSHOT_POLL).await;
+        }
     }
 
     /// Returns a backup of the whole table, taken with a linearizable read.
     pub async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
         let permit =
             self.backups.clone().try_acquire_owned().map_err(|_| FailureReason::Overloaded)?;
+
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
         self.registry.catch_up(&call).await?;
+
         let table = self.registry.view.now().table.clone();
         let revision = table.revision();
         let term = self.raft.metrics().borrow_watched().current_term;
         let cluster = self.cluster.clone();
         let at = UnixMillis(self.registry.env.clock.wall_ms());
-        let draft = move || BackupDraft::new(RELEASE, &cluster, table, term, at);
+
+        // The permit moves to the thread, which keeps running if this request times out.
         let env = self.registry.env.clone();
-        let drafting = env.spawn_blocking(move || draft().map(|draft| (draft, permit)));
+        let drafting = env.spawn_blocking(move || {
+            BackupDraft::new(RELEASE, &cluster, table, term, at).map(|draft| (draft, permit))
+        });
         let (draft, permit) = match timeout_at(deadline, drafting).await {
             Ok(Ok(Ok(drafted))) => drafted,
-            Ok(Ok(Err(e))) => return Err(FailureReason::Internal(e.to_string())),
-            Ok(Err(e)) => return Err(FailureReason::Internal(e.to_string())),
+            Ok(Ok(Err(e))) => return Err(internal(e)),
+            Ok(Err(e)) => return Err(internal(e)),
             Err(_) => return Err(FailureReason::Timeout),
         };
+
+        // The pieces are written only as fast as the client reads them.
         let (sender, pieces) = mpsc::channel(BACKUP_PIECES_AHEAD);
         let len = draft.len;
         drop(self.registry.env.spawn_blocking(move || {
@@ -454,6 +477,7 @@ impl RaftNode {
                 .write(&mut |piece| env.block_on(sender.send(piece)).map_err(io::Error::other));
             drop(permit);
         }));
+
         Ok(Backup { revision, len, pieces })
     }
 
@@ -488,4 +512,8 @@ impl RaftNode {
         });
         let _ = closing.await;
     }
+}
+
+fn internal(error: impl ToString) -> FailureReason {
+    FailureReason::Internal(error.to_string())
 }

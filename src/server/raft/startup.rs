@@ -1,6 +1,8 @@
 //! The start of a `cp` node: it opens its data, starts openraft, and spawns its tasks.
 
+use std::error::Error;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -36,6 +38,7 @@ use super::storage::log::fault::DiskFaultSwitch;
 use super::storage::log::store::{CloseSignal, LogStore};
 use super::storage::snapshot::SnapshotStore;
 use super::storage::trim::{SlowFollowers, Trimmer};
+use super::types::TypeConfig;
 use crate::feed::Feed;
 use crate::net::connection::Connection;
 use crate::net::transport::{PeerTransport, Purpose};
@@ -127,24 +130,24 @@ async fn open(
     let opening = move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         env.disk.create_directory(&data).map_err(unusable)?;
-        let required = owner.check(&*env.disk, &data)?;
+        let is_claimed = owner.check(&*env.disk, &data)?;
         env.disk.wait_when_full(&data.join("snap"));
         env.disk.wait_when_full(&data.join("raft"));
         let snapshots = SnapshotStore::open(
             &env,
             &data.join("snap"),
-            required,
+            is_claimed,
             fault.wrap(&env, Box::new(Fdatasync)),
         )?;
         let (log, closed) = LogStore::open(
             &env,
             &data.join("raft"),
-            required,
+            is_claimed,
             fault.wrap(&env, barrier()),
             limits,
         )?;
         snapshots.check_log(&log)?;
-        if !required {
+        if !is_claimed {
             owner.claim(&*env.disk, &data).map_err(unusable)?;
         }
         Ok((log, closed, snapshots))
@@ -183,18 +186,29 @@ async fn start_consensus(
         StateMachine::new(snapshots.clone(), durable, events, lease_clock.clone());
 
     let starting = Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine);
-    let raft = starting.await.map_err(|error| match error {
-        // openraft keeps only the text of an error.
-        RaftError::Fatal(Fatal::StorageError(e)) if e.to_string().contains("(os error ") => {
-            let source = io::Error::other(e.to_string());
-            RaftStartError::Unusable { path: config.data_dir.clone(), source }
-        }
-        RaftError::Fatal(Fatal::StorageError(e)) => {
-            RaftStartError::Damaged { path: config.data_dir.clone(), reason: e.to_string() }
-        }
-        other => RaftStartError::Raft(other.to_string()),
-    })?;
+    let raft = starting.await.map_err(|error| explain_start_error(error, &config.data_dir))?;
+
     Ok(Consensus { raft, log, view, lease_clock, contacts, slow_followers, pool })
+}
+
+/// Translates openraft's failure to start, so that an operator can distinguish a disk that fails
+/// from data that is damaged.
+fn explain_start_error<E: Error>(
+    error: RaftError<TypeConfig, E>,
+    data_dir: &Path,
+) -> RaftStartError {
+    let RaftError::Fatal(Fatal::StorageError(error)) = error else {
+        return RaftStartError::Raft(error.to_string());
+    };
+
+    // openraft keeps only the text of an error.
+    let reason = error.to_string();
+    let path = data_dir.to_owned();
+    if reason.contains("(os error ") {
+        RaftStartError::Unusable { path, source: io::Error::other(reason) }
+    } else {
+        RaftStartError::Damaged { path, reason }
+    }
 }
 
 /// Builds the parts that serve clients.

@@ -41,41 +41,45 @@ impl LeaseExpiry {
     pub async fn run(self) {
         let mut role_changes = self.leadership.role_changes();
         loop {
-            let now_leading = self.leadership.leading_term();
-            if let Some(leadership) = now_leading {
+            let leading_term = self.leadership.leading_term();
+            if let Some(term) = leading_term {
+                // Buffer lease events before reading the table, so that the timers miss none.
                 self.clock.load();
-                if self.applied_first_entry(leadership, &mut role_changes).await {
-                    let table = self.view.now().table.clone();
-                    // Building timers for a million leases takes a second, so use another thread.
-                    let begin =
-                        move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
-                    let Ok(timers) = self.env.spawn_blocking(begin).await else { return };
+
+                // Once an entry of this term is applied, the table has everything that former
+                // leaders committed, including their expiries.
+                if self.wait_for_first_entry(term, &mut role_changes).await {
+                    let Some(timers) = self.build_timers(term).await else { return };
                     self.clock.start(timers);
-                    self.lead(leadership, &mut role_changes).await;
+                    self.lead(term, &mut role_changes).await;
                 }
+
                 self.clock.stop();
             }
-            if self.leadership.leading_term() == now_leading
-                && role_changes.changed().await.is_err()
-            {
+
+            // This node may already lead in a later term, and then must not wait for a change.
+            if self.leadership.leading_term() != leading_term {
+                continue;
+            }
+            if role_changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
     /// Waits until an entry of this term is applied. Returns false if the leadership is lost first.
-    async fn applied_first_entry(
+    async fn wait_for_first_entry(
         &self,
-        leadership: u64,
+        term: u64,
         role_changes: &mut watch::Receiver<()>,
     ) -> bool {
-        let applied = self.view.wait_until(|state| state.leadership() == leadership);
+        let applied = self.view.wait_until(|state| state.leadership() == term);
         tokio::pin!(applied);
         loop {
             tokio::select! {
                 applied = &mut applied => return applied.is_ok(),
                 changed = role_changes.changed() => {
-                    if changed.is_err() || self.leadership.leading_term() != Some(leadership) {
+                    if changed.is_err() || self.leadership.leading_term() != Some(term) {
                         return false;
                     }
                 }
@@ -83,15 +87,27 @@ impl LeaseExpiry {
         }
     }
 
+    /// Builds a timer for each lease in the table. Returns `None` if the thread fails.
+    async fn build_timers(&self, term: u64) -> Option<LeaseTimers> {
+        // Building timers for a million leases takes a second, so use another thread.
+        let table = self.view.now().table.clone();
+        let build = move || LeaseTimers::begin(term, table.leases(), Instant::now());
+        self.env.spawn_blocking(build).await.ok()
+    }
+
     /// Expires leases until this node no longer leads in this term.
-    async fn lead(&self, leadership: u64, role_changes: &mut watch::Receiver<()>) {
+    async fn lead(&self, term: u64, role_changes: &mut watch::Receiver<()>) {
         let mut checked_at = Instant::now();
         let mut quorum_seen = checked_at;
         let mut has_quorum = true;
+
+        // At most one expiry is in flight. This loop polls it, instead of awaiting it, so that the
+        // quorum is still checked while the expiry cannot commit.
         let mut expiring = None;
-        let releasing = self.release_rest(leadership);
+        let releasing = self.release_rest(term);
         tokio::pin!(releasing);
-        while self.leadership.leading_term() == Some(leadership) {
+
+        while self.leadership.leading_term() == Some(term) {
             let Some(next_due) = self.clock.timers(|timers| timers.next_check(checked_at)) else {
                 return;
             };
@@ -103,20 +119,20 @@ impl LeaseExpiry {
             } else {
                 next_heartbeat
             };
+
             tokio::select! {
                 never = &mut releasing => match never {},
                 changed = role_changes.changed() => if changed.is_err() { return },
                 () = sleep_until(check_at) => {
                     checked_at = Instant::now();
-                    has_quorum = injected!(self.bugs, ExpireDuringOutage)
-                        || self.follow_quorum(&mut quorum_seen, checked_at);
-                    let due = if has_quorum && expiring.is_none() {
-                        self.due(leadership, checked_at)
-                    } else {
-                        Vec::new()
-                    };
-                    if !due.is_empty() {
-                        expiring = Some(Box::pin(self.expire(leadership, due)));
+                    has_quorum = self.follow_quorum(&mut quorum_seen, checked_at);
+
+                    // Without a quorum, holders cannot renew, so no lease expires (protocol C16).
+                    if has_quorum && expiring.is_none() {
+                        let due = self.take_due(term, checked_at);
+                        if !due.is_empty() {
+                            expiring = Some(Box::pin(self.expire(term, due)));
+                        }
                     }
                 }
                 () = async { expiring.as_mut().expect("only then").await },
@@ -126,39 +142,47 @@ impl LeaseExpiry {
     }
 
     /// Returns whether this leader has a quorum now, and resumes the timers if an outage has just
-    /// ended. `seen` is the last time with a quorum. A pause of this process is an outage, too.
-    fn follow_quorum(&self, seen: &mut Instant, now: Instant) -> bool {
-        if self.leadership.working_quorum_silence(self.log.stall()) >= self.timing.heartbeat * 2 {
+    /// ended. `last_seen` is the last time with a quorum. A pause of this process is an outage.
+    fn follow_quorum(&self, last_seen: &mut Instant, now: Instant) -> bool {
+        if injected!(self.bugs, ExpireDuringOutage) {
+            return true;
+        }
+
+        let silence = self.leadership.working_quorum_silence(self.log.stall());
+        if silence >= self.timing.heartbeat * 2 {
             return false;
         }
-        let outage = now - std::mem::replace(seen, now);
+
+        let outage = now - *last_seen;
+        *last_seen = now;
         if outage >= self.timing.election_max {
             self.clock.timers(|timers| timers.resume(outage, now));
         }
         true
     }
 
-    fn due(&self, leadership: u64, now: Instant) -> Vec<u64> {
+    /// Returns the leases for the next expiry. From now on, keep-alives no longer extend them.
+    fn take_due(&self, term: u64, now: Instant) -> Vec<u64> {
         let state = self.view.now();
         let entries = |number| state.table.lease_numbered(number).map_or(0, |facts| facts.entries);
-        self.clock.timers_of(leadership, |timers| timers.due(now, entries)).unwrap_or_default()
+        self.clock.timers_of(term, |timers| timers.due(now, entries)).unwrap_or_default()
     }
 
     fn is_long(&self, lease: u64) -> bool {
         self.view.now().table.lease_numbered(lease).is_some_and(|facts| facts.is_long())
     }
 
-    async fn expire(&self, leadership: u64, leases: Vec<u64>) {
+    async fn expire(&self, term: u64, leases: Vec<u64>) {
         let log_command = match leases[..] {
             [lease] if self.is_long(lease) => release(lease),
             _ => LogCommand::Expire { leases: leases.clone() },
         };
-        match propose_internal(&self.raft, leadership, &log_command).await {
+        match propose_internal(&self.raft, term, &log_command).await {
             // The state machine has already removed the timers of these leases.
             Ok(()) => {
                 self.expired.inc_by(leases.len() as u64);
             }
-            Err(CommandFailure::NotApplied(_)) => self.clock.postpone(leadership, &leases),
+            Err(CommandFailure::NotApplied(_)) => self.clock.postpone(term, &leases),
             // The leases stay in the expiring state until the entry is applied or the leadership is
             // lost.
             Err(CommandFailure::Unknown(reason)) => {
@@ -172,14 +196,14 @@ impl LeaseExpiry {
 
     /// Deletes the remaining entries of expired or revoked leases that are too large for one log
     /// entry. This includes deletions that began under a former leader.
-    async fn release_rest(&self, leadership: u64) -> Infallible {
+    async fn release_rest(&self, term: u64) -> Infallible {
         let mut clock_changed = self.clock.subscribe();
         loop {
             clock_changed.borrow_and_update();
             let next = self.view.now().table.ending().first();
             match next {
                 Some(lease) => {
-                    if propose_internal(&self.raft, leadership, &release(lease)).await.is_err() {
+                    if propose_internal(&self.raft, term, &release(lease)).await.is_err() {
                         sleep(RETRY).await;
                     }
                 }

@@ -88,11 +88,9 @@ impl LeaseTimers {
     fn insert(&mut self, number: u64, ttl_ms: u64, now: Instant) {
         let ttl = Duration::from_millis(ttl_ms);
         let deadline = now + ttl;
-        if self
-            .leases
-            .insert(number, Timer { ttl, deadline, expiring: false, was_restarted: false })
-            .is_none()
-        {
+        let timer = Timer { ttl, deadline, expiring: false, was_restarted: false };
+
+        if self.leases.insert(number, timer).is_none() {
             self.queue.push(Reverse((deadline, number)));
         }
     }
@@ -154,31 +152,35 @@ impl LeaseTimers {
         if cfg!(debug_assertions) {
             self.assert_invariants(now);
         }
+
         let mut due = Vec::new();
         let mut releases = 0;
-        while let Some(Reverse((at, number))) = self.queue.peek().copied()
-            && at <= now
+        while let Some(Reverse((queued_at, number))) = self.queue.peek().copied()
+            && queued_at <= now
         {
-            match self.leases.get_mut(&number) {
-                // The lease is gone, or its expiry was postponed and has been proposed again.
-                None => {}
-                Some(timer) if timer.expiring => {}
-                Some(timer) if timer.deadline > now => {
-                    let deadline = timer.deadline;
-                    self.queue.pop();
-                    self.queue.push(Reverse((deadline, number)));
-                    continue;
-                }
-                Some(timer) => {
-                    releases += entries(number);
-                    let full = due.len() == EXPIRE_LEN_MAX || releases > EXPIRE_RELEASES_MAX;
-                    if full && !due.is_empty() {
-                        return due;
-                    }
-                    timer.expiring = true;
-                    due.push(number);
-                }
+            // The queue entry is obsolete if the lease is gone, or is already being expired.
+            let Some(timer) = self.leases.get_mut(&number).filter(|timer| !timer.expiring) else {
+                self.queue.pop();
+                continue;
+            };
+
+            // A keep-alive or an outage has moved the deadline since the lease was queued.
+            if timer.deadline > now {
+                self.queue.pop();
+                self.queue.push(Reverse((timer.deadline, number)));
+                continue;
             }
+
+            // A lease that does not fit stays queued for the next log entry. The first lease is
+            // always taken, because a lease with too many entries would otherwise never expire.
+            releases += entries(number);
+            let is_full = due.len() == EXPIRE_LEN_MAX || releases > EXPIRE_RELEASES_MAX;
+            if is_full && !due.is_empty() {
+                break;
+            }
+
+            timer.expiring = true;
+            due.push(number);
             self.queue.pop();
         }
         due
@@ -190,20 +192,20 @@ impl LeaseTimers {
         if self.queue.len().max(self.leases.len()) > CHECKED_LEN_MAX {
             return;
         }
-        let mut queued = HashMap::new();
+
+        let mut first_queued = HashMap::new();
         for Reverse((at, number)) in &self.queue {
-            queued
-                .entry(*number)
-                .and_modify(|first: &mut Instant| *first = (*at).min(*first))
-                .or_insert(*at);
+            let first = first_queued.entry(*number).or_insert(*at);
+            *first = (*at).min(*first);
         }
+
         for (number, timer) in &self.leases {
             if timer.expiring {
                 assert!(timer.deadline <= now, "lease {number} expires before its deadline");
             } else {
                 let latest = timer.deadline.max(now + RETRY);
                 assert!(
-                    queued.get(number).is_some_and(|at| *at <= latest),
+                    first_queued.get(number).is_some_and(|at| *at <= latest),
                     "lease {number} is not queued in time"
                 );
             }
@@ -215,6 +217,7 @@ impl LeaseTimers {
     pub fn postpone(&mut self, numbers: &[u64], now: Instant) {
         for number in numbers {
             if let Some(timer) = self.leases.get_mut(number) {
+                debug_assert!(timer.expiring, "lease {number} was not expiring: {timer:?}");
                 timer.expiring = false;
                 self.queue.push(Reverse((now + RETRY, *number)));
             }
@@ -257,6 +260,16 @@ enum Phase {
     Leading(LeaseTimers),
 }
 
+impl Phase {
+    fn name(&self) -> &'static str {
+        match self {
+            Phase::Idle => "idle",
+            Phase::Loading(_) => "loading",
+            Phase::Leading(_) => "leading",
+        }
+    }
+}
+
 impl Default for LeaseClock {
     fn default() -> Self {
         Self { phase: Mutex::new(Phase::Idle), changed: watch::Sender::new(()) }
@@ -288,18 +301,29 @@ impl LeaseClock {
 
     /// Begins to buffer events for the timers that will be passed to [`start`](Self::start).
     pub fn load(&self) {
-        *self.phase() = Phase::Loading(Vec::new());
+        let mut phase = self.phase();
+        debug_assert!(matches!(*phase, Phase::Idle), "loading timers while {}", phase.name());
+        *phase = Phase::Loading(Vec::new());
     }
 
     /// Starts timers that were made from a state published after [`load`](Self::load).
     pub fn start(&self, mut timers: LeaseTimers) {
         let mut phase = self.phase();
+        debug_assert!(
+            matches!(*phase, Phase::Loading(_)),
+            "starting the timers of term {} while {}",
+            timers.term,
+            phase.name()
+        );
+
+        // Leases may have been created or deleted while the timers were being built.
         let now = Instant::now();
         if let Phase::Loading(missed) = &*phase {
             missed.iter().for_each(|event| timers.apply(event, now));
         }
         *phase = Phase::Leading(timers);
         drop(phase);
+
         self.changed.send_replace(());
     }
 

@@ -24,7 +24,17 @@ pub struct Batcher<Q, A> {
     queue: mpsc::Sender<Call<Q, A>>,
 }
 
-type Call<Q, A> = (Q, oneshot::Sender<A>);
+/// A queued request, and the channel to the caller that waits for its response.
+struct Call<Q, A> {
+    request: Q,
+    caller: oneshot::Sender<A>,
+}
+
+impl<Q, A> Call<Q, A> {
+    fn is_cancelled(&self) -> bool {
+        self.caller.is_closed()
+    }
+}
 
 /// Limits of one batch.
 pub struct BatchLimits<Q> {
@@ -65,10 +75,12 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
     /// Returns the response from a batch that starts after this call. A request that is cancelled
     /// before its batch starts is skipped.
     pub async fn call(&self, request: Q) -> Result<A, CommandFailure> {
-        let (response, responded) = oneshot::channel();
-        let overloaded = |_| CommandFailure::NotApplied(FailureReason::Overloaded);
-        self.queue.try_send((request, response)).map_err(overloaded)?;
-        responded.await.map_err(|_| CommandFailure::Unknown(FailureReason::stopping()))
+        let (caller, response) = oneshot::channel();
+        if self.queue.try_send(Call { request, caller }).is_err() {
+            return Err(CommandFailure::NotApplied(FailureReason::Overloaded));
+        }
+
+        response.await.map_err(|_| CommandFailure::Unknown(FailureReason::stopping()))
     }
 }
 
@@ -101,7 +113,8 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
         R: Future<Output = Vec<A>> + Send + 'static,
     {
         while let Some(batch) = self.next().await {
-            let (requests, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let (requests, callers): (Vec<_>, Vec<_>) =
+                batch.into_iter().map(|call| (call.request, call.caller)).unzip();
             let mut responses = Box::pin(execute(requests));
             match timeout(SLOW_BATCH, &mut responses).await {
                 Ok(responses) => deliver(callers, responses),
@@ -117,26 +130,16 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
             Some(first) => first,
             None => {
                 let mut first = self.calls.recv().await?;
-                while first.1.is_closed() {
+                while first.is_cancelled() {
                     first = self.calls.recv().await?;
                 }
                 self.wait_for_more().await;
                 first
             }
         };
-        let mut weight = (self.limits.weight)(&first.0);
-        let mut batch = vec![first];
-        while let Ok(call) = self.calls.try_recv() {
-            if call.1.is_closed() {
-                continue;
-            }
-            weight += (self.limits.weight)(&call.0);
-            if weight > self.limits.weight_max {
-                self.left_over = Some(call);
-                break;
-            }
-            batch.push(call);
-        }
+        let batch = self.fill_batch(first);
+
+        // The size of this batch decides how long the next one waits for more requests.
         self.last_len = batch.len();
         let now_ms = self.now_ms();
         if let Some(pace) = &mut self.limits.pace {
@@ -145,6 +148,27 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
         Some(batch)
     }
 
+    /// Returns a batch of `first` and the queued requests that fit behind it.
+    fn fill_batch(&mut self, first: Call<Q, A>) -> Vec<Call<Q, A>> {
+        let mut weight = (self.limits.weight)(&first.request);
+        let mut batch = vec![first];
+
+        while let Ok(call) = self.calls.try_recv() {
+            if call.is_cancelled() {
+                continue;
+            }
+
+            weight += (self.limits.weight)(&call.request);
+            if weight > self.limits.weight_max {
+                self.left_over = Some(call);
+                break;
+            }
+            batch.push(call);
+        }
+        batch
+    }
+
+    /// Gives further requests a chance to join the batch of one that has just arrived.
     async fn wait_for_more(&mut self) {
         let now_ms = self.now_ms();
         if let Some(pace) = &mut self.limits.pace {
@@ -170,7 +194,8 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
 }
 
 fn deliver<A>(callers: Vec<oneshot::Sender<A>>, responses: Vec<A>) {
-    debug_assert_eq!(callers.len(), responses.len());
+    debug_assert_eq!(callers.len(), responses.len(), "a batch needs one response per request");
+
     for (caller, response) in callers.into_iter().zip(responses) {
         let _ = caller.send(response);
     }
@@ -192,7 +217,7 @@ mod tests {
         let mut waiting = Vec::new();
         for number in [1, 9, 2, 1, 3, 9, 1] {
             let (response, responded) = oneshot::channel::<()>();
-            queue.try_send((number, response)).unwrap();
+            queue.try_send(Call { request: number, caller: response }).unwrap();
             // Requests with the number 9 are cancelled.
             if number != 9 {
                 waiting.push(responded);
@@ -201,7 +226,7 @@ mod tests {
         drop(queue);
         let mut batches = Vec::new();
         while let Some(batch) = collector.next().await {
-            batches.push(batch.into_iter().map(|(number, _)| number).collect::<Vec<_>>());
+            batches.push(batch.into_iter().map(|call| call.request).collect::<Vec<_>>());
         }
         assert_eq!(batches, [vec![1, 2, 1], vec![3, 1]]);
     }
@@ -234,7 +259,7 @@ mod tests {
         });
         let call = || {
             let (response, responded) = oneshot::channel();
-            batcher.queue.try_send(((), response)).unwrap();
+            batcher.queue.try_send(Call { request: (), caller: response }).unwrap();
             responded
         };
         let _first = call();

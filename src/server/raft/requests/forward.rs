@@ -111,7 +111,7 @@ impl ForwardRequest {
             ForwardRequest::Command { proposal } => {
                 proposal.weight().max(self.batch_results_weight())
             }
-            ForwardRequest::KeepAlive(keep) => count_ids(keep),
+            ForwardRequest::KeepAlive(keep_alive) => count_ids(keep_alive),
             ForwardRequest::ReadIndex
             | ForwardRequest::TransferLead { .. }
             | ForwardRequest::Lease(_) => 1,
@@ -138,8 +138,15 @@ pub struct Forwarder {
     batch_results: Arc<Semaphore>,
 }
 
-/// Batches requests into RPCs. Each item is a peer, a request and a deadline.
-type RequestBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResult, RpcError>>;
+/// Batches requests into RPCs.
+type RequestBatcher = Batcher<QueuedRequest, Result<ForwardResult, RpcError>>;
+
+/// A request that waits for the next RPC to its peer.
+struct QueuedRequest {
+    peer: NodeId,
+    request: ForwardRequest,
+    deadline: Instant,
+}
 
 struct Connections {
     transport: PeerTransport,
@@ -168,24 +175,14 @@ impl Forwarder {
             clients: RwLock::default(),
             address: Box::new(address),
         });
-        let batcher = |weight_max, pace| {
-            let connections = connections.clone();
-            let limits = BatchLimits {
-                weight: |(_, request, _): &(_, ForwardRequest, _)| request.weight(),
-                weight_max,
-                pace,
-            };
-            Arc::new(Batcher::new(limits, move |calls| connections.clone().forward_all(calls)))
-        };
-        let small_commands = batcher(COMMANDS_WEIGHT_MAX, None);
-        let large_commands = batcher(COMMANDS_WEIGHT_MAX, None);
-        let keep_alives = batcher(IDS_MAX, Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)));
+        let keep_alive_pace = BatchTimer::new(KEEP_ALIVE_SPACING_MS);
+
         Self {
-            connections,
-            small_commands,
-            large_commands,
-            keep_alives,
+            small_commands: connections.batcher(COMMANDS_WEIGHT_MAX, None),
+            large_commands: connections.batcher(COMMANDS_WEIGHT_MAX, None),
+            keep_alives: connections.batcher(IDS_MAX, Some(keep_alive_pace)),
             batch_results: Arc::new(Semaphore::new(BATCH_RESULTS_IN_FLIGHT_MAX)),
+            connections,
         }
     }
 
@@ -220,19 +217,21 @@ impl Forwarder {
                 return results.into_iter().next().ok_or(RpcError::Lost);
             }
         };
+
+        // A client's batch waits until the connection has room for its results.
         let _permit = match request.batch_results_weight() as u32 {
             0 => None,
             weight => {
                 // Leave half of the time for the response.
-                let half = deadline.saturating_duration_since(Instant::now()) / 2;
-                Some(
-                    timeout(half, self.batch_results.acquire_many(weight))
-                        .await
-                        .map_err(|_| RpcError::Overloaded)?,
-                )
+                let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
+                let permit = timeout(time_limit, self.batch_results.acquire_many(weight)).await;
+                Some(permit.map_err(|_| RpcError::Overloaded)?)
             }
         };
-        match timeout_at(deadline, batcher.call((peer, request.clone(), deadline))).await {
+
+        // Only a request that the queue rejects has certainly not been sent.
+        let queued = QueuedRequest { peer, request: request.clone(), deadline };
+        match timeout_at(deadline, batcher.call(queued)).await {
             Ok(Ok(result)) => result,
             Ok(Err(CommandFailure::NotApplied(_))) => Err(RpcError::Overloaded),
             Ok(Err(CommandFailure::Unknown(_))) | Err(_) => Err(RpcError::Lost),
@@ -241,20 +240,33 @@ impl Forwarder {
 }
 
 impl Connections {
-    /// Sends the requests for the same peer in one RPC.
+    /// Starts a batcher whose batches are sent over these connections.
+    fn batcher(
+        self: &Arc<Self>,
+        weight_max: usize,
+        pace: Option<BatchTimer>,
+    ) -> Arc<RequestBatcher> {
+        let weight = |queued: &QueuedRequest| queued.request.weight();
+        let limits = BatchLimits { weight, weight_max, pace };
+        let connections = self.clone();
+        Arc::new(Batcher::new(limits, move |batch| connections.clone().forward_all(batch)))
+    }
+
+    /// Sends consecutive requests for the same peer in one RPC. Returns a result for each request.
     async fn forward_all(
         self: Arc<Self>,
-        calls: Vec<(NodeId, ForwardRequest, Instant)>,
+        batch: Vec<QueuedRequest>,
     ) -> Vec<Result<ForwardResult, RpcError>> {
-        let mut responses = Vec::with_capacity(calls.len());
+        let mut responses = Vec::with_capacity(batch.len());
+
         // All requests go to the same peer, except during a leader change.
-        for calls in calls.chunk_by(|(one, ..), (other, ..)| one == other) {
-            let requests = calls.iter().map(|(_, request, _)| request).collect::<Vec<_>>();
-            let until =
-                calls.iter().map(|(.., deadline)| *deadline).max().expect("there is a call");
-            match self.ask(calls[0].0, &requests, until).await {
+        for chunk in batch.chunk_by(|one, other| one.peer == other.peer) {
+            let requests = chunk.iter().map(|queued| &queued.request).collect::<Vec<_>>();
+            let latest = chunk.iter().map(|queued| queued.deadline).max().expect("there is a call");
+
+            match self.ask(chunk[0].peer, &requests, latest).await {
                 Ok(results) => responses.extend(results.into_iter().map(Ok)),
-                Err(silence) => responses.extend(calls.iter().map(|_| Err(silence))),
+                Err(error) => responses.extend(chunk.iter().map(|_| Err(error))),
             }
         }
         responses
@@ -267,36 +279,41 @@ impl Connections {
         requests: &[&ForwardRequest],
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
+        // The peers share no clock, so the deadline travels as a duration.
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
         let client = self.with_peer(peer, |forwarder| forwarder.client.clone());
         let asking = client.ask(encode_requests(budget_ms, requests), deadline);
         let response = self.transport.observe(peer, asking).await?;
-        decode_results(&response).filter(|results| results.len() == requests.len()).ok_or_else(
-            || {
+
+        match decode_results(&response) {
+            Some(results) if results.len() == requests.len() => Ok(results),
+            // The peer may have executed the requests, so their outcome is unknown.
+            Some(_) | None => {
                 tracing::warn!(peer, "the response to a forwarded request cannot be read");
-                RpcError::Lost
-            },
-        )
+                Err(RpcError::Lost)
+            }
+        }
     }
 
     /// Uses the handle for a peer, after starting its task if there is none.
-    fn with_peer<T>(self: &Arc<Self>, peer: NodeId, use_it: impl FnOnce(&PeerForwarder) -> T) -> T {
-        let is_running = |forwarder: &&PeerForwarder| forwarder.client.is_open();
+    fn with_peer<T>(self: &Arc<Self>, peer: NodeId, work: impl FnOnce(&PeerForwarder) -> T) -> T {
         let clients = self.clients.read().expect("no panic while held");
-        if let Some(forwarder) = clients.get(&peer).filter(is_running) {
-            return use_it(forwarder);
+        if let Some(forwarder) = clients.get(&peer)
+            && forwarder.client.is_open()
+        {
+            return work(forwarder);
         }
         drop(clients);
 
         // Another thread may have started the task between the two locks.
         let mut clients = self.clients.write().expect("no panic while held");
-        if clients.get(&peer).filter(is_running).is_none() {
+        if !clients.get(&peer).is_some_and(|forwarder| forwarder.client.is_open()) {
             let (client, requests) = rpc::client(QUEUE_LEN_MAX);
             let wanted = Arc::new(Notify::new());
             tokio::spawn(run_connection(Arc::downgrade(self), peer, requests, wanted.clone()));
             clients.insert(peer, PeerForwarder { client, wanted });
         }
-        use_it(&clients[&peer])
+        work(&clients[&peer])
     }
 }
 
@@ -319,19 +336,16 @@ async fn run_connection(
         let contacts = strong.contacts.clone();
         let address = (strong.address)(peer);
         drop(strong);
-        let dialled = match address {
-            Some(address) => {
-                timeout(DIAL_TIMEOUT, transport.dial(peer, &address, Purpose::Forward)).await
-            }
-            None => Ok(Err(std::io::Error::from(std::io::ErrorKind::NotFound).into())),
+
+        // Without a connection, the queued requests fail as not sent, and can be retried.
+        let Some(address) = address else {
+            requests.give_up();
+            continue;
         };
-        match dialled {
+        match timeout(DIAL_TIMEOUT, transport.dial(peer, &address, Purpose::Forward)).await {
             Ok(Ok(connection)) => {
-                requests
-                    .carry(connection, LateResponse::ClosesSilentConnection, move || {
-                        contacts.heard(peer)
-                    })
-                    .await
+                let on_response = move || contacts.heard(peer);
+                requests.carry(connection, LateResponse::ClosesSilentConnection, on_response).await;
             }
             Ok(Err(_)) | Err(_) => requests.give_up(),
         }
@@ -358,8 +372,8 @@ pub fn decode_results(bytes: &[u8]) -> Option<Vec<ForwardResult>> {
 }
 
 /// Returns the number of lease ids and fencing tokens in a keep-alive.
-pub fn count_ids(keep: &KeepAlive) -> usize {
-    keep.leases.len() + keep.tokens.len()
+pub fn count_ids(keep_alive: &KeepAlive) -> usize {
+    keep_alive.leases.len() + keep_alive.tokens.len()
 }
 
 /// Serves forwarded requests concurrently. `respond` executes one request.

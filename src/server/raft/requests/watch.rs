@@ -180,34 +180,34 @@ impl WatchStream for RaftWatch {
 }
 
 impl RaftWatch {
+    /// Decides what the watch does next, without waiting.
     fn step(&mut self) -> WatchStep {
         match &mut self.stage {
-            Stage::Ended => return WatchStep::End,
-            Stage::Lost => return WatchStep::Send(self.resync()),
             Stage::State(pages, _) => {
                 // If the changes after this state have been dropped, report that now instead of
                 // after the last page.
                 if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
                     return WatchStep::Send(self.overflow());
                 }
-                if let Some(page) = pages.next_page() {
-                    return WatchStep::Send(WatchMessage {
-                        event: WatchEvent::State(page),
-                        position: None,
-                    });
+
+                // A page has no position, because a watcher cannot resume from a partial state.
+                match pages.next_page() {
+                    Some(page) => WatchStep::Send(without_position(WatchEvent::State(page))),
+                    None => WatchStep::Send(self.begin_changes(WatchEvent::Synced)),
                 }
-                self.stage = Stage::Changes;
-                self.progress_at = Instant::now() + self.progress_period;
-                return WatchStep::Send(self.message(WatchEvent::Synced));
             }
-            Stage::Changes => {}
+            Stage::Changes => self.step_changes(),
+            Stage::Lost => WatchStep::Send(self.resync()),
+            Stage::Ended => WatchStep::End,
         }
+    }
+
+    /// Decides the next step of a watch that follows the history.
+    fn step_changes(&mut self) -> WatchStep {
+        // Status and progress come first, so that a steady stream of changes cannot delay them.
         match self.leader_status.take_change() {
             Some(StatusChange::Stalled) => {
-                return WatchStep::Send(WatchMessage {
-                    event: WatchEvent::Stalled,
-                    position: None,
-                });
+                return WatchStep::Send(without_position(WatchEvent::Stalled));
             }
             // Report the recovery immediately, without waiting for the progress interval.
             Some(StatusChange::Recovered) => return WatchStep::Send(self.progress()),
@@ -216,9 +216,11 @@ impl RaftWatch {
         if Instant::now() >= self.progress_at {
             return WatchStep::Send(self.progress());
         }
+
         if let Some(wanted) = self.next_wanted() {
             return WatchStep::SendChange(wanted);
         }
+
         // Send only published events, so that a watcher is never ahead of a read at this node.
         match self.reader.follow(TAKEN_LEN_MAX) {
             Ok(events) if events.is_empty() => WatchStep::Wait,
@@ -269,16 +271,26 @@ impl RaftWatch {
     fn resync(&mut self) -> WatchMessage {
         self.reader.seek_to_end();
         self.taken.clear();
-        self.stage = Stage::Changes;
-        self.progress_at = Instant::now() + self.progress_period;
-        self.message(WatchEvent::Resync)
+        self.begin_changes(WatchEvent::Resync)
     }
 
+    /// Begins to follow the history, and returns the message that announces it.
+    fn begin_changes(&mut self, announcement: WatchEvent) -> WatchMessage {
+        self.stage = Stage::Changes;
+        self.progress_at = Instant::now() + self.progress_period;
+        self.message(announcement)
+    }
+
+    /// Ends the watch, because the history has dropped changes that the watcher has not received.
     fn overflow(&mut self) -> WatchMessage {
         self.stage = Stage::Ended;
         self.taken.clear();
-        WatchMessage { event: WatchEvent::Overflow, position: None }
+        without_position(WatchEvent::Overflow)
     }
+}
+
+fn without_position(event: WatchEvent) -> WatchMessage {
+    WatchMessage { event, position: None }
 }
 
 /// Maximum number of entries on one page.
@@ -306,74 +318,97 @@ enum Span {
 impl StatePages {
     pub fn new(table: Table, filter: &Filter) -> Self {
         let mut rest = VecDeque::new();
-        let everything = [String::new()];
-        let all = filter.is_everything();
-        let prefixes = if all { &everything[..] } else { &filter.name_prefixes };
-        for (text, name) in disjoint(prefixes, &filter.names, Name::as_str) {
-            rest.push_back(
-                name.map_or_else(|| Span::Names(page(text, None)), |name| Span::Name(name.clone())),
-            );
-        }
-        let prefixes = if all { &everything[..] } else { &filter.group_prefixes };
-        for (text, group) in disjoint(prefixes, &filter.groups, Group::as_str) {
-            rest.push_back(match group {
-                None => Span::Groups(page(text, None)),
-                Some(group) => Span::Members(group.clone(), Page::default()),
+
+        // A filter that matches everything is the same as the empty prefix.
+        let empty_prefix = [String::new()];
+        let (name_prefixes, group_prefixes) = if filter.is_everything() {
+            (&empty_prefix[..], &empty_prefix[..])
+        } else {
+            (&filter.name_prefixes[..], &filter.group_prefixes[..])
+        };
+
+        for (prefix, name) in disjoint(name_prefixes, &filter.names, Name::as_str) {
+            rest.push_back(match name {
+                Some(name) => Span::Name(name.clone()),
+                None => Span::Names(first_page(prefix)),
             });
         }
+
+        for (prefix, group) in disjoint(group_prefixes, &filter.groups, Group::as_str) {
+            rest.push_back(match group {
+                Some(group) => Span::Members(group.clone(), Page::default()),
+                None => Span::Groups(first_page(prefix)),
+            });
+        }
+
         Self { table, rest }
     }
 
     /// Returns the next page, which is never empty, or none at the end.
     pub fn next_page(&mut self) -> Option<Vec<Entry>> {
-        let mut found = PageBuilder::default();
-        while !found.is_full()
+        let mut builder = PageBuilder::default();
+        while !builder.is_full()
             && let Some(span) = self.rest.pop_front()
         {
-            self.take(span, &mut found);
+            self.read_span(span, &mut builder);
         }
-        (!found.entries.is_empty()).then_some(found.entries)
+
+        if builder.entries.is_empty() { None } else { Some(builder.entries) }
     }
 
-    /// Takes as much of this range as fits, and puts the rest back.
-    fn take(&mut self, span: Span, found: &mut PageBuilder) {
+    /// Adds as much of this range to the page as fits, and puts the rest back.
+    fn read_span(&mut self, span: Span, builder: &mut PageBuilder) {
         match span {
-            Span::Name(name) => found.take(self.table.name(&name)),
+            Span::Name(name) => {
+                if let Some(entry) = self.table.name(&name) {
+                    builder.add(entry);
+                }
+            }
+
             Span::Names(mut page) => {
-                page.limit = found.capacity();
-                let (more, next) = self.look_up(&Query::Names { page: page.clone() });
-                page.after = found.take_some(more, next);
+                page.limit = builder.capacity();
+                let (entries, next) = self.look_up(&Query::Names { page: page.clone() });
+
+                page.after = builder.add_until_full(entries, next);
                 if page.after.is_some() {
                     self.rest.push_front(Span::Names(page));
                 }
             }
+
             Span::Members(group, mut page) => {
-                page.limit = found.capacity();
+                page.limit = builder.capacity();
                 let query = Query::Members { group: group.clone(), page: page.clone(), node: None };
-                let (more, next) = self.look_up(&query);
-                page.after = found.take_some(more, next);
+                let (entries, next) = self.look_up(&query);
+
+                page.after = builder.add_until_full(entries, next);
                 if page.after.is_some() {
                     self.rest.push_front(Span::Members(group, page));
                 }
             }
-            Span::Groups(mut page) => {
-                page.limit = GROUPS_LEN_MAX;
-                let QueryResult::Groups { groups, next } =
-                    self.table.query(&Query::Groups { page: page.clone() })
-                else {
-                    unreachable!("groups are asked for");
-                };
-                if next.is_some() {
-                    page.after = next;
-                    self.rest.push_front(Span::Groups(page));
-                }
-                for found in groups.into_iter().rev() {
-                    self.rest.push_front(Span::Members(found.group, Page::default()));
-                }
-            }
+
+            Span::Groups(page) => self.expand_groups(page),
         }
     }
 
+    /// Replaces the first groups of a range by the ranges of their members.
+    fn expand_groups(&mut self, mut page: Page) {
+        page.limit = GROUPS_LEN_MAX;
+        let query = Query::Groups { page: page.clone() };
+        let QueryResult::Groups { groups, next } = self.table.query(&query) else {
+            unreachable!("groups are asked for");
+        };
+
+        // The ranges go to the front of the queue, so the last one has to be pushed first.
+        if next.is_some() {
+            page.after = next;
+            self.rest.push_front(Span::Groups(page));
+        }
+        for found in groups.into_iter().rev() {
+            self.rest.push_front(Span::Members(found.group, Page::default()));
+        }
+    }
+
+    /// Returns the entries of a query for a list, and the cursor at which the list continues.
     fn look_up(&self, query: &Query) -> (Vec<Entry>, Option<String>) {
         match self.table.query(query) {
             QueryResult::Entries { entries, next } => (entries, next),
@@ -398,19 +433,25 @@ impl PageBuilder {
         PAGE_LEN_MAX - self.entries.len()
     }
 
-    fn take(&mut self, entries: impl IntoIterator<Item = Entry>) {
-        for entry in entries {
-            self.meta_bytes += entry.meta.size();
-            self.entries.push(entry);
-        }
+    fn add(&mut self, entry: Entry) {
+        debug_assert!(
+            !self.is_full(),
+            "the page is full, with {} entries and {} bytes",
+            self.entries.len(),
+            self.meta_bytes
+        );
+
+        self.meta_bytes += entry.meta.size();
+        self.entries.push(entry);
     }
 
     /// Adds entries of one list until the page is full, and returns the cursor at which the list
     /// continues. `next` is the cursor after all of `entries`.
-    fn take_some(&mut self, entries: Vec<Entry>, next: Option<String>) -> Option<String> {
+    fn add_until_full(&mut self, entries: Vec<Entry>, next: Option<String>) -> Option<String> {
         let mut entries = entries.into_iter().peekable();
         while let Some(entry) = entries.next() {
-            self.take([entry]);
+            self.add(entry);
+
             if self.is_full() && entries.peek().is_some() {
                 return self.entries.last().map(|last| match &last.holder {
                     Holder::Owner(name, _) => name.to_string(),
@@ -422,8 +463,8 @@ impl PageBuilder {
     }
 }
 
-fn page(prefix: &str, after: Option<String>) -> Page {
-    Page { prefix: prefix.to_owned(), after, ..Page::default() }
+fn first_page(prefix: &str) -> Page {
+    Page { prefix: prefix.to_owned(), after: None, ..Page::default() }
 }
 
 /// Returns prefixes (without a key) and keys in byte order. Leaves out those that another prefix
