@@ -184,14 +184,18 @@ pub struct RaftNode {
     pub(super) cluster: String,
     pub(super) disk_fault: DiskFaultSwitch,
     pub(super) raft: Raft,
+    /// The background tasks, which [`stop`](Self::stop) aborts.
     pub(super) tasks: Vec<AbortHandle>,
+    /// Signals that the log has closed its files.
     pub(super) closed: CloseSignal,
     pub(super) snapshots: Arc<SnapshotStore>,
     pub(super) snapshots_closed: Option<CloseSignal>,
+    /// A permit for each backup that may be in progress.
     pub(super) backups: Arc<Semaphore>,
     pub(super) slow_followers: Arc<SlowFollowers>,
 }
 
+/// Returns openraft's configuration for this node.
 pub fn openraft_config(
     config: &RaftConfig,
     cluster_name: String,
@@ -205,13 +209,16 @@ pub fn openraft_config(
         enable_tick: false,
         enable_elect: false,
         enable_leader_restore: Some(false),
+
         // These times therefore only set the timeouts of a heartbeat and of a vote request, and
         // the leader lease. The range has one value, so that a simulation is deterministic.
         heartbeat_interval: ms(timing.election_max * 3 / 2),
         election_timeout_min: ms(timing.election_limit()),
         election_timeout_max: ms(timing.election_limit()) + 1,
+
         max_payload_entries: 1024,
         install_snapshot_timeout: 10_000,
+
         // The trimmer alone decides on snapshots and purges. openraft's own policy would replace a
         // purge that is still waiting for a follower with a shorter one.
         snapshot_policy: SnapshotPolicy::Never,
@@ -230,6 +237,7 @@ pub async fn end_node_when_raft_fails(
     // This channel closes when openraft's task exits. The metrics would wake this task at every
     // step.
     while role_changes.changed().await.is_ok() {}
+
     match raft.metrics().borrow_watched().running_state.clone() {
         Err(RaftFatal::Stopped) => {}
         Err(e) => fatal(&format!("Raft has failed: {e}; this server stops")),
@@ -255,11 +263,13 @@ async fn shut_down(raft: Raft) {
 }
 
 impl RaftNode {
+    /// Returns this node's view of the cluster. It contacts no other node.
     pub fn status(&self) -> RaftStatus {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let quorum = self.registry.leadership.has_quorum();
         let latest = self.registry.leadership.latest();
+
         // A new node hears from the leader before its log has a membership, and cannot dial it yet.
         let leader = latest
             .map(|leader| leader.node)
@@ -497,13 +507,17 @@ impl RaftNode {
     pub async fn stop(self) {
         self.tasks.iter().for_each(AbortHandle::abort);
         let Self { registry, raft, snapshots, closed, snapshots_closed, .. } = self;
+
         // Do not wait for a hanging disk. Everything that was acknowledged is already durable.
         let time_limit =
             if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let until = Instant::now() + time_limit;
         let _ = timeout_at(until, shut_down(raft)).await;
+
+        // The log and the snapshot store close when their last handles are dropped.
         let env = registry.env.clone();
         drop((registry, snapshots));
+
         // A snapshot in progress is finished first.
         let closing = env.spawn_blocking(move || {
             for closed in [Some(closed), snapshots_closed].into_iter().flatten() {

@@ -74,6 +74,7 @@ async fn start_parts(
 
     let consensus = start_consensus(&config, &transport, log, &snapshots).await?;
     let slow_followers = consensus.slow_followers.clone();
+
     // Watches end when this channel closes.
     let leader_status = watch::Sender::new(LeaderStatus::default());
     let registry =
@@ -92,6 +93,7 @@ async fn start_parts(
         bugs: config.bugs,
         slow_followers: slow_followers.clone(),
     };
+    // Admission needs the capacity of the disk before the first command arrives.
     trimmer.measure_disk().await;
 
     let mut tasks = vec![
@@ -103,6 +105,7 @@ async fn start_parts(
     if bootstraps {
         tasks.push(spawn(bootstrap(raft.clone(), config)));
     }
+
     Ok(RaftNode {
         registry,
         cluster: transport.identity().cluster.clone(),
@@ -117,6 +120,7 @@ async fn start_parts(
     })
 }
 
+/// Opens the log and the snapshots, and creates them in a new data directory.
 async fn open(
     config: &RaftConfig,
     transport: &PeerTransport,
@@ -127,12 +131,16 @@ async fn open(
     let limits = config.log_limits;
     let barrier = config.barrier;
     let owner = DataOwner { cluster: transport.identity().cluster.clone(), node: config.node };
+
     let opening = move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         env.disk.create_directory(&data).map_err(unusable)?;
         let is_claimed = owner.check(&*env.disk, &data)?;
+
+        // A write to a full disk waits for space, instead of failing.
         env.disk.wait_when_full(&data.join("snap"));
         env.disk.wait_when_full(&data.join("raft"));
+
         let snapshots = SnapshotStore::open(
             &env,
             &data.join("snap"),
@@ -147,11 +155,15 @@ async fn open(
             limits,
         )?;
         snapshots.check_log(&log)?;
+
+        // The directory is claimed last, because the databases of a claimed directory must exist.
+        // After a crash before this point, the next start can still create them.
         if !is_claimed {
             owner.claim(&*env.disk, &data).map_err(unusable)?;
         }
         Ok((log, closed, snapshots))
     };
+
     config.env.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
 }
 
@@ -166,6 +178,7 @@ struct Consensus {
     pool: Arc<PeerPool>,
 }
 
+/// Starts openraft with this log, and with a new network and state machine.
 async fn start_consensus(
     config: &RaftConfig,
     transport: &PeerTransport,
@@ -299,6 +312,7 @@ fn serve_peers(
         timing: registry.timing,
         snapshots: snapshots.clone(),
     };
+
     let responder = registry.clone();
     let respond = move |request, deadline| {
         let registry = responder.clone();

@@ -37,7 +37,7 @@ pub struct LeaseExpiry {
 }
 
 impl LeaseExpiry {
-    /// Runs until the node stops.
+    /// Runs the timers in each term in which this node leads, until the node stops.
     pub async fn run(self) {
         let mut role_changes = self.leadership.role_changes();
         loop {
@@ -75,6 +75,7 @@ impl LeaseExpiry {
     ) -> bool {
         let applied = self.view.wait_until(|state| state.leadership() == term);
         tokio::pin!(applied);
+
         loop {
             tokio::select! {
                 applied = &mut applied => return applied.is_ok(),
@@ -111,6 +112,7 @@ impl LeaseExpiry {
             let Some(next_due) = self.clock.timers(|timers| timers.next_check(checked_at)) else {
                 return;
             };
+
             // Check the quorum once per heartbeat interval, even if no lease is due. A long gap
             // between successful checks then means an outage.
             let next_heartbeat = checked_at + self.timing.heartbeat;
@@ -172,17 +174,24 @@ impl LeaseExpiry {
         self.view.now().table.lease_numbered(lease).is_some_and(|facts| facts.is_long())
     }
 
+    /// Proposes the expiry of these leases, and waits for the outcome.
     async fn expire(&self, term: u64, leases: Vec<u64>) {
+        // A lease that is too long for one log entry is always selected alone. This entry begins
+        // its deletion, and `release_rest` completes it.
         let log_command = match leases[..] {
             [lease] if self.is_long(lease) => release(lease),
             _ => LogCommand::Expire { leases: leases.clone() },
         };
+
         match propose_internal(&self.raft, term, &log_command).await {
             // The state machine has already removed the timers of these leases.
             Ok(()) => {
                 self.expired.inc_by(leases.len() as u64);
             }
+
+            // The entry was not appended, so the leases may be renewed until the retry.
             Err(CommandFailure::NotApplied(_)) => self.clock.postpone(term, &leases),
+
             // The leases stay in the expiring state until the entry is applied or the leadership is
             // lost.
             Err(CommandFailure::Unknown(reason)) => {
@@ -213,6 +222,7 @@ impl LeaseExpiry {
     }
 }
 
+/// Returns the log command that deletes as many of a lease's entries as one log entry may.
 fn release(lease: u64) -> LogCommand {
     LogCommand::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
 }

@@ -35,15 +35,21 @@ const CHECKED_LEN_MAX: usize = 256;
 
 /// The lease timers of one leader's term.
 ///
-/// Debug builds assert these invariants at each check for due leases:
+/// These invariants hold, and debug builds assert the first two at each check for due leases:
 /// - A timer that is not expiring is in the queue, no later than its deadline or the retry of its
 ///   expiry. Otherwise the name of a dead holder would stay taken.
 /// - A lease is selected for expiry only after its deadline. From then on, keep-alives no longer
 ///   extend it, because the expiry may already be committed.
+/// - An expiring timer runs again only if its expiry was certainly not appended to the log. After
+///   an unknown outcome, the expiry could commit behind an acknowledged keep-alive.
+/// - The timers count only in their own term. A leader that is elected again would otherwise
+///   expire leases that were renewed by another leader in between.
 #[derive(Debug)]
 pub struct LeaseTimers {
     term: u64,
+    /// The timers, by lease number.
     leases: HashMap<u64, Timer>,
+    /// When to examine each lease next, earliest first. It can still list deleted leases.
     queue: BinaryHeap<Reverse<(Instant, u64)>>,
 }
 
@@ -51,7 +57,7 @@ pub struct LeaseTimers {
 struct Timer {
     ttl: Duration,
     deadline: Instant,
-    /// True if its expiry is proposed and not decided yet.
+    /// True if the lease has been selected for an expiry that is not decided yet.
     expiring: bool,
     /// True if the timer has been reset to the full TTL after an outage, with no keep-alive since.
     was_restarted: bool,
@@ -85,6 +91,7 @@ impl LeaseTimers {
         self.leases.len()
     }
 
+    /// Starts a timer with its full TTL.
     fn insert(&mut self, number: u64, ttl_ms: u64, now: Instant) {
         let ttl = Duration::from_millis(ttl_ms);
         let deadline = now + ttl;
@@ -102,7 +109,9 @@ impl LeaseTimers {
             LeaseEvent::Began { number, ttl_ms } => self.insert(number, ttl_ms, now),
             LeaseEvent::Ended { number } => {
                 self.leases.remove(&number);
-                // The queue entry may not come due for a day, and no budget counts it.
+
+                // The queue entry may not come due for a day, and no memory budget counts it.
+                // Removing obsolete entries takes a scan, so wait until they are the majority.
                 if self.queue.len() > 2 * self.leases.len() {
                     self.queue.retain(|Reverse((_, number))| self.leases.contains_key(number));
                 }
@@ -146,8 +155,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns the leases to expire now, up to the limits of one log entry. `entries` returns the
-    /// number of entries that are bound to a lease.
+    /// Returns the leases to expire now, up to the limits of one log entry, and marks them as
+    /// expiring. `entries` returns the number of entries that are bound to a lease.
     pub fn due(&mut self, now: Instant, entries: impl Fn(u64) -> u64) -> Vec<u64> {
         if cfg!(debug_assertions) {
             self.assert_invariants(now);
@@ -244,6 +253,12 @@ impl LeaseTimers {
 }
 
 /// One node's lease timers, which exist while the node leads.
+///
+/// - Each term goes from `Idle` through `Loading` to `Leading`, and back to `Idle`. Timers that
+///   skipped `Loading` would miss a lease that was created while they were being built, and that
+///   lease would never expire.
+/// - Renewing a lease and selecting it for expiry take the same lock. A keep-alive therefore either
+///   moves the deadline in time, or finds the lease expiring.
 #[derive(Debug)]
 pub struct LeaseClock {
     phase: Mutex<Phase>,
@@ -286,6 +301,7 @@ impl LeaseClock {
         if events.is_empty() {
             return;
         }
+
         match &mut *self.phase() {
             Phase::Idle => return,
             Phase::Loading(missed) => return missed.extend_from_slice(events),
@@ -294,6 +310,8 @@ impl LeaseClock {
                 events.iter().for_each(|event| timers.apply(event, now));
             }
         }
+
+        // A keep-alive may be waiting for the outcome of this expiry.
         if events.iter().any(|event| matches!(event, LeaseEvent::Ended { .. })) {
             self.changed.send_replace(());
         }
@@ -333,7 +351,7 @@ impl LeaseClock {
         self.changed.send_replace(());
     }
 
-    /// Reads or changes the timers. None means that this node does not lead, or not yet.
+    /// Reads or changes the timers. Returns `None` if this node runs no timers.
     pub fn timers<T>(&self, work: impl FnOnce(&mut LeaseTimers) -> T) -> Option<T> {
         match &mut *self.phase() {
             Phase::Leading(timers) => Some(work(timers)),
@@ -341,7 +359,7 @@ impl LeaseClock {
         }
     }
 
-    /// Like [`timers`](Self::timers), but only if the timers belong to `term`.
+    /// Reads or changes the timers of `term`. Returns `None` if this node does not run them.
     pub fn timers_of<T>(&self, term: u64, work: impl FnOnce(&mut LeaseTimers) -> T) -> Option<T> {
         match &mut *self.phase() {
             Phase::Leading(timers) if timers.term == term => Some(work(timers)),

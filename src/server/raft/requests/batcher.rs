@@ -19,7 +19,13 @@ const SLOW_BATCH: Duration = Duration::from_millis(20);
 /// The number of polls that find no new request before a batch starts.
 const EMPTY_POLLS_MAX: usize = 3;
 
-/// Collects requests into batches until it is dropped.
+/// A queue of requests `Q`, which a task executes in batches until the queue is dropped. Each
+/// request gets its own response `A`.
+///
+/// - A request never joins a batch that has already started. Linearizable reads and keep-alives
+///   depend on this, because their quorum round must begin after they arrived (protocol C4, C8).
+/// - Batches start in the order of their requests, but a slow one can finish after later ones.
+/// - A batch that has started runs to its end, even if all of its callers have given up.
 pub struct Batcher<Q, A> {
     queue: mpsc::Sender<Call<Q, A>>,
 }
@@ -38,6 +44,7 @@ impl<Q, A> Call<Q, A> {
 
 /// Limits of one batch.
 pub struct BatchLimits<Q> {
+    /// Returns how much a request counts towards `weight_max`.
     pub weight: fn(&Q) -> usize,
     /// Maximum weight of a batch. A single request that is heavier forms its own batch.
     pub weight_max: usize,
@@ -97,12 +104,15 @@ pub async fn until_deadline<T>(
     }
 }
 
+/// The task that forms and executes a [`Batcher`]'s batches.
 struct Collector<Q, A> {
     calls: mpsc::Receiver<Call<Q, A>>,
     limits: BatchLimits<Q>,
     /// The request that did not fit into the previous batch.
     left_over: Option<Call<Q, A>>,
+    /// The number of requests in the previous batch.
     last_len: usize,
+    /// The origin of the times that the [`BatchTimer`] works with.
     began: Instant,
 }
 
@@ -115,6 +125,9 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
         while let Some(batch) = self.next().await {
             let (requests, callers): (Vec<_>, Vec<_>) =
                 batch.into_iter().map(|call| (call.request, call.caller)).unzip();
+
+            // Requests accumulate while this batch runs. A slow batch continues in a task of its
+            // own, so that it does not hold up the requests behind it.
             let mut responses = Box::pin(execute(requests));
             match timeout(SLOW_BATCH, &mut responses).await {
                 Ok(responses) => deliver(callers, responses),
@@ -178,6 +191,7 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
             }
             return;
         }
+
         // Clients that got their responses together often send their next requests together. Wait
         // briefly for them, or they would have to wait for a whole batch.
         let mut empty_polls = 0;

@@ -135,6 +135,7 @@ pub struct Forwarder {
     small_commands: Arc<RequestBatcher>,
     large_commands: Arc<RequestBatcher>,
     keep_alives: Arc<RequestBatcher>,
+    /// Permits for the weight of the outstanding results of clients' batches.
     batch_results: Arc<Semaphore>,
 }
 
@@ -148,6 +149,8 @@ struct QueuedRequest {
     deadline: Instant,
 }
 
+/// The connections to the peers. Each peer has at most one running task, which owns its connection.
+/// The tasks hold only weak references to this value, so that they end when it is dropped.
 struct Connections {
     transport: PeerTransport,
     contacts: Arc<Contacts>,
@@ -163,7 +166,7 @@ struct PeerForwarder {
 }
 
 impl Forwarder {
-    /// `address` returns a member's address. It is called at each dial.
+    /// Creates a forwarder. `address` returns a member's address, and is called at each dial.
     pub fn new(
         transport: PeerTransport,
         contacts: Arc<Contacts>,
@@ -210,6 +213,8 @@ impl Forwarder {
             ForwardRequest::Command { proposal } if proposal.is_large() => &self.large_commands,
             ForwardRequest::Command { .. } => &self.small_commands,
             ForwardRequest::KeepAlive(_) => &self.keep_alives,
+
+            // Reads are already batched into rounds, and the other two requests are rare.
             ForwardRequest::ReadIndex
             | ForwardRequest::TransferLead { .. }
             | ForwardRequest::Lease(_) => {
@@ -331,6 +336,7 @@ async fn run_connection(
             () = wanted.notified() => {}
         }
 
+        // A strong reference must not be held across a dial or for the life of a connection.
         let Some(strong) = connections.upgrade() else { return };
         let transport = strong.transport.clone();
         let contacts = strong.contacts.clone();
@@ -386,8 +392,12 @@ where
         contacts.heard(peer);
         let (budget_ms, requests) = decode_requests(bytes)?;
         let deadline = Instant::now() + Duration::from_millis(budget_ms);
+
+        // The requests run concurrently, so that the leader can combine them into one log entry or
+        // one keep-alive round.
         let results = join_all(requests.into_iter().map(|request| respond(request, deadline)));
         Some(async move { encode_results(&results.await) })
     };
-    rpc::serve(accepted, serve_one).await;
+
+    rpc::serve(transport, serve_one).await;
 }

@@ -106,6 +106,7 @@ async fn propose_entry(raft: &Raft, leadership: &Leadership, entry: Proposal) ->
 /// Distributes the results of a log entry among the requests that it combines.
 fn distribute(proposed: ProposalResult, callers: usize) -> Vec<ProposalResult> {
     match proposed {
+        // Only single commands are combined, so each request gets one result.
         Ok(results) if callers > 1 => {
             assert_eq!(results.len(), callers, "each command has its own result (protocol C9)");
             results.into_iter().map(|result| Ok(vec![result])).collect()

@@ -41,6 +41,8 @@ impl ReadIndex {
 /// began.
 pub type Rounds<T> = Batcher<(), Result<T, FailureReason>>;
 
+/// Creates [`Rounds`] that call `round` once for each batch of reads, and give all of them its
+/// result.
 pub fn rounds<T, F, R>(round: F) -> Rounds<T>
 where
     T: Clone + Send + 'static,

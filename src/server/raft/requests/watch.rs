@@ -91,9 +91,11 @@ impl WatchSource {
         self.watch(filter, 0, Stage::Lost)
     }
 
+    /// Creates a watch whose first change is that of the revision `next`.
     fn watch(&self, filter: Filter, next: u64, stage: Stage) -> RaftWatch {
         let mut reader = self.feed.reader(&filter);
         reader.seek(next);
+
         RaftWatch {
             cluster: self.cluster,
             reader,
@@ -108,7 +110,12 @@ impl WatchSource {
     }
 }
 
-/// One watch.
+/// One client's watch.
+///
+/// - Every change up to [`position`](Self::position) has been sent or was skipped by the filter,
+///   and no later change has been sent. A client that resumes there misses and repeats nothing.
+/// - A gap is never silent. If the history lacks changes that the watcher needs, the watcher gets a
+///   resync or an overflow.
 pub struct RaftWatch {
     cluster: u32,
     reader: Reader,
@@ -116,13 +123,16 @@ pub struct RaftWatch {
     /// Events that were fetched but not sent yet. They directly precede the reader's position.
     taken: VecDeque<Arc<FeedEvent<ChangeSet>>>,
     stage: Stage,
+    /// When the next progress message is due.
     progress_at: Instant,
     progress_period: Duration,
 }
 
+/// The stage of a watch. Every watch that does not end early gets to `Changes`.
 enum Stage {
-    /// The state is being sent.
+    /// The initial state is being sent.
     State(Box<StatePages>, Arc<StatePin<ChangeSet>>),
+    /// The watch follows the history.
     Changes,
     /// The requested position is not in the history, and the watcher has not been notified yet.
     Lost,
@@ -148,6 +158,9 @@ impl WatchStream for RaftWatch {
 
     fn backlog(&self) -> Option<StreamBacklog> {
         let Stage::State(pages, pin) = &self.stage else { return None };
+
+        // A slow watcher keeps an old version of the table alive. That costs more memory with each
+        // later change, but never more than the whole table.
         let table_bytes = pages.table.bytes();
         let pin = Arc::downgrade(pin);
         Some(Arc::new(move || {
@@ -258,11 +271,13 @@ impl RaftWatch {
         WatchMessage { event, position: Some(self.position()) }
     }
 
+    /// Returns a progress message, and schedules the next one.
     fn progress(&mut self) -> WatchMessage {
         // Events that the filter skips have not woken this reader.
         if self.taken.is_empty() {
             self.reader.skip();
         }
+
         self.progress_at = Instant::now() + self.progress_period;
         self.message(WatchEvent::Progress { quorum: Some(self.leader_status.has_quorum()) })
     }
@@ -304,6 +319,7 @@ const GROUPS_LEN_MAX: usize = 100;
 /// that match the filter are read, so a narrow watch of a large table is cheap.
 pub struct StatePages {
     table: Table,
+    /// The ranges that remain to be sent, in order. They do not overlap.
     rest: VecDeque<Span>,
 }
 
@@ -344,7 +360,7 @@ impl StatePages {
         Self { table, rest }
     }
 
-    /// Returns the next page, which is never empty, or none at the end.
+    /// Returns the next page, which is never empty, or `None` at the end.
     pub fn next_page(&mut self) -> Option<Vec<Entry>> {
         let mut builder = PageBuilder::default();
         while !builder.is_full()
@@ -452,6 +468,7 @@ impl PageBuilder {
         while let Some(entry) = entries.next() {
             self.add(entry);
 
+            // The metadata can fill the page before the list's limit is reached.
             if self.is_full() && entries.peek().is_some() {
                 return self.entries.last().map(|last| match &last.holder {
                     Holder::Owner(name, _) => name.to_string(),
@@ -476,8 +493,11 @@ fn disjoint<'a, K>(
 ) -> Vec<(&'a str, Option<&'a K>)> {
     let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), None));
     let mut all = prefixes.chain(keys.iter().map(|key| (text(key), Some(key)))).collect::<Vec<_>>();
+
     // A prefix comes before the keys that begin with it, and before the equal key.
     all.sort_by_key(|(text, key)| (*text, key.is_some()));
+
+    // In this order, everything that a prefix covers follows it directly.
     let mut covered_by: Option<&str> = None;
     all.retain(|(text, key)| {
         if covered_by.is_some_and(|prefix| text.starts_with(prefix)) {
@@ -488,6 +508,8 @@ fn disjoint<'a, K>(
         }
         true
     });
+
+    // A filter may list the same key twice.
     all.dedup_by_key(|(text, _)| *text);
     all
 }
