@@ -14,6 +14,7 @@
 //! - `gauges`: read-only views for the simulation
 //! - [`lease`]: renews and expires leases
 //! - [`node`]: configuration, status and shutdown
+//! - [`proposal`]: a log command in its encoded form
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with
 
@@ -23,6 +24,7 @@ pub mod gauges;
 pub mod lease;
 pub mod log_command;
 pub mod node;
+pub mod proposal;
 pub mod registry;
 pub mod replication;
 pub mod requests;
