@@ -40,89 +40,26 @@ pub enum Turnover {
 ///
 /// A weight is the cost of a connection, for example in bytes, or 1 if all cost the same.
 ///
+/// The table is a tree. Each holder has a `Holding`, which has a `SourceShare` for each of the
+/// holder's addresses, which lists the connections. To find a victim, the table descends into the
+/// largest branch at each level.
+///
+/// - Every row is listed in exactly one holding and one share, and the weight at each level is the
+///   sum of the rows below it. Only `attach` and `detach` change the tree.
 /// - Every operation on one connection takes logarithmic time, so that a flood stays cheap.
 /// - A holder without connections is forgotten, so that many addresses cannot grow the table.
 #[derive(Debug)]
 pub struct ConnectionTable<H, V> {
+    /// All connections, oldest first.
     rows: BTreeMap<ConnectionId, Row<H, V>>,
-    holdings: BTreeMap<H, Holding>,
-    /// The largest holder is last. Among equals, that is the one with the oldest connection.
-    ranking: BTreeSet<Rank>,
+    holdings: RankedMap<H, Holding>,
     weight: usize,
     next_id: u64,
 }
 
-type Rank = (usize, Reverse<ConnectionId>);
-/// The order in which the connections of one address are evicted. The expendable ones are last.
-type EvictionRank = (bool, Rank);
-
-#[derive(Debug)]
-struct Row<H, V> {
-    holder: H,
-    source: Option<IpAddr>,
-    weight: usize,
-    is_expendable: bool,
-    since_ms: u64,
-    value: V,
-}
-
-#[derive(Debug, Default)]
-struct Holding {
-    weight: usize,
-    by_age: BTreeSet<ConnectionId>,
-    shares: BTreeMap<Option<IpAddr>, SourceShare>,
-    /// The weight and the next victim of each share. The largest share is last.
-    ranking: BTreeSet<(usize, EvictionRank)>,
-}
-
-impl Holding {
-    fn rank(&self) -> Option<Rank> {
-        Some((self.weight, Reverse(*self.by_age.first()?)))
-    }
-
-    /// Returns the weight of the largest share, and the connection that it loses first.
-    fn largest_share(&self) -> Option<(usize, ConnectionId)> {
-        self.ranking.last().map(|(weight, (_, (_, Reverse(victim))))| (*weight, *victim))
-    }
-
-    /// Changes a share, and keeps the ranking in step with it.
-    fn change_share(&mut self, source: Option<IpAddr>, change: impl FnOnce(&mut SourceShare)) {
-        let share = self.shares.entry(source).or_default();
-        if let Some(rank) = share.rank() {
-            self.ranking.remove(&rank);
-        }
-        change(share);
-        if let Some(rank) = share.rank() {
-            self.ranking.insert(rank);
-        } else {
-            self.shares.remove(&source);
-        }
-        debug_assert_eq!(self.ranking.len(), self.shares.len(), "each share has one rank");
-    }
-}
-
-/// The connections that a holder has from one source address.
-#[derive(Debug, Default)]
-struct SourceShare {
-    weight: usize,
-    by_weight: BTreeSet<EvictionRank>,
-}
-
-impl SourceShare {
-    fn rank(&self) -> Option<(usize, EvictionRank)> {
-        Some((self.weight, *self.by_weight.last()?))
-    }
-}
-
 impl<H, V> Default for ConnectionTable<H, V> {
     fn default() -> Self {
-        Self {
-            rows: BTreeMap::new(),
-            holdings: BTreeMap::new(),
-            ranking: BTreeSet::new(),
-            weight: 0,
-            next_id: 0,
-        }
+        Self { rows: BTreeMap::new(), holdings: RankedMap::default(), weight: 0, next_id: 0 }
     }
 }
 
@@ -142,7 +79,8 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
 
     /// Returns each holder in order, with the number of its connections and their weight.
     pub fn holders(&self) -> impl Iterator<Item = (&H, usize, usize)> {
-        self.holdings.iter().map(|(holder, holding)| (holder, holding.by_age.len(), holding.weight))
+        let holdings = self.holdings.iter();
+        holdings.map(|(holder, holding)| (holder, holding.by_age.len(), holding.weight))
     }
 
     /// Adds a connection. `now_ms` is the time of any monotonic clock.
@@ -161,27 +99,29 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     ) -> ConnectionId {
         let id = ConnectionId(self.next_id);
         self.next_id += 1;
+
         let source = address.map(source_of);
-        self.put(id, Row { holder, source, weight, is_expendable: false, since_ms: now_ms, value });
+        let row = Row { holder, source, weight, is_expendable: false, since_ms: now_ms, value };
+        self.attach(id, row);
         id
     }
 
     /// Removes a connection, unless it has been removed before.
     pub fn remove(&mut self, id: ConnectionId) -> Option<V> {
-        self.take(id).map(|row| row.value)
+        self.detach(id).map(|row| row.value)
     }
 
     /// Changes the weight of a connection, unless it has been removed.
     pub fn set_weight(&mut self, id: ConnectionId, weight: usize) {
-        if let Some(row) = self.take(id) {
-            self.put(id, Row { weight, ..row });
+        if let Some(row) = self.detach(id) {
+            self.attach(id, Row { weight, ..row });
         }
     }
 
     /// Sets whether a connection is expendable. An address loses its expendable ones first.
     pub fn set_expendable(&mut self, id: ConnectionId, is_expendable: bool) {
-        if let Some(row) = self.take(id) {
-            self.put(id, Row { is_expendable, ..row });
+        if let Some(row) = self.detach(id) {
+            self.attach(id, Row { is_expendable, ..row });
         }
     }
 
@@ -193,7 +133,8 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     /// Returns a connection of the largest holder's largest address: an expendable one if there is
     /// any, among those the heaviest, and among equals the oldest.
     pub fn victim(&self) -> Option<ConnectionId> {
-        self.largest()?.largest_share().map(|(_, victim)| victim)
+        let share = self.largest_holding()?.shares.highest_rank()?;
+        Some(share.victim())
     }
 
     /// Returns the connection to evict for a new connection of a known holder. Returns `None` if
@@ -201,7 +142,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     /// holders of equal size would otherwise evict each other forever.
     pub fn victim_for(&self, holder: &H, weight: usize) -> Option<ConnectionId> {
         let held = self.holdings.get(holder).map_or(0, |holding| holding.weight);
-        if self.largest()?.weight > held + weight { self.victim() } else { None }
+        if self.largest_holding()?.weight > held + weight { self.victim() } else { None }
     }
 
     /// Returns the holder's own connection to evict for a new one from this address. Returns `None`
@@ -214,16 +155,18 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     ) -> Option<ConnectionId> {
         let holding = self.holdings.get(holder)?;
         let held = holding.shares.get(&address.map(source_of)).map_or(0, |share| share.weight);
-        let (largest, victim) = holding.largest_share()?;
-        (largest > held + weight).then_some(victim)
+
+        let largest = holding.shares.highest_rank()?;
+        if largest.weight > held + weight { Some(largest.victim()) } else { None }
     }
 
     /// Returns whether one address other than this one has more than half of the holder's weight.
     pub fn is_crowded_out(&self, holder: &H, address: Option<IpAddr>) -> bool {
         let Some(holding) = self.holdings.get(holder) else { return false };
-        holding.largest_share().is_some_and(|(largest, victim)| {
-            largest > holding.weight / 2 && self.rows[&victim].source != address.map(source_of)
-        })
+        let Some(largest) = holding.shares.highest_rank() else { return false };
+
+        let largest_source = self.rows[&largest.victim()].source;
+        largest.weight > holding.weight / 2 && largest_source != address.map(source_of)
     }
 
     /// Makes room among connections that have not identified themselves, unless there are none.
@@ -232,65 +175,200 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     /// address with an attacker. The oldest connection of the largest holder is evicted once its
     /// [`GRACE_MS`] have passed. At least half of the table can turn over in that time.
     pub fn turnover(&self, now_ms: u64) -> Option<Turnover> {
-        let grace_left =
-            |id: &ConnectionId| (self.rows[id].since_ms + GRACE_MS).saturating_sub(now_ms);
-        let largest = self.largest()?;
-        let mut oldest = largest.by_age.first()?;
-        // If an attacker uses many addresses, an honest client may be the largest holder.
-        if grace_left(oldest) > 0 && largest.by_age.len() <= self.len() / 2 {
-            oldest = self.rows.keys().next()?;
+        let largest = self.largest_holding()?;
+        let mut victim = *largest.by_age.first()?;
+
+        // If an attacker uses many addresses, an honest client may be the largest holder, with only
+        // a few young connections. Waiting for those would stall the listener, so take the oldest
+        // connection of the whole table instead.
+        let has_majority = largest.by_age.len() > self.len() / 2;
+        if self.grace_left_ms(victim, now_ms) > 0 && !has_majority {
+            victim = *self.rows.keys().next()?;
         }
-        Some(match grace_left(oldest) {
-            0 => Turnover::Evict(*oldest),
-            left => Turnover::WaitMs(left),
-        })
+
+        match self.grace_left_ms(victim, now_ms) {
+            0 => Some(Turnover::Evict(victim)),
+            left_ms => Some(Turnover::WaitMs(left_ms)),
+        }
     }
 
-    fn largest(&self) -> Option<&Holding> {
-        let (_, Reverse(oldest)) = self.ranking.last()?;
-        Some(&self.holdings[&self.rows[oldest].holder])
+    fn grace_left_ms(&self, id: ConnectionId, now_ms: u64) -> u64 {
+        (self.rows[&id].since_ms + GRACE_MS).saturating_sub(now_ms)
     }
 
-    fn put(&mut self, id: ConnectionId, row: Row<H, V>) {
-        self.change_holding(&row.holder, |holding| {
+    fn largest_holding(&self) -> Option<&Holding> {
+        // A rank does not contain its holder, but the row of any of its connections does.
+        let Reverse(oldest) = self.holdings.highest_rank()?.oldest;
+        self.holdings.get(&self.rows[&oldest].holder)
+    }
+
+    /// Adds a row to every level of the tree.
+    fn attach(&mut self, id: ConnectionId, row: Row<H, V>) {
+        debug_assert!(!self.rows.contains_key(&id), "{id:?} would be counted twice");
+
+        self.holdings.change(&row.holder, |holding| {
             holding.weight += row.weight;
             holding.by_age.insert(id);
-            holding.change_share(row.source, |share| {
+            holding.shares.change(&row.source, |share| {
                 share.weight += row.weight;
-                share.by_weight.insert((row.is_expendable, (row.weight, Reverse(id))));
+                share.connections.insert(row.eviction_rank(id));
             });
         });
+
         self.weight += row.weight;
         self.rows.insert(id, row);
     }
 
-    fn take(&mut self, id: ConnectionId) -> Option<Row<H, V>> {
+    /// Removes a row from every level of the tree. A row is detached before it is changed, because
+    /// its fields determine its place.
+    fn detach(&mut self, id: ConnectionId) -> Option<Row<H, V>> {
         let row = self.rows.remove(&id)?;
         self.weight -= row.weight;
-        self.change_holding(&row.holder, |holding| {
+
+        self.holdings.change(&row.holder, |holding| {
             holding.weight -= row.weight;
             holding.by_age.remove(&id);
-            holding.change_share(row.source, |share| {
+            holding.shares.change(&row.source, |share| {
                 share.weight -= row.weight;
-                share.by_weight.remove(&(row.is_expendable, (row.weight, Reverse(id))));
+                let was_listed = share.connections.remove(&row.eviction_rank(id));
+                debug_assert!(was_listed, "{id:?} is missing from the share of {:?}", row.source);
             });
         });
+
         Some(row)
     }
+}
 
-    /// Changes a holding, and keeps the ranking in step with it.
-    fn change_holding(&mut self, holder: &H, change: impl FnOnce(&mut Holding)) {
-        let holding = self.holdings.entry(holder.clone()).or_default();
-        if let Some(rank) = holding.rank() {
-            self.ranking.remove(&rank);
+/// One connection.
+#[derive(Debug)]
+struct Row<H, V> {
+    holder: H,
+    source: Option<IpAddr>,
+    weight: usize,
+    is_expendable: bool,
+    since_ms: u64,
+    value: V,
+}
+
+impl<H, V> Row<H, V> {
+    fn eviction_rank(&self, id: ConnectionId) -> EvictionRank {
+        EvictionRank { is_expendable: self.is_expendable, weight: self.weight, id: Reverse(id) }
+    }
+}
+
+/// The place of a connection in its share. The highest is evicted first: an expendable connection
+/// before any other, then the heaviest, then the oldest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct EvictionRank {
+    is_expendable: bool,
+    weight: usize,
+    id: Reverse<ConnectionId>,
+}
+
+/// The connections that a holder has from one source address.
+#[derive(Debug, Default)]
+struct SourceShare {
+    weight: usize,
+    connections: BTreeSet<EvictionRank>,
+}
+
+/// The place of a share in its holding. The heaviest share is highest.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ShareRank {
+    weight: usize,
+    next_victim: EvictionRank,
+}
+
+impl ShareRank {
+    fn victim(&self) -> ConnectionId {
+        self.next_victim.id.0
+    }
+}
+
+impl Ranked for SourceShare {
+    type Rank = ShareRank;
+
+    fn rank(&self) -> Option<ShareRank> {
+        Some(ShareRank { weight: self.weight, next_victim: *self.connections.last()? })
+    }
+}
+
+/// All connections of one holder.
+#[derive(Debug, Default)]
+struct Holding {
+    weight: usize,
+    by_age: BTreeSet<ConnectionId>,
+    shares: RankedMap<Option<IpAddr>, SourceShare>,
+}
+
+/// The place of a holding in the table. The heaviest is highest, and among equals the one with the
+/// oldest connection.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HoldingRank {
+    weight: usize,
+    oldest: Reverse<ConnectionId>,
+}
+
+impl Ranked for Holding {
+    type Rank = HoldingRank;
+
+    fn rank(&self) -> Option<HoldingRank> {
+        Some(HoldingRank { weight: self.weight, oldest: Reverse(*self.by_age.first()?) })
+    }
+}
+
+/// A group of connections that competes with other groups. The default is the empty group.
+trait Ranked: Default {
+    type Rank: Ord;
+
+    /// Returns `None` if the group is empty. A rank contains the id of one of the group's
+    /// connections, so no two groups have the same rank.
+    fn rank(&self) -> Option<Self::Rank>;
+}
+
+/// A map of groups that finds its highest rank in logarithmic time. No group is empty, and `ranks`
+/// holds the current rank of each.
+#[derive(Debug)]
+struct RankedMap<K, G: Ranked> {
+    groups: BTreeMap<K, G>,
+    ranks: BTreeSet<G::Rank>,
+}
+
+impl<K, G: Ranked> Default for RankedMap<K, G> {
+    fn default() -> Self {
+        Self { groups: BTreeMap::new(), ranks: BTreeSet::new() }
+    }
+}
+
+impl<K: Clone + Ord, G: Ranked> RankedMap<K, G> {
+    fn get(&self, key: &K) -> Option<&G> {
+        self.groups.get(key)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&K, &G)> {
+        self.groups.iter()
+    }
+
+    fn highest_rank(&self) -> Option<&G::Rank> {
+        self.ranks.last()
+    }
+
+    /// Changes a group and updates its rank. Creates the group if it is missing, and drops it if it
+    /// becomes empty.
+    fn change(&mut self, key: &K, change: impl FnOnce(&mut G)) {
+        let group = self.groups.entry(key.clone()).or_default();
+        if let Some(old_rank) = group.rank() {
+            self.ranks.remove(&old_rank);
         }
-        change(holding);
-        if let Some(rank) = holding.rank() {
-            self.ranking.insert(rank);
+
+        change(group);
+
+        if let Some(new_rank) = group.rank() {
+            self.ranks.insert(new_rank);
         } else {
-            self.holdings.remove(holder);
+            self.groups.remove(key);
         }
-        assert_eq!(self.ranking.len(), self.holdings.len(), "each holder has one rank");
+        debug_assert_eq!(self.ranks.len(), self.groups.len(), "each group has one rank");
     }
 }
 

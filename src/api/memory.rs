@@ -78,7 +78,7 @@ impl TableUsage {
         match account {
             TableAccount::Unleased => self.unleased(),
             TableAccount::Leases(credential) => {
-                self.leases.by_credential.get(credential).map_or(0, |it| it.bytes)
+                self.leases.by_credential.get(credential).map_or(0, |usage| usage.bytes)
             }
         }
     }
@@ -118,25 +118,35 @@ const AGE_MS_MAX: u64 = 120_000;
 pub const AGELESS_BYTES: usize = 1 << 20;
 const MARK_PERIOD_MS: u64 = 1_000;
 
-/// Tracks which items of a history are too old, without storing a timestamp in each item.
+/// The ages of a history's items, which are numbered consecutively. It spares each item a
+/// timestamp by sampling the history's progress instead.
+///
+/// - The marks are in order of time, and at least `MARK_PERIOD_MS` apart. Expired marks are
+///   dropped, so about 120 remain.
+/// - An item counts as too old only once a later mark is too old. It may therefore be dropped late,
+///   but never early.
 #[derive(Clone, Debug, Default)]
 pub struct HistoryAge {
-    /// Pairs of a time and the number of the history's next item at that time, at least a second
-    /// apart.
-    marks: VecDeque<(u64, u64)>,
+    marks: VecDeque<AgeMark>,
     first_young: u64,
+}
+
+/// A sample of a history: all items with a number below `next` existed at the time `at_ms`.
+#[derive(Clone, Debug)]
+struct AgeMark {
+    at_ms: u64,
+    next: u64,
 }
 
 impl HistoryAge {
     /// Notes the number of the next item. Returns the number below which all items are too old.
     pub fn first_young(&mut self, now_ms: u64, next: u64) -> u64 {
-        if self.marks.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + MARK_PERIOD_MS) {
-            self.marks.push_back((now_ms, next));
+        if self.marks.back().is_none_or(|latest| now_ms >= latest.at_ms + MARK_PERIOD_MS) {
+            self.marks.push_back(AgeMark { at_ms: now_ms, next });
         }
-        while let Some((_, next)) =
-            self.marks.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + AGE_MS_MAX)
-        {
-            self.first_young = next;
+
+        while let Some(old) = self.marks.pop_front_if(|mark| now_ms >= mark.at_ms + AGE_MS_MAX) {
+            self.first_young = old.next;
         }
         self.first_young
     }

@@ -26,18 +26,25 @@ impl ChangeSet {
     /// A lease expiry is included only if it deleted a matching entry. One set may contain many
     /// leases, and a watcher must not learn the id of another client's lease.
     pub fn part(set: &Arc<Self>, wants: impl Fn(Subject) -> bool) -> Option<Arc<Self>> {
-        let has_wanted_subject = |change: &&Change| change.subject().is_some_and(&wants);
-        let mut wanted = set.changes.iter().filter(has_wanted_subject).peekable();
-        wanted.peek()?;
-        let expired = wanted.filter_map(Change::expired_lease).collect::<BTreeSet<_>>();
-        let is_wanted = |change: &&Change| match change {
-            Change::LeaseExpired { lease } => expired.contains(lease),
+        let has_wanted_subject = |change: &Change| change.subject().is_some_and(&wants);
+        let mut matching =
+            set.changes.iter().filter(|change| has_wanted_subject(change)).peekable();
+
+        // Without a matching change, the watcher gets nothing from this revision.
+        matching.peek()?;
+
+        // The expiry of a lease has no subject, so the entries that it deleted decide for it.
+        let visible_leases: BTreeSet<_> = matching.filter_map(Change::expired_lease).collect();
+        let is_visible = |change: &Change| match change {
+            Change::LeaseExpired { lease } => visible_leases.contains(lease),
             _ => has_wanted_subject(change),
         };
-        if set.changes.iter().all(|change| is_wanted(&change)) {
+
+        if set.changes.iter().all(is_visible) {
             return Some(Arc::clone(set));
         }
-        let changes = set.changes.iter().filter(is_wanted).cloned().collect();
+
+        let changes = set.changes.iter().filter(|change| is_visible(change)).cloned().collect();
         Some(Arc::new(Self { revision: set.revision.clone(), changes }))
     }
 }
@@ -212,8 +219,10 @@ impl Filter {
     /// Returns the name, if the filter matches exactly one name and nothing else.
     pub fn only_name(&self) -> Option<&Name> {
         let [name] = &self.names[..] else { return None };
-        (self.name_prefixes.is_empty() && self.groups.is_empty() && self.group_prefixes.is_empty())
-            .then_some(name)
+        let matches_nothing_else = self.name_prefixes.is_empty()
+            && self.groups.is_empty()
+            && self.group_prefixes.is_empty();
+        if matches_nothing_else { Some(name) } else { None }
     }
 
     /// Returns the matching part of a change set, if any. See [`ChangeSet::part`].

@@ -92,7 +92,7 @@ macro_rules! text_conversions {
 
         impl<'de> Deserialize<'de> for $type {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_string(TextVisitor($type::committed))
+                deserializer.deserialize_string(TextVisitor { wrap_unchecked: $type::committed })
             }
         }
 
@@ -120,7 +120,10 @@ macro_rules! text_conversions {
 
 /// Parses a string without an intermediate copy, which matters because messages consist mostly of
 /// strings.
-struct TextVisitor<T>(fn(&str) -> T);
+struct TextVisitor<T> {
+    /// The constructor for [committed] data, which skips validation.
+    wrap_unchecked: fn(&str) -> T,
+}
 
 impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
     type Value = T;
@@ -130,7 +133,10 @@ impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<T, E> {
-        if committed::is_decoding() { Ok((self.0)(text)) } else { text.parse().map_err(E::custom) }
+        if committed::is_decoding() {
+            return Ok((self.wrap_unchecked)(text));
+        }
+        text.parse().map_err(E::custom)
     }
 }
 
@@ -256,7 +262,7 @@ impl Meta {
 
     /// Wraps a string that was validated before it was committed.
     fn committed(text: &str) -> Self {
-        Self((text != Self::EMPTY).then(|| text.into()))
+        if text == Self::EMPTY { Self::empty() } else { Self(Some(text.into())) }
     }
 
     /// Returns the object as compact JSON.
@@ -357,20 +363,26 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
 
 /// Returns the length of the string, number or single character at the beginning of a JSON text.
 fn token_len(first: char, text: &str) -> usize {
-    let mut escaped = false;
-    let ends_string = |byte: u8| {
-        let ends = byte == b'"' && !escaped;
-        escaped = byte == b'\\' && !escaped;
-        ends
-    };
-    let len = match first {
-        '"' => text.bytes().skip(1).position(ends_string).map(|inner| inner + 2),
+    match first {
+        '"' => string_len(text),
         '-' | '0'..='9' => {
-            text.bytes().position(|byte| !byte.is_ascii_digit() && !b"+-.eE".contains(&byte))
+            text.bytes().take_while(|byte| byte.is_ascii_digit() || b"+-.eE".contains(byte)).count()
         }
-        _ => Some(first.len_utf8()),
-    };
-    len.unwrap_or(text.len())
+        _ => first.len_utf8(),
+    }
+}
+
+/// Returns the length of the string at the beginning of a JSON text, including both quotes. An
+/// unterminated string extends to the end of the text.
+fn string_len(text: &str) -> usize {
+    let mut is_escaped = false;
+    for (index, byte) in text.bytes().enumerate().skip(1) {
+        if byte == b'"' && !is_escaped {
+            return index + 1;
+        }
+        is_escaped = byte == b'\\' && !is_escaped;
+    }
+    text.len()
 }
 
 fn is_portable_number(number: &str) -> bool {
@@ -457,10 +469,24 @@ impl ApToken {
             if !text.is_empty() {
                 text.push(b'.');
             }
-            let len = (u64::BITS - number.leading_zeros()).div_ceil(4).max(1);
-            text.extend((0..len).rev().map(|place| DIGITS[(number >> (4 * place)) as usize & 15]));
+
+            let digit_count = (u64::BITS - number.leading_zeros()).div_ceil(4).max(1);
+            let places = (0..digit_count).rev();
+            text.extend(places.map(|place| DIGITS[(number >> (4 * place)) as usize & 0xf]));
         }
         String::from_utf8(text).expect("digits are ASCII")
+    }
+
+    /// Parses what [`text`](Self::text) returns, and no other spelling of the same numbers.
+    fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('.');
+        let token = Self {
+            hlc: parse_hexadecimal(parts.next()?)?,
+            node: parse_hexadecimal(parts.next()?)?,
+            run: parse_hexadecimal(parts.next()?)?,
+            number: parse_hexadecimal(parts.next()?)?,
+        };
+        if parts.next().is_none() { Some(token) } else { None }
     }
 }
 
@@ -469,44 +495,37 @@ impl Token {
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
         let what = "a fencing token";
         match mode {
-            Mode::Cp => decimal(text)
+            Mode::Cp => parse_decimal(text)
                 .map(Token::Cp)
                 .ok_or(IdentError::Malformed { what, reason: "in cp must be a decimal number" }),
-            Mode::Ap => {
-                let malformed = || IdentError::Malformed {
-                    what,
-                    reason: "in ap must be four hexadecimal numbers joined by dots",
-                };
-                let mut parts = text.split('.').map(hexadecimal);
-                let mut next = || parts.next().flatten().ok_or_else(malformed);
-                let token = ApToken { hlc: next()?, node: next()?, run: next()?, number: next()? };
-                if parts.next().is_some() {
-                    return Err(malformed());
-                }
-                Ok(Token::Ap(token))
-            }
+            Mode::Ap => ApToken::parse(text).map(Token::Ap).ok_or(IdentError::Malformed {
+                what,
+                reason: "in ap must be four hexadecimal numbers joined by dots",
+            }),
         }
     }
 }
 
-/// Parses a number in canonical form: no sign and no leading zeros.
-fn decimal(text: &str) -> Option<u64> {
-    if text.is_empty()
-        || !text.bytes().all(|b| b.is_ascii_digit())
-        || (text.len() > 1 && text.starts_with('0'))
-    {
+/// Parses a decimal number in canonical form: no sign and no leading zeros.
+fn parse_decimal(text: &str) -> Option<u64> {
+    let has_only_digits = text.bytes().all(|b| b.is_ascii_digit());
+    if !has_only_digits || has_leading_zero(text) {
         return None;
     }
     text.parse().ok()
 }
 
-fn hexadecimal(text: &str) -> Option<u64> {
-    let canonical = text.len() == 1 || !text.starts_with('0');
-    let digits = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
-    if text.is_empty() || !canonical || !digits {
+/// Parses a hexadecimal number in canonical form: lower case, no sign and no leading zeros.
+fn parse_hexadecimal(text: &str) -> Option<u64> {
+    let has_only_digits = text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if !has_only_digits || has_leading_zero(text) {
         return None;
     }
     u64::from_str_radix(text, 16).ok()
+}
+
+fn has_leading_zero(number: &str) -> bool {
+    number.len() > 1 && number.starts_with('0')
 }
 
 impl fmt::Display for Token {
@@ -542,7 +561,7 @@ impl Revision {
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
         let what = "a revision";
         match mode {
-            Mode::Cp => decimal(text)
+            Mode::Cp => parse_decimal(text)
                 .map(Revision::Cp)
                 .ok_or(IdentError::Malformed { what, reason: "in cp must be a decimal number" }),
             Mode::Ap if text.is_empty() => Err(IdentError::Empty { what }),
@@ -582,18 +601,22 @@ pub struct Position {
 impl Position {
     /// Parses a position of this mode.
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
+        // Only `cp` appends the cluster. An `ap` revision is opaque, and may contain a hyphen.
         let (Mode::Cp, Some((revision, cluster))) = (mode, text.split_once('-')) else {
             return Revision::parse(mode, text).map(Self::from);
         };
         let revision = Revision::parse(mode, revision)?;
-        let cluster = u32::from_str_radix(cluster, 16)
-            .ok()
-            .filter(|parsed| format!("{parsed:08x}") == cluster);
-        let malformed = IdentError::Malformed {
-            what: "a position",
-            reason: "must be a revision or an event id",
-        };
-        Ok(Self { revision, cluster: Some(cluster.ok_or(malformed)?) })
+
+        // Accept only the spelling that `Display` writes: eight digits in lower case.
+        match u32::from_str_radix(cluster, 16) {
+            Ok(hash) if format!("{hash:08x}") == cluster => {
+                Ok(Self { revision, cluster: Some(hash) })
+            }
+            Ok(_) | Err(_) => Err(IdentError::Malformed {
+                what: "a position",
+                reason: "must be a revision or an event id",
+            }),
+        }
     }
 }
 
@@ -606,7 +629,10 @@ impl From<Revision> for Position {
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.revision)?;
-        self.cluster.map_or(Ok(()), |cluster| write!(f, "-{cluster:08x}"))
+        if let Some(cluster) = self.cluster {
+            write!(f, "-{cluster:08x}")?;
+        }
+        Ok(())
     }
 }
 

@@ -57,10 +57,10 @@ pub struct KeepAlive {
 impl KeepAlive {
     /// Returns each lease with the tokens to check for it.
     pub fn each(&self) -> impl Iterator<Item = (&LeaseId, &[Token])> {
-        self.leases
-            .iter()
-            .enumerate()
-            .map(|(at, lease)| (lease, if at == 0 { &self.tokens[..] } else { &[] }))
+        self.leases.iter().enumerate().map(|(index, lease)| {
+            let tokens: &[Token] = if index == 0 { &self.tokens } else { &[] };
+            (lease, tokens)
+        })
     }
 }
 
@@ -123,7 +123,9 @@ impl TokenDigest {
 impl<T: fmt::Display> FromIterator<T> for TokenDigest {
     fn from_iter<I: IntoIterator<Item = T>>(tokens: I) -> Self {
         let mut digest = Self::default();
-        tokens.into_iter().for_each(|token| digest.toggle(token));
+        for token in tokens {
+            digest.toggle(token);
+        }
         digest
     }
 }

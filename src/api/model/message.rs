@@ -43,9 +43,9 @@ pub struct InboxMessage {
 impl InboxMessage {
     /// Returns the key of the grant with this owner.
     pub fn holder(&self, owner: &str) -> Option<Holder> {
-        Some(match &self.to {
-            Recipient::Name(name) => Holder::Owner(name.clone(), owner.parse().ok()?),
-            Recipient::Group(group) => Holder::Member(group.clone(), owner.parse().ok()?),
-        })
+        match &self.to {
+            Recipient::Name(name) => Some(Holder::Owner(name.clone(), owner.parse().ok()?)),
+            Recipient::Group(group) => Some(Holder::Member(group.clone(), owner.parse().ok()?)),
+        }
     }
 }

@@ -74,11 +74,12 @@ impl Page {
         map: &'a BTreeMap<K, V>,
     ) -> impl Iterator<Item = (&'a K, &'a V)> {
         let prefix = self.prefix.as_str();
-        let start = self
-            .after
-            .as_deref()
-            .filter(|after| *after >= prefix)
-            .map_or(Included(prefix), Excluded);
+        let start = match self.after.as_deref() {
+            Some(after) if after >= prefix => Excluded(after),
+            Some(_) | None => Included(prefix),
+        };
+
+        // The keys with a common prefix are adjacent, so the first other key ends the list.
         map.range::<str, _>((start, Unbounded))
             .take_while(move |(key, _)| (*key).borrow().starts_with(prefix))
     }
@@ -98,17 +99,27 @@ pub fn truncate_page<K: ToString, T>(
     meta_len: impl Fn(&T) -> usize,
 ) -> (Vec<T>, Option<String>) {
     let mut items = Vec::new();
-    let mut bytes = 0;
-    let mut last = None;
-    for (read, (key, item)) in list.enumerate() {
-        let is_full = items.len() == limit || bytes >= PAGE_BYTES_MAX;
-        if read == PAGE_KEYS_MAX || (item.is_some() && is_full) {
-            return (items, last.map(|last: K| last.to_string()));
+    let mut meta_bytes = 0;
+    let mut last_scanned: Option<K> = None;
+
+    for (scanned, (key, item)) in list.enumerate() {
+        // A full page ends only when another item turns up. If the remaining keys are all filtered
+        // out, the client is spared a request for an empty page.
+        let is_full = items.len() == limit || meta_bytes >= PAGE_BYTES_MAX;
+        if scanned == PAGE_KEYS_MAX || (is_full && item.is_some()) {
+            return (items, last_scanned.map(|key| key.to_string()));
         }
-        bytes += item.as_ref().map_or(0, &meta_len);
-        items.extend(item);
-        last = Some(key);
+
+        if let Some(item) = item {
+            meta_bytes += meta_len(&item);
+            items.push(item);
+        }
+
+        // Keys that are filtered out advance the cursor too, so that even an empty page makes
+        // progress.
+        last_scanned = Some(key);
     }
+
     (items, None)
 }
 

@@ -8,7 +8,7 @@ use super::body::{EntryBody, ProblemBody};
 use super::command::{CommandBody, InvalidCommand};
 use super::error::DecodeError;
 use super::json::{NumberText, bytes};
-use super::read;
+use super::read::{self, ReceivedProblem};
 use super::status::{FailureOutcome, outcome_status};
 use super::write::Problem;
 use crate::model::command::Action;
@@ -59,19 +59,9 @@ pub enum BatchResultBody<'a> {
 
 impl<'de: 'a, 'a> Deserialize<'de> for BatchResultBody<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        struct Kind {
-            entry: Option<IgnoredAny>,
-            ended: Option<IgnoredAny>,
-        }
-        // Two passes, as serde's untagged enums cannot hold raw values.
-        let body = <&'de RawValue>::deserialize(deserializer)?.get();
-        let read = || match serde_json::from_str(body)? {
-            Kind { entry: Some(_), .. } => serde_json::from_str(body).map(Self::Granted),
-            Kind { ended: Some(_), .. } => serde_json::from_str(body).map(Self::Ended),
-            Kind { .. } => serde_json::from_str(body).map(Self::Rejected),
-        };
-        read().map_err(D::Error::custom)
+        // serde's untagged enums cannot hold raw values, such as an entry's metadata.
+        let json = <&'de RawValue>::deserialize(deserializer)?.get();
+        Self::from_json(json).map_err(D::Error::custom)
     }
 }
 
@@ -111,45 +101,22 @@ pub fn read_command(mode: Mode, item: &RawValue) -> Result<Action, InvalidComman
 
 /// Serialises a batch. Returns `None` if it contains a lease command, which batches do not support.
 pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
-    let command = |action| {
-        CommandBody::of(action).map(|body| to_raw_value(&body).expect("a command is JSON"))
-    };
-    let commands = actions.iter().map(command).collect::<Option<Vec<_>>>()?;
-    Some(bytes(
-        128 * (1 + actions.len()),
-        &BatchBody { commands: commands.iter().map(AsRef::as_ref).collect() },
-    ))
+    let mut commands = Vec::with_capacity(actions.len());
+    for action in actions {
+        let command = CommandBody::from_action(action)?;
+        commands.push(to_raw_value(&command).expect("a command is JSON"));
+    }
+
+    let body = BatchBody { commands: commands.iter().map(AsRef::as_ref).collect() };
+    Some(bytes(128 * (1 + actions.len()), &body))
 }
 
 /// Serialises the response to a batch.
 pub fn results(outcomes: &[Outcome], revision: &Revision) -> Vec<u8> {
-    let mode = match revision {
-        Revision::Cp(_) => Mode::Cp,
-        Revision::Ap(_) => Mode::Ap,
-    };
-    let results = outcomes.iter().map(|outcome| BatchResultBody::of(mode, outcome)).collect();
+    let mode = revision.mode();
+    let results =
+        outcomes.iter().map(|outcome| BatchResultBody::from_outcome(mode, outcome)).collect();
     bytes(256 * (1 + outcomes.len()), &BatchResultsBody { results, revision: revision.into() })
-}
-
-impl<'a> BatchResultBody<'a> {
-    fn of(mode: Mode, outcome: &'a Outcome) -> Self {
-        let status = outcome_status(outcome);
-        match outcome {
-            Outcome::Granted { entry, hides } => Self::Granted(GrantedBody {
-                status,
-                entry: EntryBody::granted(entry, hides.as_ref()),
-            }),
-            Outcome::Held { entry } => Self::Granted(GrantedBody { status, entry: entry.into() }),
-            Outcome::Ended(ended) => Self::Ended(EndedResultBody { status, ended: *ended }),
-            Outcome::Rejected(rejection) => Self::Rejected(
-                (&Problem::rejected(rejection, Some(FailureOutcome::NotApplied)).of_mode(mode))
-                    .into(),
-            ),
-            Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
-                unreachable!("a batch cannot contain lease commands")
-            }
-        }
-    }
 }
 
 /// Parses the response to a batch of these commands.
@@ -162,25 +129,70 @@ pub fn read_results(
     if results.len() != actions.len() {
         return Err(DecodeError::Count { wanted: actions.len(), found: results.len() });
     }
-    let outcome = |(action, result): (&Action, BatchResultBody)| {
-        let is_grant = matches!(action, Action::Register { .. } | Action::Join { .. });
-        match result {
-            BatchResultBody::Granted(GrantedBody { status, entry }) if is_grant => {
-                read::granted(mode, status, &entry)
+
+    actions.iter().zip(results).map(|(action, result)| result.into_outcome(mode, action)).collect()
+}
+
+impl<'a> BatchResultBody<'a> {
+    fn from_outcome(mode: Mode, outcome: &'a Outcome) -> Self {
+        let status = outcome_status(outcome);
+        match outcome {
+            Outcome::Granted { entry, hides } => {
+                let entry = EntryBody::granted(entry, hides.as_ref());
+                Self::Granted(GrantedBody { status, entry })
             }
-            BatchResultBody::Ended(EndedResultBody { status: 200, ended }) if !is_grant => {
-                Ok(Outcome::Ended(ended))
+            Outcome::Held { entry } => Self::Granted(GrantedBody { status, entry: entry.into() }),
+            Outcome::Ended(ended) => Self::Ended(EndedResultBody { status, ended: *ended }),
+            Outcome::Rejected(rejection) => {
+                let problem = Problem::rejected(rejection, Some(FailureOutcome::NotApplied));
+                Self::Rejected(ProblemBody::from(&problem.of_mode(mode)))
             }
-            BatchResultBody::Rejected(body) => {
-                let status = body.status;
-                let rejection = read::rejection(mode, &read::received(mode, body)?)?;
-                rejection.map(Outcome::Rejected).ok_or(DecodeError::Status(status))
-            }
-            BatchResultBody::Granted(GrantedBody { status, .. })
-            | BatchResultBody::Ended(EndedResultBody { status, .. }) => {
-                Err(DecodeError::Status(status))
+            Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+                unreachable!("a batch cannot contain lease commands")
             }
         }
-    };
-    actions.iter().zip(results).map(outcome).collect()
+    }
+
+    /// Parses a result in two passes. The first pass finds the field that identifies the variant.
+    fn from_json(json: &'a str) -> serde_json::Result<Self> {
+        #[derive(Deserialize)]
+        struct Kind {
+            entry: Option<IgnoredAny>,
+            ended: Option<IgnoredAny>,
+        }
+
+        match serde_json::from_str(json)? {
+            Kind { entry: Some(_), .. } => serde_json::from_str(json).map(Self::Granted),
+            Kind { ended: Some(_), .. } => serde_json::from_str(json).map(Self::Ended),
+            Kind { .. } => serde_json::from_str(json).map(Self::Rejected),
+        }
+    }
+
+    /// Converts this result back to the outcome of the command that it responds to.
+    fn into_outcome(self, mode: Mode, action: &Action) -> Result<Outcome, DecodeError> {
+        let asks_for_grant = matches!(action, Action::Register { .. } | Action::Join { .. });
+        match self {
+            Self::Granted(GrantedBody { status, entry }) if asks_for_grant => {
+                read::granted(mode, status, &entry)
+            }
+            Self::Ended(EndedResultBody { status: 200, ended }) if !asks_for_grant => {
+                Ok(Outcome::Ended(ended))
+            }
+
+            // The server reports a success that this command cannot have.
+            Self::Granted(GrantedBody { status, .. })
+            | Self::Ended(EndedResultBody { status, .. }) => Err(DecodeError::Status(status)),
+
+            // Only the registry rejects an individual command. Any other problem concerns the whole
+            // request, and is not valid here.
+            Self::Rejected(body) => {
+                let status = body.status;
+                let problem = ReceivedProblem::from_body(mode, body)?;
+                match read::rejection(mode, &problem)? {
+                    Some(rejection) => Ok(Outcome::Rejected(rejection)),
+                    None => Err(DecodeError::Status(status)),
+                }
+            }
+        }
+    }
 }

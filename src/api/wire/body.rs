@@ -91,29 +91,39 @@ impl<'a> From<&'a Entry> for EntryBody<'a> {
 impl<'a> EntryBody<'a> {
     /// Returns the response to a registration, which may hide another owner's grant.
     pub fn granted(entry: &'a Entry, hides: Option<&'a HiddenOwner>) -> Self {
-        let (owned, joined) = match &entry.holder {
-            Holder::Owner(name, owner) => (Some((name, owner)), None),
-            Holder::Member(group, member) => (None, Some((group, member))),
-        };
-        let hidden = |of: &'a HiddenOwner| HiddenBody {
-            owner: of.owner.as_str().into(),
-            token: (&of.token).into(),
-        };
-        Self {
-            name: owned.map(|(name, _)| name.as_str().into()),
-            owner: owned.map(|(_, owner)| owner.as_str().into()),
-            group: joined.map(|(group, _)| group.as_str().into()),
-            member: joined.map(|(_, member)| member.as_str().into()),
+        let mut body = Self {
+            name: None,
+            owner: None,
+            group: None,
+            member: None,
             meta: raw(&entry.meta),
             lease: entry.lease.as_ref().map(|lease| lease.as_str().into()),
             token: (&entry.token).into(),
             revision: (&entry.revision).into(),
             node: entry.node,
-            registered_at: owned.and(Some(entry.since)),
-            joined_at: joined.and(Some(entry.since)),
+            registered_at: None,
+            joined_at: None,
             hidden: entry.hidden,
-            hides: owned.and(hides).map(hidden),
+            hides: None,
+        };
+
+        match &entry.holder {
+            Holder::Owner(name, owner) => {
+                body.name = Some(name.as_str().into());
+                body.owner = Some(owner.as_str().into());
+                body.registered_at = Some(entry.since);
+                body.hides = hides.map(|hidden| HiddenBody {
+                    owner: hidden.owner.as_str().into(),
+                    token: (&hidden.token).into(),
+                });
+            }
+            Holder::Member(group, member) => {
+                body.group = Some(group.as_str().into());
+                body.member = Some(member.as_str().into());
+                body.joined_at = Some(entry.since);
+            }
         }
+        body
     }
 
     /// Converts this body back to an entry.

@@ -41,19 +41,28 @@ impl ChangedBody {
     /// Being sent later does not guarantee this, because the read may have gone to another server.
     pub fn precedes(&self, read: &Revision) -> bool {
         let Some(position) = self.position.as_deref() else { return false };
+
         match read {
             Revision::Cp(revision) => matches!(
                 Position::parse(read.mode(), position),
                 Ok(Position { revision: Revision::Cp(checked), .. }) if checked <= *revision
             ),
-            // A position is an incarnation and the number of its next event, which only rises.
+
+            // The revision of an `ap` response ends with `~` and a position. The positions of one
+            // incarnation only rise, so a later read at the same incarnation includes the check.
             Revision::Ap(text) => {
-                let of_read =
-                    text.split_once('~').and_then(|(_, position)| position.rsplit_once('.'));
-                of_read
-                    .zip(position.rsplit_once('.'))
-                    .is_some_and(|(read, checked)| read.0 == checked.0)
+                let Some((_applied, read_position)) = text.split_once('~') else { return false };
+                match (incarnation_of(read_position), incarnation_of(position)) {
+                    (Some(of_read), Some(of_check)) => of_read == of_check,
+                    _ => false,
+                }
             }
         }
     }
+}
+
+/// Returns the incarnation of an `ap` position, which has the form `INCARNATION.NEXT_EVENT`.
+fn incarnation_of(position: &str) -> Option<&str> {
+    let (incarnation, _next_event) = position.rsplit_once('.')?;
+    Some(incarnation)
 }

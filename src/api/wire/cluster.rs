@@ -145,16 +145,11 @@ pub struct ConflictBody {
 impl ConflictBody {
     /// Returns the body of a record.
     pub fn of(record: &ConflictRecord) -> Self {
-        let contender = |contender: &Contender| ContenderBody {
-            owner: contender.owner.to_string(),
-            token: contender.token.to_string(),
-            node: contender.node,
-        };
         Self {
             id: record.id.to_string(),
             name: record.name.to_string(),
-            loser: contender(&record.loser),
-            winner: contender(&record.winner),
+            loser: ContenderBody::from_contender(&record.loser),
+            winner: ContenderBody::from_contender(&record.winner),
             at: time(record.at).to_string(),
             acknowledged: record.acknowledged,
         }
@@ -162,15 +157,11 @@ impl ConflictBody {
 
     /// Converts this body back to a record.
     pub fn record(self, mode: Mode) -> Result<ConflictRecord, DecodeError> {
-        let contender = |body: ContenderBody| {
-            let token = Token::parse(mode, &body.token)?;
-            Ok::<_, DecodeError>(Contender { owner: body.owner.parse()?, token, node: body.node })
-        };
         Ok(ConflictRecord {
             id: self.id.parse()?,
             name: self.name.parse()?,
-            loser: contender(self.loser)?,
-            winner: contender(self.winner)?,
+            loser: self.loser.into_contender(mode)?,
+            winner: self.winner.into_contender(mode)?,
             at: parse_time(&self.at)?,
             acknowledged: self.acknowledged,
         })
@@ -187,6 +178,21 @@ pub struct ContenderBody {
     pub token: String,
     /// The node id of the server that made the grant.
     pub node: u64,
+}
+
+impl ContenderBody {
+    fn from_contender(contender: &Contender) -> Self {
+        Self {
+            owner: contender.owner.to_string(),
+            token: contender.token.to_string(),
+            node: contender.node,
+        }
+    }
+
+    fn into_contender(self, mode: Mode) -> Result<Contender, DecodeError> {
+        let token = Token::parse(mode, &self.token)?;
+        Ok(Contender { owner: self.owner.parse()?, token, node: self.node })
+    }
 }
 
 /// The response to acknowledging a conflict record.

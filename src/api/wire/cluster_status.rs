@@ -86,12 +86,19 @@ impl ClusterStatus {
 
     /// Returns healthy voters among which no link is broken.
     pub fn healthy_voters(&self) -> BTreeSet<NodeId> {
-        // A server knows nothing about a link of which it hears neither end.
-        let silent = |to| BrokenLink { from: self.node, to, lost: LostTraffic::Everything };
-        let heard = self.voters().filter(|voter| !self.broken_links.contains(&silent(voter.id)));
-        let healthy = heard.filter(|voter| voter.is_healthy()).map(|voter| voter.id);
-        let broken = self.broken_links.iter().map(|link| [link.from, link.to]);
-        fully_connected(healthy.collect(), &Vec::from_iter(broken))
+        let mut healthy = BTreeSet::new();
+        for voter in self.voters() {
+            // This server knows nothing about a link of which it hears neither end. It therefore
+            // counts only the voters that it hears directly.
+            let severed =
+                BrokenLink { from: self.node, to: voter.id, lost: LostTraffic::Everything };
+            if voter.is_healthy() && !self.broken_links.contains(&severed) {
+                healthy.insert(voter.id);
+            }
+        }
+
+        let broken: Vec<_> = self.broken_links.iter().map(|link| [link.from, link.to]).collect();
+        fully_connected(healthy, &broken)
     }
 
     /// Returns how many more voters may fail before `cp` loses its quorum.
@@ -102,12 +109,21 @@ impl ClusterStatus {
 
     /// Returns whether both servers require access tokens, and are known to accept different ones.
     pub fn has_other_credentials_than(&self, other: &Self) -> bool {
-        let [ours, theirs] = [self, other].map(|status| {
-            let digest = status.settings.as_ref()?.credentials.as_ref()?;
-            Some((status.nodes.first()?.id, digest))
-        });
-        // The key of a digest comes from the first member.
-        ours.zip(theirs).is_some_and(|(ours, theirs)| ours.0 == theirs.0 && ours.1 != theirs.1)
+        let (Some(ours), Some(theirs)) = (self.credentials_digest(), other.credentials_digest())
+        else {
+            return false;
+        };
+
+        // The key of a digest is a secret of the first member. Two digests are comparable only if
+        // both servers agree on who that member is.
+        let (Some(our_first), Some(their_first)) = (self.nodes.first(), other.nodes.first()) else {
+            return false;
+        };
+        our_first.id == their_first.id && ours != theirs
+    }
+
+    fn credentials_digest(&self) -> Option<&str> {
+        self.settings.as_ref()?.credentials.as_deref()
     }
 
     /// Returns the bytes that the entries and leases of a registry use.
@@ -124,6 +140,10 @@ impl ClusterStatus {
         let TableLimit { bytes, server, resource, .. } =
             self.table_limits.iter().find(|limit| limit.mode == mode)?;
         let used = self.table_bytes(mode);
+        if used < without_reserve(*bytes) {
+            return None;
+        }
+
         let is_down = self.nodes.iter().any(|node| node.name == *server && !node.responds());
         let (cause, remedy) = match resource {
             LimitedResource::Memory if is_down => {
@@ -132,30 +152,37 @@ impl ClusterStatus {
             LimitedResource::Memory => ("--memory", "give that server more --memory"),
             LimitedResource::Disk => ("free disk space", "make room on that disk"),
         };
-        let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-        (used >= without_reserve(*bytes)).then(|| {
-            format!(
-                "{mode} uses {:.1} MiB, and the {cause} of server {server} limits it to {:.1} MiB, \
-                 of which a fifth is reserved for leases: {remedy}, or delete entries (see \
-                 `quorate usage`)",
-                mib(used),
-                mib(*bytes)
-            )
-        })
+
+        Some(format!(
+            "{mode} uses {:.1} MiB, and the {cause} of server {server} limits it to {:.1} MiB, of \
+             which a fifth is reserved for leases: {remedy}, or delete entries (see `quorate \
+             usage`)",
+            to_mib(used),
+            to_mib(*bytes)
+        ))
     }
+}
+
+fn to_mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
 }
 
 /// Removes nodes until no broken link is left between two of them. The node with the most bad
 /// neighbours goes first, so that one bad server does not disqualify the others.
 pub fn fully_connected(mut nodes: BTreeSet<NodeId>, broken: &[[NodeId; 2]]) -> BTreeSet<NodeId> {
-    let mut pairs = BTreeSet::from_iter(broken.iter().copied().map(BTreeSet::from));
+    // Ignore the direction, so that a link that is broken both ways counts once.
+    let mut broken_pairs: BTreeSet<_> = broken.iter().copied().map(BTreeSet::from).collect();
+
     loop {
-        pairs.retain(|ends| ends.is_subset(&nodes));
-        let count = |id: &NodeId| pairs.iter().filter(|ends| ends.contains(id)).count();
-        match nodes.iter().copied().max_by_key(count) {
-            Some(worst) if !pairs.is_empty() => nodes.remove(&worst),
-            Some(_) | None => return nodes,
-        };
+        broken_pairs.retain(|pair| pair.is_subset(&nodes));
+        if broken_pairs.is_empty() {
+            return nodes;
+        }
+
+        let bad_neighbours =
+            |id: &NodeId| broken_pairs.iter().filter(|pair| pair.contains(id)).count();
+        let Some(worst) = nodes.iter().copied().max_by_key(bad_neighbours) else { return nodes };
+        nodes.remove(&worst);
     }
 }
 

@@ -86,30 +86,32 @@ impl<'a> From<&'a str> for IfMatch<'a> {
 impl ConditionFields<'_> {
     /// Returns the one condition that is given, or [`Condition::Free`] if there is none.
     pub fn parse(self, mode: Mode) -> Result<Condition, InvalidCondition> {
-        let takeover = self.takeover.then_some(Condition::Takeover);
-        let token = self
-            .token
-            .map(|text| Token::parse(mode, text))
-            .transpose()
-            .map_err(InvalidCondition::Token)?;
-        let unchanged = match self.if_match {
+        let takeover = if self.takeover { Some(Condition::Takeover) } else { None };
+
+        let token = parse_token(mode, self.token).map_err(InvalidCondition::Token)?;
+        let token = token.map(Condition::Token);
+
+        let if_match = match self.if_match {
             None => None,
             Some(IfMatch::Any) => Some(Condition::Present),
-            Some(IfMatch::Revision(text)) => Some(Condition::Unchanged(
-                Revision::parse(mode, text).map_err(InvalidCondition::IfMatch)?,
-            )),
+            Some(IfMatch::Revision(text)) => {
+                let revision = Revision::parse(mode, text).map_err(InvalidCondition::IfMatch)?;
+                Some(Condition::Unchanged(revision))
+            }
         };
-        let absent = match self.if_none_match {
+
+        let if_none_match = match self.if_none_match {
             None => None,
             Some("*") => Some(Condition::Absent),
             Some(_) => return Err(InvalidCondition::IfNoneMatch),
         };
-        let mut conditions =
-            [takeover, token.map(Condition::Token), unchanged, absent].into_iter().flatten();
-        match (conditions.next(), conditions.next()) {
-            (condition, None) => Ok(condition.unwrap_or(Condition::Free)),
-            (_, Some(_)) => Err(InvalidCondition::Several),
+
+        let mut given = [takeover, token, if_match, if_none_match].into_iter().flatten();
+        let condition = given.next().unwrap_or(Condition::Free);
+        if given.next().is_some() {
+            return Err(InvalidCondition::Several);
         }
+        Ok(condition)
     }
 }
 
@@ -181,7 +183,14 @@ impl JoinBody<'_> {
 }
 
 fn parse_meta(raw: Option<&RawValue>) -> Result<Meta, InvalidCommand> {
-    raw.map_or_else(|| Ok(Meta::empty()), |raw| raw.get().parse().map_err(InvalidCommand::Meta))
+    match raw {
+        Some(raw) => raw.get().parse().map_err(InvalidCommand::Meta),
+        None => Ok(Meta::empty()),
+    }
+}
+
+fn parse_token(mode: Mode, text: Option<&str>) -> Result<Option<Token>, IdentError> {
+    text.map(|text| Token::parse(mode, text)).transpose()
 }
 
 fn parse_lease(text: Option<Cow<str>>) -> Result<Option<LeaseId>, IdentError> {
@@ -286,47 +295,27 @@ pub struct LeaveCommand<'a> {
 impl<'a> CommandBody<'a> {
     /// Validates the fields in the same way as for a single request.
     pub(super) fn action(self, mode: Mode) -> Result<Action, InvalidCommand> {
-        let parse_token =
-            |text: Option<Cow<str>>| text.map(|text| Token::parse(mode, &text)).transpose();
         match self {
-            Self::Register(RegisterCommand {
-                name,
-                owner,
-                meta,
-                lease,
-                takeover,
-                token,
-                if_match,
-                if_none_match,
-            }) => {
-                let condition = ConditionFields {
-                    takeover,
-                    token: token.as_deref(),
-                    if_match: if_match.as_deref().map(IfMatch::from),
-                    if_none_match: if_none_match.as_deref(),
-                };
-                let condition = condition.parse(mode)?;
-                RegisterBody { owner, meta, lease, ttl_ms: None }.action(name.parse()?, condition)
-            }
-            Self::Unregister(UnregisterCommand { name, token }) => {
-                Ok(Action::Unregister { name: name.parse()?, token: parse_token(token)? })
-            }
+            Self::Register(command) => command.action(mode),
+            Self::Unregister(UnregisterCommand { name, token }) => Ok(Action::Unregister {
+                name: name.parse()?,
+                token: parse_token(mode, token.as_deref())?,
+            }),
             Self::Join(JoinCommand { group, member, meta, lease }) => {
                 JoinBody { meta, lease, ttl_ms: None }.action(group.parse()?, member.parse()?)
             }
             Self::Leave(LeaveCommand { group, member, token }) => Ok(Action::Leave {
                 group: group.parse()?,
                 member: member.parse()?,
-                token: parse_token(token)?,
+                token: parse_token(mode, token.as_deref())?,
             }),
         }
     }
 
     /// Returns the fields of a command, or `None` for a lease command, which batches do not
     /// support.
-    pub(super) fn of(action: &'a Action) -> Option<Self> {
-        let text = |token: &Token| Cow::Owned(token.to_string());
-        Some(match action {
+    pub(super) fn from_action(action: &'a Action) -> Option<Self> {
+        match action {
             Action::Register { name, owner, meta, lease, condition } => {
                 let mut command = RegisterCommand {
                     name: name.as_str().into(),
@@ -338,34 +327,59 @@ impl<'a> CommandBody<'a> {
                     if_match: None,
                     if_none_match: None,
                 };
-                match condition {
-                    Condition::Free => {}
-                    Condition::Takeover => command.takeover = true,
-                    Condition::Token(token) => command.token = Some(text(token)),
-                    Condition::Unchanged(revision) => {
-                        command.if_match = Some(revision.to_string().into())
-                    }
-                    Condition::Present => command.if_match = Some("*".into()),
-                    Condition::Absent => command.if_none_match = Some("*".into()),
-                }
-                Self::Register(command)
+                command.set_condition(condition);
+                Some(Self::Register(command))
             }
-            Action::Unregister { name, token } => Self::Unregister(UnregisterCommand {
+
+            Action::Unregister { name, token } => Some(Self::Unregister(UnregisterCommand {
                 name: name.as_str().into(),
-                token: token.as_ref().map(text),
-            }),
-            Action::Join { group, member, meta, lease } => Self::Join(JoinCommand {
+                token: token.map(|token| token.to_string().into()),
+            })),
+
+            Action::Join { group, member, meta, lease } => Some(Self::Join(JoinCommand {
                 group: group.as_str().into(),
                 member: member.as_str().into(),
                 meta: Some(raw(meta)),
                 lease: lease.as_ref().map(|id| id.as_str().into()),
-            }),
-            Action::Leave { group, member, token } => {
-                let group = group.as_str().into();
-                let member = member.as_str().into();
-                Self::Leave(LeaveCommand { group, member, token: token.as_ref().map(text) })
-            }
-            Action::CreateLease { .. } | Action::RevokeLease { .. } => return None,
-        })
+            })),
+
+            Action::Leave { group, member, token } => Some(Self::Leave(LeaveCommand {
+                group: group.as_str().into(),
+                member: member.as_str().into(),
+                token: token.map(|token| token.to_string().into()),
+            })),
+
+            Action::CreateLease { .. } | Action::RevokeLease { .. } => None,
+        }
+    }
+}
+
+impl RegisterCommand<'_> {
+    /// Splits the fields into the condition and the body of a single request, and validates both.
+    fn action(self, mode: Mode) -> Result<Action, InvalidCommand> {
+        let Self { name, owner, meta, lease, takeover, token, if_match, if_none_match } = self;
+
+        let condition_fields = ConditionFields {
+            takeover,
+            token: token.as_deref(),
+            if_match: if_match.as_deref().map(IfMatch::from),
+            if_none_match: if_none_match.as_deref(),
+        };
+        let condition = condition_fields.parse(mode)?;
+
+        RegisterBody { owner, meta, lease, ttl_ms: None }.action(name.parse()?, condition)
+    }
+
+    /// Sets the field that expresses a condition. This is the inverse of
+    /// [`ConditionFields::parse`].
+    fn set_condition(&mut self, condition: &Condition) {
+        match condition {
+            Condition::Free => {}
+            Condition::Takeover => self.takeover = true,
+            Condition::Token(token) => self.token = Some(token.to_string().into()),
+            Condition::Unchanged(revision) => self.if_match = Some(revision.to_string().into()),
+            Condition::Present => self.if_match = Some("*".into()),
+            Condition::Absent => self.if_none_match = Some("*".into()),
+        }
     }
 }

@@ -10,7 +10,7 @@ use super::json::bytes;
 use crate::model::ident::{Group, Meta};
 
 const GROUP_LABEL: &str = "__meta_quorate_group";
-const META_LABELS: &str = "__meta_quorate_meta_";
+const META_LABEL_PREFIX: &str = "__meta_quorate_meta_";
 /// Maximum JSON overhead of a target and of a target group, in bytes.
 const TARGET_BYTES: usize = 3;
 const TARGET_GROUP_BYTES: usize = 64;
@@ -42,15 +42,19 @@ impl PrometheusTargets {
         if split_address(member).is_none() {
             return 0;
         }
-        let mut added = member.len() + TARGET_BYTES;
-        let group = self.by_meta.entry(meta.clone()).or_insert_with(|| {
+
+        // Members with equal metadata share their labels, so only the first of them adds those.
+        let mut added_bytes = member.len() + TARGET_BYTES;
+        let target_group = self.by_meta.entry(meta.clone()).or_insert_with(|| {
             let labels = labels(&self.group, meta);
-            added += TARGET_GROUP_BYTES
-                + labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+            let label_bytes: usize =
+                labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+            added_bytes += TARGET_GROUP_BYTES + label_bytes;
             PrometheusTargetGroup { targets: Vec::new(), labels }
         });
-        group.targets.push(member.to_owned());
-        added
+
+        target_group.targets.push(member.to_owned());
+        added_bytes
     }
 
     /// Returns the JSON that Prometheus reads.
@@ -59,17 +63,22 @@ impl PrometheusTargets {
     }
 }
 
+/// Returns a label for the group, and one for each top-level key of the metadata.
 fn labels(group: &Group, meta: &Meta) -> BTreeMap<String, String> {
-    let values =
-        serde_json::from_str::<BTreeMap<String, &RawValue>>(meta.as_str()).unwrap_or_default();
-    let own = values.into_iter().map(|(key, value)| {
-        // A number is not parsed, so that it keeps all its digits.
-        let value =
-            serde_json::from_str::<String>(value.get()).unwrap_or_else(|_| value.get().to_owned());
+    let fields: BTreeMap<String, &RawValue> =
+        serde_json::from_str(meta.as_str()).unwrap_or_default();
+
+    let mut labels = BTreeMap::from([(GROUP_LABEL.to_owned(), group.to_string())]);
+    for (key, json) in fields {
+        // The name of a Prometheus label may contain only letters, digits and underscores.
         let key = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-        (format!("{META_LABELS}{key}"), value)
-    });
-    own.chain([(GROUP_LABEL.to_owned(), group.to_string())]).collect()
+
+        // A string is unquoted. Any other value stays JSON, so that a number keeps all its digits.
+        let value: String =
+            serde_json::from_str(json.get()).unwrap_or_else(|_| json.get().to_owned());
+        labels.insert(format!("{META_LABEL_PREFIX}{key}"), value);
+    }
+    labels
 }
 
 #[cfg(test)]

@@ -141,21 +141,24 @@ enum DataBody<'a> {
 
 impl<'a> DataBody<'a> {
     fn of(event: &'a WatchEvent, position: Option<&Position>) -> Self {
-        let revision = || position.map(|position| position.revision.to_string());
-        let at = |quorum| Self::Position(PositionBody { revision: revision(), quorum });
         match event {
             WatchEvent::State(entries) => {
                 Self::State(StateBody { entries: entries.iter().map(Into::into).collect() })
             }
             WatchEvent::Change(set) => Self::Changes(set.as_ref().into()),
-            WatchEvent::Progress { quorum } => at(*quorum),
+            WatchEvent::Progress { quorum } => Self::position(position, *quorum),
             WatchEvent::Synced
             | WatchEvent::Stalled
             | WatchEvent::Sure
             | WatchEvent::Unsure
             | WatchEvent::Resync
-            | WatchEvent::Overflow => at(None),
+            | WatchEvent::Overflow => Self::position(position, None),
         }
+    }
+
+    fn position(position: Option<&Position>, quorum: Option<bool>) -> Self {
+        let revision = position.map(|position| position.revision.to_string());
+        Self::Position(PositionBody { revision, quorum })
     }
 }
 
@@ -167,39 +170,45 @@ impl<'a> From<&'a ChangeSet> for ChangesBody<'a> {
 
 impl<'a> From<&'a Change> for ChangeBody<'a> {
     fn from(change: &'a Change) -> Self {
-        let of = |kind: &'static str| Self { kind: kind.into(), ..Self::default() };
-        let with =
-            |kind, entry: &'a Entry| Self { entry: Some(EntryBody::from(entry)), ..of(kind) };
+        let mut body = Self {
+            kind: change_kind(change).into(),
+            entry: change.entry().map(EntryBody::from),
+            ..Self::default()
+        };
+
         match change {
-            Change::Registered { entry, previous } | Change::Updated { entry, previous } => {
-                let is_new = matches!(change, Change::Registered { .. });
-                Self {
-                    previous: previous.as_deref().map(Into::into),
-                    ..with(if is_new { "registered" } else { "updated" }, entry)
+            Change::Registered { previous, .. } | Change::Updated { previous, .. } => {
+                body.previous = previous.as_deref().map(EntryBody::from);
+            }
+            Change::Ended { reason, .. } => {
+                body.reason = Some(reason_text(reason, UNREGISTERED).into());
+                if let EndReason::Conflict { winner } = reason {
+                    body.winner = Some(winner.into());
                 }
             }
-            Change::Ended { entry, reason } => {
-                let winner = match reason {
-                    EndReason::Conflict { winner } => Some(winner.into()),
-                    EndReason::Given | EndReason::LeaseExpired | EndReason::LeaseRevoked => None,
-                };
-                let reason = Some(reason_text(reason, UNREGISTERED).into());
-                Self { reason, winner, ..with("ended", entry) }
-            }
-            Change::Joined { entry } => with("joined", entry),
-            Change::Left { entry, reason } => {
-                Self { reason: Some(reason_text(reason, LEFT).into()), ..with("left", entry) }
-            }
-            Change::LeaseExpired { lease } => {
-                Self { lease: Some(lease.as_str().into()), ..of("lease_expired") }
-            }
-            Change::Conflict { record } => {
-                Self { record: Some(ConflictBody::of(record)), ..of("conflict") }
-            }
+            Change::Joined { .. } => {}
+            Change::Left { reason, .. } => body.reason = Some(reason_text(reason, LEFT).into()),
+            Change::LeaseExpired { lease } => body.lease = Some(lease.as_str().into()),
+            Change::Conflict { record } => body.record = Some(ConflictBody::of(record)),
         }
+        body
     }
 }
 
+/// Returns the `kind` of a change.
+fn change_kind(change: &Change) -> &'static str {
+    match change {
+        Change::Registered { .. } => "registered",
+        Change::Updated { .. } => "updated",
+        Change::Ended { .. } => "ended",
+        Change::Joined { .. } => "joined",
+        Change::Left { .. } => "left",
+        Change::LeaseExpired { .. } => "lease_expired",
+        Change::Conflict { .. } => "conflict",
+    }
+}
+
+// The values of `reason`.
 const UNREGISTERED: &str = "unregistered";
 const LEFT: &str = "left";
 const LEASE_EXPIRED: &str = "lease_expired";
@@ -231,8 +240,10 @@ pub fn read_message(
         }
         "change" => {
             let ChangesBody { revision, changes } = serde_json::from_str(data)?;
-            let changes =
-                changes.into_iter().map(|change| change.change(mode)).collect::<Result<_, _>>()?;
+            let changes = changes
+                .into_iter()
+                .map(|change| change.into_change(mode))
+                .collect::<Result<_, _>>()?;
             WatchEvent::Change(Arc::new(ChangeSet { revision: revision.revision(mode)?, changes }))
         }
         "progress" => {
@@ -251,26 +262,37 @@ pub fn read_message(
 }
 
 impl ChangeBody<'_> {
-    fn change(self, mode: Mode) -> Result<Change, DecodeError> {
-        let optional =
-            |body: &Option<EntryBody>| body.as_ref().map(|body| body.entry(mode)).transpose();
-        let entry = || optional(&self.entry)?.ok_or(DecodeError::NoEntry);
-        let previous = || optional(&self.previous).map(|entry| entry.map(Box::new));
-        let unknown = |what: &str| DecodeError::Change(what.to_owned());
+    fn into_change(self, mode: Mode) -> Result<Change, DecodeError> {
         Ok(match self.kind.as_ref() {
-            "registered" => Change::Registered { entry: entry()?, previous: previous()? },
-            "updated" => Change::Updated { entry: entry()?, previous: previous()? },
-            "ended" => Change::Ended { entry: entry()?, reason: self.reason(mode)? },
-            "joined" => Change::Joined { entry: entry()? },
-            "left" => Change::Left { entry: entry()?, reason: self.reason(mode)? },
-            "lease_expired" => {
-                Change::LeaseExpired { lease: self.lease.ok_or_else(|| unknown("lease"))?.parse()? }
+            "registered" => {
+                Change::Registered { entry: self.entry(mode)?, previous: self.previous(mode)? }
             }
-            "conflict" => Change::Conflict {
-                record: self.record.ok_or_else(|| unknown("record"))?.record(mode)?,
-            },
-            kind => return Err(unknown(kind)),
+            "updated" => {
+                Change::Updated { entry: self.entry(mode)?, previous: self.previous(mode)? }
+            }
+            "ended" => Change::Ended { entry: self.entry(mode)?, reason: self.reason(mode)? },
+            "joined" => Change::Joined { entry: self.entry(mode)? },
+            "left" => Change::Left { entry: self.entry(mode)?, reason: self.reason(mode)? },
+            "lease_expired" => {
+                let lease = self.lease.ok_or_else(|| DecodeError::Change("lease".to_owned()))?;
+                Change::LeaseExpired { lease: lease.parse()? }
+            }
+            "conflict" => {
+                let record = self.record.ok_or_else(|| DecodeError::Change("record".to_owned()))?;
+                Change::Conflict { record: record.record(mode)? }
+            }
+            unknown => return Err(DecodeError::Change(unknown.to_owned())),
         })
+    }
+
+    fn entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
+        let Some(entry) = &self.entry else { return Err(DecodeError::NoEntry) };
+        entry.entry(mode)
+    }
+
+    fn previous(&self, mode: Mode) -> Result<Option<Box<Entry>>, DecodeError> {
+        let Some(previous) = &self.previous else { return Ok(None) };
+        Ok(Some(Box::new(previous.entry(mode)?)))
     }
 
     fn reason(&self, mode: Mode) -> Result<EndReason, DecodeError> {

@@ -19,12 +19,12 @@ pub const ACKS: &str = "quorate-acks";
 pub const RESERVED: &str = "quorate-reserved";
 /// The time since this node last heard from all peers (`ap`) or from the leader (`stale` reads).
 pub const STALENESS_MS: &str = "quorate-staleness-ms";
-
-/// Parses two numbers like `2/3`.
-pub fn parse_share(text: &str) -> Option<(usize, usize)> {
-    let (have, of) = text.split_once('/')?;
-    Some((have.parse().ok()?, of.parse().ok()?))
-}
 /// In the request of a watch: `true` asks for `heartbeat` events. It is a header because older
 /// servers reject unknown parameters.
 pub const HEARTBEATS: &str = "quorate-heartbeats";
+
+/// Parses two numbers like `2/3`.
+pub fn parse_share(text: &str) -> Option<(usize, usize)> {
+    let (part, total) = text.split_once('/')?;
+    Some((part.parse().ok()?, total.parse().ok()?))
+}

@@ -6,20 +6,31 @@ use core::net::Ipv4Addr;
 /// for port 0.
 pub fn split_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(ip) => {
-            ip.contains(':') && ip.bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b))
-        }
-        None => {
-            !host.is_empty()
-                && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
-        }
-    };
-    let port = port
-        .parse()
-        .ok()
-        .filter(|number| *number > 0 && port.bytes().all(|b| b.is_ascii_digit()))?;
-    is_host.then_some((host, port))
+    if !is_valid_host(host) {
+        return None;
+    }
+
+    // `parse` alone would accept a leading `+`.
+    if !port.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    match port.parse() {
+        Ok(0) | Err(_) => None,
+        Ok(port) => Some((host, port)),
+    }
+}
+
+/// Returns whether a text has only the characters of a name, of an IPv4 address, or of an IPv6
+/// address in brackets.
+fn is_valid_host(host: &str) -> bool {
+    if let Some(rest) = host.strip_prefix('[')
+        && let Some(ipv6) = rest.strip_suffix(']')
+    {
+        return ipv6.contains(':')
+            && ipv6.bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b));
+    }
+
+    !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
 }
 
 /// Returns the host of `HOST` or `HOST:PORT`.
@@ -36,7 +47,7 @@ pub fn without_port(authority: &str) -> &str {
 /// browser then sends no `Origin`, and lets the page read the responses.
 pub fn is_allowed(host: &str, patterns: &[String]) -> bool {
     let host = host.trim_end_matches('.');
-    is_local_name(host) || patterns.iter().any(|pattern| covers(pattern, host))
+    is_local_name(host) || patterns.iter().any(|pattern| matches_pattern(pattern, host))
 }
 
 /// Compares two names as DNS does, ignoring case and a trailing dot.
@@ -53,7 +64,7 @@ fn is_local_name(host: &str) -> bool {
         || host.to_ascii_lowercase().ends_with(".localhost")
 }
 
-fn covers(pattern: &str, host: &str) -> bool {
+fn matches_pattern(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix('.') {
         Some(domain) => {
             host.match_indices('.').any(|(dot, _)| is_same_name(domain, &host[dot + 1..]))

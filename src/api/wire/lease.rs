@@ -10,7 +10,7 @@ use super::error::DecodeError;
 use super::json::{NumberText, bytes};
 use super::status::{Code, code_rejection};
 use super::write::Problem;
-use crate::model::ident::{LeaseId, Mode, RecordId, Revision, Token};
+use crate::model::ident::{IdentError, LeaseId, Mode, RecordId, Revision, Token};
 use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
 use crate::model::outcome::Rejection;
 
@@ -232,19 +232,22 @@ pub fn status(status: &LeaseStatus, revision: &Revision) -> Vec<u8> {
 
 /// Writes the request to keep one lease alive.
 pub fn keep_alive(tokens: &[Token], seen: &[RecordId]) -> Vec<u8> {
-    match tokens.len() + seen.len() {
-        0 => Vec::new(),
-        len => bytes(64 * (1 + len), &KeepAliveBody { tokens: texts(tokens), seen: texts(seen) }),
+    // The body is optional.
+    if tokens.is_empty() && seen.is_empty() {
+        return Vec::new();
     }
+
+    let body = KeepAliveBody { tokens: to_strings(tokens), seen: to_strings(seen) };
+    bytes(64 * (1 + tokens.len() + seen.len()), &body)
 }
 
 /// Writes the request to keep many leases alive.
 pub fn keep_alive_each(leases: &[LeaseId], seen: &[RecordId]) -> Vec<u8> {
-    let body = KeepAliveEachBody { leases: texts(leases), seen: texts(seen) };
+    let body = KeepAliveEachBody { leases: to_strings(leases), seen: to_strings(seen) };
     bytes(48 * (1 + leases.len() + seen.len()), &body)
 }
 
-fn texts(ids: &[impl ToString]) -> Vec<String> {
+fn to_strings(ids: &[impl ToString]) -> Vec<String> {
     ids.iter().map(ToString::to_string).collect()
 }
 
@@ -254,8 +257,8 @@ pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
         expires_in_ms: kept.expires_in_ms,
         digest: kept.digest.to_string(),
         meta_digest: kept.meta_digest.map(|digest| digest.to_string()),
-        ended: texts(&kept.ended),
-        unconfirmed: texts(&kept.unconfirmed),
+        ended: to_strings(&kept.ended),
+        unconfirmed: to_strings(&kept.unconfirmed),
         lost: kept.lost.iter().map(ConflictBody::of).collect(),
     };
     bytes(96, &body)
@@ -302,47 +305,49 @@ impl KeepAliveResultBody {
         }
     }
 
+    /// Converts this body back to a result. The outer error means that the body is invalid.
     fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Rejection>, DecodeError> {
-        match (self.status, self.expires_in_ms.zip(self.digest), self.code) {
-            (200, Some((expires_in_ms, digest)), _) => {
-                let Self { meta_digest, lost, .. } = self;
-                KeptAliveBody {
-                    expires_in_ms,
-                    digest,
-                    meta_digest,
-                    lost,
-                    ..KeptAliveBody::default()
-                }
-                .read(mode)
-                .map(Ok)
-            }
-            (status, _, Some(code)) => {
-                let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
-                code_rejection(code, None)?.map(Err).ok_or(DecodeError::Status(status))
-            }
-            (status, _, None) => Err(DecodeError::Status(status)),
+        let Self { status, expires_in_ms, digest, meta_digest, lost, code, .. } = self;
+
+        // A request for many leases has no `tokens`, so none can be ended or unconfirmed.
+        if let (200, Some(expires_in_ms), Some(digest)) = (status, expires_in_ms, digest) {
+            let kept = KeptAliveBody {
+                expires_in_ms,
+                digest,
+                meta_digest,
+                ended: Vec::new(),
+                unconfirmed: Vec::new(),
+                lost,
+            };
+            return Ok(Ok(kept.read(mode)?));
+        }
+
+        // Any other result must be a rejection by the registry.
+        let Some(code) = code else { return Err(DecodeError::Status(status)) };
+        let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
+        match code_rejection(code, None)? {
+            Some(rejection) => Ok(Err(rejection)),
+            None => Err(DecodeError::Status(status)),
         }
     }
 }
 
 impl KeptAliveBody {
     fn read(self, mode: Mode) -> Result<KeepAliveReply, DecodeError> {
-        let tokens = |texts: &[String]| {
-            texts.iter().map(|text| Token::parse(mode, text)).collect::<Result<_, _>>()
-        };
+        let lost = self.lost.into_iter().map(|conflict| conflict.record(mode));
         Ok(KeepAliveReply {
             expires_in_ms: self.expires_in_ms,
             digest: self.digest.parse()?,
             meta_digest: self.meta_digest.map(|digest| digest.parse()).transpose()?,
-            ended: tokens(&self.ended)?,
-            unconfirmed: tokens(&self.unconfirmed)?,
-            lost: self
-                .lost
-                .into_iter()
-                .map(|record| record.record(mode))
-                .collect::<Result<_, _>>()?,
+            ended: parse_tokens(mode, &self.ended)?,
+            unconfirmed: parse_tokens(mode, &self.unconfirmed)?,
+            lost: lost.collect::<Result<_, _>>()?,
         })
     }
+}
+
+fn parse_tokens(mode: Mode, texts: &[String]) -> Result<Vec<Token>, IdentError> {
+    texts.iter().map(|text| Token::parse(mode, text)).collect()
 }
 
 /// Reads the response to a keep-alive.
@@ -357,11 +362,13 @@ pub fn read_kept_alive_each(
     body: &[u8],
 ) -> Result<Vec<Result<KeepAliveReply, Rejection>>, DecodeError> {
     let KeptAliveEachBody { results } = serde_json::from_slice(body)?;
-    if results.len() != leases.len()
-        || results.iter().zip(leases).any(|(of, lease)| of.lease != lease.as_str())
-    {
+
+    // The caller matches results to leases by position, so the ids must agree with the request.
+    let result_ids = results.iter().map(|result| result.lease.as_str());
+    if !result_ids.eq(leases.iter().map(LeaseId::as_str)) {
         return Err(DecodeError::Count { wanted: leases.len(), found: results.len() });
     }
+
     results.into_iter().map(|result| result.read(mode)).collect()
 }
 
@@ -369,7 +376,7 @@ pub fn read_kept_alive_each(
 pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), DecodeError> {
     let LeasesBody { leases, next, .. } = serde_json::from_slice(body)?;
     let leases =
-        leases.iter().map(|body| info(&body.lease, body.ttl_ms, body.credential.as_deref()));
+        leases.iter().map(|body| parse_info(&body.lease, body.ttl_ms, body.credential.as_deref()));
     Ok((leases.collect::<Result<_, _>>()?, next.map(Into::into)))
 }
 
@@ -377,14 +384,18 @@ pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), Decode
 pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, DecodeError> {
     let body: LeaseStatusBody = serde_json::from_slice(body)?;
     Ok(LeaseStatus {
-        info: info(&body.lease, body.ttl_ms, body.credential.as_deref())?,
+        info: parse_info(&body.lease, body.ttl_ms, body.credential.as_deref())?,
         expires_in_ms: body.expires_in_ms,
         entries: entries(mode, &body.entries)?,
         next: body.next.map(Into::into),
     })
 }
 
-fn info(lease: &str, ttl_ms: u64, credential: Option<&str>) -> Result<LeaseInfo, DecodeError> {
+fn parse_info(
+    lease: &str,
+    ttl_ms: u64,
+    credential: Option<&str>,
+) -> Result<LeaseInfo, DecodeError> {
     Ok(LeaseInfo {
         lease: lease.parse()?,
         ttl_ms,

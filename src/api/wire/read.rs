@@ -27,32 +27,33 @@ pub struct ReceivedProblem<'a> {
     current: Option<EntryBody<'a>>,
 }
 
-/// Parses a problem body, including the body of a redirect to the leader.
-pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeError> {
-    received(mode, serde_json::from_slice(body)?)
+impl<'a> ReceivedProblem<'a> {
+    pub(super) fn from_body(mode: Mode, body: ProblemBody<'a>) -> Result<Self, DecodeError> {
+        let Some(code) = Code::parse(&body.code) else {
+            return Err(DecodeError::Code(body.code.into_owned()));
+        };
+
+        Ok(Self {
+            code,
+            detail: body.detail.map(Into::into),
+            outcome: body.outcome.as_deref().and_then(FailureOutcome::parse),
+            leader: body.leader,
+            applied: body.applied.map(|revision| revision.revision(mode)).transpose()?,
+            current: body.current,
+        })
+    }
 }
 
-pub(super) fn received(
-    mode: Mode,
-    body: ProblemBody<'_>,
-) -> Result<ReceivedProblem<'_>, DecodeError> {
-    Ok(ReceivedProblem {
-        code: Code::parse(&body.code).ok_or_else(|| DecodeError::Code(body.code.into_owned()))?,
-        detail: body.detail.map(Into::into),
-        outcome: body.outcome.as_deref().and_then(FailureOutcome::parse),
-        leader: body.leader,
-        applied: body.applied.map(|revision| revision.revision(mode)).transpose()?,
-        current: body.current,
-    })
+/// Parses a problem body, including the body of a redirect to the leader.
+pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeError> {
+    ReceivedProblem::from_body(mode, serde_json::from_slice(body)?)
 }
 
 /// Converts a problem to the registry's reason for rejecting the request, if it is such a
 /// rejection.
 pub fn rejection(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Rejection>, DecodeError> {
-    code_rejection(
-        problem.code,
-        problem.current.as_ref().map(|entry| entry.entry(mode)).transpose()?,
-    )
+    let current = problem.current.as_ref().map(|body| body.entry(mode)).transpose()?;
+    code_rejection(problem.code, current)
 }
 
 /// Parses the outcome of a command from a response with a status below 300.
@@ -66,6 +67,7 @@ pub fn outcome(
         Action::Register { .. } | Action::Join { .. } => {
             granted(mode, status, &serde_json::from_slice(body)?)
         }
+
         Action::CreateLease { .. } => {
             let LeaseBody { lease, ttl_ms, .. } = serde_json::from_slice(body)?;
             let lease = lease.parse()?;
@@ -75,14 +77,13 @@ pub fn outcome(
                 _ => Err(DecodeError::Status(status)),
             }
         }
-        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. }
-            if status == 200 =>
-        {
+
+        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => {
+            if status != 200 {
+                return Err(DecodeError::Status(status));
+            }
             let EndedBody { ended } = serde_json::from_slice(body)?;
             Ok(Outcome::Ended(ended))
-        }
-        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => {
-            Err(DecodeError::Status(status))
         }
     }
 }
@@ -118,11 +119,12 @@ pub fn query_result(mode: Mode, query: &Query, body: &[u8]) -> Result<QueryResul
         }
         Query::Groups { .. } => {
             let GroupsBody { groups, next, .. } = serde_json::from_slice(body)?;
-            let count = |of: GroupBody| {
-                Ok::<_, DecodeError>(GroupCount { group: of.group.parse()?, count: of.count })
-            };
-            let groups = groups.into_iter().map(count).collect::<Result<_, _>>()?;
+            let groups = groups.iter().map(group_count).collect::<Result<_, _>>()?;
             QueryResult::Groups { groups, next: next.map(Into::into) }
         }
     })
+}
+
+fn group_count(body: &GroupBody) -> Result<GroupCount, DecodeError> {
+    Ok(GroupCount { group: body.group.parse()?, count: body.count })
 }

@@ -74,35 +74,52 @@ impl Decoder {
 
     /// Returns the next complete event, if there is one.
     pub fn next_event(&mut self) -> Result<Option<SentEvent>, EventTooLong> {
-        let mut begin = 0;
-        let found = loop {
-            let Some(end) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n')
-            else {
-                break None;
-            };
-            let end = self.searched + end;
-            let line = String::from_utf8_lossy(&self.buffer[begin..end]).into_owned();
-            begin = end + 1;
-            self.searched = begin;
-            if let Some(event) = self.line(line.trim_end_matches('\r')) {
-                break Some(event);
+        let mut line_start = 0;
+        while let Some(line_end) = self.find_line_end() {
+            let line = String::from_utf8_lossy(&self.buffer[line_start..line_end]).into_owned();
+            line_start = line_end + 1;
+            self.searched = line_start;
+
+            // An empty line ends an event. Any further events stay in the buffer for the next call.
+            let line = line.trim_end_matches('\r');
+            if !line.is_empty() {
+                self.read_field(line);
+            } else if let Some(event) = self.finish_event() {
+                self.buffer.drain(..line_start);
+                self.searched = 0;
+                return Ok(Some(event));
             }
-        };
-        self.buffer.drain(..begin);
-        self.searched = if found.is_some() { 0 } else { self.buffer.len() };
-        if found.is_none() && self.buffer.len() + self.current.data.len() > self.event_len_max {
+        }
+
+        // At most an incomplete line is left.
+        self.buffer.drain(..line_start);
+        self.searched = self.buffer.len();
+
+        // A server that never ends its event must not exhaust the client's memory.
+        if self.buffer.len() + self.current.data.len() > self.event_len_max {
             return Err(EventTooLong { max: self.event_len_max });
         }
-        Ok(found)
+        Ok(None)
     }
 
-    fn line(&mut self, line: &str) -> Option<SentEvent> {
-        if line.is_empty() {
-            let mut event = std::mem::take(&mut self.current);
-            event.id = self.last_id.clone();
-            // The standard ignores an event without data.
-            return std::mem::take(&mut self.has_data).then_some(event);
-        }
+    /// Returns the position of the next line break in the buffer.
+    fn find_line_end(&self) -> Option<usize> {
+        let offset = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n')?;
+        Some(self.searched + offset)
+    }
+
+    /// Ends the current event, and returns it unless it has no data. The standard ignores such
+    /// events.
+    fn finish_event(&mut self) -> Option<SentEvent> {
+        let mut event = std::mem::take(&mut self.current);
+        event.id = self.last_id.clone();
+
+        let has_data = std::mem::take(&mut self.has_data);
+        if has_data { Some(event) } else { None }
+    }
+
+    /// Adds a line of the form `field: value` to the current event.
+    fn read_field(&mut self, line: &str) {
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
@@ -121,7 +138,6 @@ impl Decoder {
             // Comments (an empty field), retry, and unknown fields.
             _ => {}
         }
-        None
     }
 }
 

@@ -454,14 +454,14 @@ impl Code {
     ///
     /// A response that does not match the table may come from a proxy, and proves nothing.
     pub fn outcome(self, status: u16, claim: Option<FailureOutcome>) -> FailureOutcome {
-        let row = self.row();
-        let fits = match claim {
-            Some(FailureOutcome::NotApplied) => {
-                row.status == status || (self == Code::NotLeader && status == REDIRECT_STATUS)
-            }
-            Some(FailureOutcome::Unknown) | None => false,
-        };
-        if fits { FailureOutcome::NotApplied } else { FailureOutcome::Unknown }
+        let is_redirect = self == Code::NotLeader && status == REDIRECT_STATUS;
+        let matches_table = status == self.row().status || is_redirect;
+
+        if claim == Some(FailureOutcome::NotApplied) && matches_table {
+            FailureOutcome::NotApplied
+        } else {
+            FailureOutcome::Unknown
+        }
     }
 
     /// Returns whether the same request is safe to retry and may succeed.

@@ -46,7 +46,10 @@ pub fn members(
 pub fn groups(groups: &[GroupCount], next: Option<&str>, revision: &Revision) -> Vec<u8> {
     let counts = groups
         .iter()
-        .map(|of| GroupBody { group: of.group.as_str().into(), count: of.count })
+        .map(|GroupCount { group, count }| GroupBody {
+            group: group.as_str().into(),
+            count: *count,
+        })
         .collect();
     let page = GroupsBody { groups: counts, next: next.map(Into::into), revision: revision.into() };
     bytes(64 * (1 + groups.len()), &page)
@@ -125,10 +128,15 @@ impl<'a> Problem<'a> {
             | Rejection::LeaseTaken
             | Rejection::LeaseForeign => None,
         };
-        let detail = (code == Code::MemberLeased).then_some(
-            "let the process that holds the member change it, or pass the member's lease; to \
-             remove the member, stop that process, or send DELETE",
-        );
+
+        let detail = match rejection {
+            Rejection::MemberLeased { .. } => Some(
+                "let the process that holds the member change it, or pass the member's lease; to \
+                 remove the member, stop that process, or send DELETE",
+            ),
+            _ => None,
+        };
+
         Self {
             current,
             detail,

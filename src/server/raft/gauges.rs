@@ -25,11 +25,9 @@ impl RaftNode {
             VoteProgress::Unchanged | VoteProgress::Saved { .. } => registry.log.stored_vote(),
         };
         let lease_timers = registry.leases.clock().timers(|timers| (timers.term(), timers.count()));
-        RaftGauges {
-            latest_vote,
-            lease_timers,
-            backlog_bytes: registry.admission.backlog_bytes().0,
-        }
+        let (backlog_bytes, _large_bytes) = registry.admission.backlog_bytes();
+
+        RaftGauges { latest_vote, lease_timers, backlog_bytes }
     }
 
     /// Returns the log entries from this index on, as far as they are in memory.

@@ -3,7 +3,7 @@
 use quorate_api::{Action, Command, CredentialName, LeaseId, Outcome};
 use serde::{Deserialize, Serialize};
 
-use crate::net::identity::NextVersion;
+use crate::net::identity::{NextVersion, PROTOCOL_VERSION_MIN};
 
 /// Maximum number of leases that expire in one log command.
 pub const EXPIRE_LEN_MAX: usize = 1_000;
@@ -66,22 +66,30 @@ impl LogCommand {
         by: Option<&CredentialName>,
         version: impl Fn() -> u16,
     ) -> Self {
+        // Only a strict batch rejects such a join if the member has a lease (protocol H11).
         if is_join_without_lease(&command) {
-            Self::StrictBatch { by: None, commands: vec![command] }
-        } else if let Some(by) = by
-            && is_bound(&command)
-        {
-            Self::CommandBy { by: by.clone(), command }
-        } else if crate::IS_TEST_BUILD && version() >= NextVersion::NUMBER {
-            Self::CommandOfNextVersion(NextVersion, command)
-        } else {
-            Self::Command(command)
+            return Self::StrictBatch { by: None, commands: vec![command] };
         }
+
+        // The table needs the credential only to check whose lease the command uses.
+        if let Some(by) = by
+            && binds_to_lease(&command)
+        {
+            return Self::CommandBy { by: by.clone(), command };
+        }
+
+        // After an upgrade, test builds write entries that the previous version cannot read.
+        if crate::IS_TEST_BUILD && version() >= NextVersion::NUMBER {
+            return Self::CommandOfNextVersion(NextVersion, command);
+        }
+
+        Self::Command(command)
     }
 
     /// Returns the log command for a client's batch.
     pub fn of_batch(commands: Vec<Command>, by: Option<&CredentialName>) -> Self {
-        let by = if commands.iter().any(is_bound) { by.cloned() } else { None };
+        let by = if commands.iter().any(binds_to_lease) { by.cloned() } else { None };
+
         if commands.iter().any(is_join_without_lease) {
             Self::StrictBatch { by, commands }
         } else if let Some(by) = by {
@@ -97,7 +105,12 @@ impl LogCommand {
         match self {
             LogCommand::CommandBy { by, .. } | LogCommand::BatchBy { by, .. } => Some(by),
             LogCommand::StrictBatch { by, .. } => by.as_ref(),
-            _ => None,
+            LogCommand::Command(_)
+            | LogCommand::Batch(_)
+            | LogCommand::CommandOfNextVersion(..)
+            | LogCommand::Revoke { .. }
+            | LogCommand::Expire { .. }
+            | LogCommand::Release { .. } => None,
         }
     }
 
@@ -115,14 +128,74 @@ impl LogCommand {
             }
         }
     }
+
+    /// Returns the variant without its fields. A new variant does not compile until it has a kind,
+    /// and a new kind does not compile until it has a [version](LogCommandKind::min_version).
+    pub fn kind(&self) -> LogCommandKind {
+        match self {
+            LogCommand::Command(_) => LogCommandKind::Command,
+            LogCommand::Batch(_) => LogCommandKind::Batch,
+            LogCommand::CommandBy { .. } => LogCommandKind::CommandBy,
+            LogCommand::BatchBy { .. } => LogCommandKind::BatchBy,
+            LogCommand::Revoke { .. } => LogCommandKind::Revoke,
+            LogCommand::Expire { .. } => LogCommandKind::Expire,
+            LogCommand::Release { .. } => LogCommandKind::Release,
+            LogCommand::CommandOfNextVersion(..) => LogCommandKind::CommandOfNextVersion,
+            LogCommand::StrictBatch { .. } => LogCommandKind::StrictBatch,
+        }
+    }
 }
 
-fn is_bound(command: &Command) -> bool {
+fn binds_to_lease(command: &Command) -> bool {
     command.action.lease_bound_to().is_some()
 }
 
 fn is_join_without_lease(command: &Command) -> bool {
     matches!(command.action, Action::Join { lease: None, .. })
+}
+
+/// A variant of [`LogCommand`] without its fields, for code that inspects an encoded log command
+/// without decoding it. Both enums list their variants in the same order, because postcard uses the
+/// position of a variant as its tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub enum LogCommandKind {
+    Command,
+    Batch,
+    CommandBy,
+    BatchBy,
+    Revoke,
+    Expire,
+    Release,
+    CommandOfNextVersion,
+    StrictBatch,
+}
+
+impl LogCommandKind {
+    /// Parses a tag. Returns `None` if no variant has it.
+    pub fn from_tag(tag: u8) -> Option<Self> {
+        postcard::from_bytes(&[tag]).ok()
+    }
+
+    /// Returns the byte with which postcard begins a log command of this kind.
+    pub fn tag(self) -> u8 {
+        self as u8
+    }
+
+    /// Returns the lowest cluster version at which every member can apply this kind (protocol V2).
+    /// A new kind requires the protocol version that introduces it.
+    pub fn min_version(self) -> u16 {
+        match self {
+            Self::Command
+            | Self::Batch
+            | Self::CommandBy
+            | Self::BatchBy
+            | Self::Revoke
+            | Self::Expire
+            | Self::Release
+            | Self::StrictBatch => PROTOCOL_VERSION_MIN,
+            Self::CommandOfNextVersion => NextVersion::NUMBER,
+        }
+    }
 }
 
 /// The outcome of one client command.

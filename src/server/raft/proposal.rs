@@ -7,8 +7,8 @@ use quorate_api::{Action, BATCH_LEN_MAX, Command, TTL_MS_MAX, committed};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::SMALL_COMMAND_BYTES;
-use crate::net::identity::{NextVersion, PROTOCOL_VERSION_MIN};
-use crate::raft::log_command::LogCommand;
+use crate::net::identity::PROTOCOL_VERSION_MIN;
+use crate::raft::log_command::{LogCommand, LogCommandKind};
 
 /// Maximum length of an encoded log command. A batch from the largest request body (1 MiB) always
 /// fits.
@@ -21,117 +21,31 @@ const LOG_COMMAND_LEN_USUAL: usize = 128;
 pub const COMMANDS_WEIGHT_MAX: usize = 1_000;
 const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 
-/// The variant tags of a single command and of a batch, without and with the client's credential.
-const COMMAND: u8 = 0;
-const BATCH: u8 = 1;
-const COMMAND_BY: u8 = 2;
-const BATCH_BY: u8 = 3;
-const COMMAND_OF_NEXT_VERSION: u8 = 7;
-const STRICT_BATCH: u8 = 8;
-
 /// The version of a log command's encoding, which is stored as the first byte. Other versions are
 /// rejected.
 pub const LOG_COMMAND_VERSION: u8 = 4;
+
+/// The encoding of `by: None`.
+const NO_CREDENTIAL: u8 = 0;
 
 /// A log command as the log keeps it, encoded once by the node that received the command. Clones
 /// share the bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(Bytes);
 
-/// The encoded parts of a log command that has one client command.
-struct SingleCommand<'a> {
-    /// The variant tag of a batch of such commands.
-    batch_kind: u8,
-    /// The credential, as that batch encodes it.
-    by: &'a [u8],
-    command: &'a [u8],
-}
-
 impl Proposal {
-    /// Encodes a log command, or returns none if it is longer than [`LOG_COMMAND_LEN_MAX`].
+    /// Encodes a log command, or returns `None` if it is longer than [`LOG_COMMAND_LEN_MAX`].
     pub fn encode(log_command: &LogCommand) -> Option<Self> {
         let mut bytes = Vec::with_capacity(LOG_COMMAND_LEN_USUAL);
         bytes.push(LOG_COMMAND_VERSION);
         let bytes = postcard::to_extend(log_command, bytes)
             .expect("a step has nothing that cannot be encoded");
-        (bytes.len() <= LOG_COMMAND_LEN_MAX).then(|| Self(bytes.into()))
-    }
 
-    /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`].
-    pub fn weight(&self) -> usize {
-        1 + self.0.len() / BYTES_PER_WEIGHT
-    }
+        let kind = log_command.kind();
+        debug_assert_eq!(bytes[1], kind.tag(), "{kind:?} is out of order in LogCommandKind");
 
-    /// Returns whether small commands may overtake this one on its way to the log (protocol C17).
-    pub fn is_large(&self) -> bool {
-        self.0.len() > SMALL_COMMAND_BYTES
-    }
-
-    /// Returns the minimum cluster version that this log command requires.
-    pub fn version(&self) -> u16 {
-        match self.0.get(1).copied() {
-            Some(COMMAND_OF_NEXT_VERSION) => NextVersion::NUMBER,
-            Some(_) | None => PROTOCOL_VERSION_MIN,
-        }
-    }
-
-    /// Returns the number of commands if this is a batch, without decoding them.
-    pub fn batch_len(&self) -> Option<usize> {
-        let (kind, content) = self.0.get(1..)?.split_first()?;
-        match *kind {
-            BATCH => postcard::take_from_bytes(content).ok().map(|(len, _)| len),
-            BATCH_BY => {
-                postcard::take_from_bytes::<(&str, usize)>(content).ok().map(|((_, len), _)| len)
-            }
-            STRICT_BATCH if self.single().is_none() => {
-                let head = postcard::take_from_bytes::<(Option<&str>, usize)>(content);
-                head.ok().map(|((_, len), _)| len)
-            }
-            _ => None,
-        }
-    }
-
-    /// Merges adjacent single commands of the same kind and credential into batches. Returns each
-    /// log command with the number of proposals that it contains.
-    pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
-        let alike = |a: &Self, b: &Self| match (a.single(), b.single()) {
-            (Some(a), Some(b)) => (a.batch_kind, a.by) == (b.batch_kind, b.by),
-            _ => false,
-        };
-        let log_command = |run: &[Self]| match run {
-            [one] => one.clone(),
-            many => Self::batch(many).expect("all are single commands"),
-        };
-        proposals.chunk_by(alike).map(|run| (log_command(run), run.len())).collect()
-    }
-
-    fn single(&self) -> Option<SingleCommand<'_>> {
-        match self.0.get(1..)? {
-            [COMMAND, command @ ..] => Some(SingleCommand { batch_kind: BATCH, by: &[], command }),
-            [COMMAND_BY, content @ ..] => {
-                let (_, command) = postcard::take_from_bytes::<&str>(content).ok()?;
-                let by = &content[..content.len() - command.len()];
-                Some(SingleCommand { batch_kind: BATCH_BY, by, command })
-            }
-            // This batch has no credential, and one command.
-            [STRICT_BATCH, 0, 1, command @ ..] => {
-                Some(SingleCommand { batch_kind: STRICT_BATCH, by: &[0], command })
-            }
-            _ => None,
-        }
-    }
-
-    /// Combines single commands into a batch without decoding them. This works because postcard
-    /// encodes a list as its length followed by its items.
-    fn batch(commands: &[Self]) -> Option<Self> {
-        let SingleCommand { batch_kind, by, .. } = commands.first()?.single()?;
-        let len = commands.iter().map(|command| command.0.len()).sum::<usize>();
-        let mut bytes = Vec::with_capacity(len);
-        bytes.extend([LOG_COMMAND_VERSION, batch_kind]);
-        bytes.extend(by);
-        bytes = postcard::to_extend(&commands.len(), bytes).ok()?;
-        for command in commands {
-            bytes.extend(command.single()?.command);
+        if bytes.len() > LOG_COMMAND_LEN_MAX {
+            return None;
         }
         Some(Self(bytes.into()))
     }
@@ -145,17 +59,27 @@ impl Proposal {
         &self.0
     }
 
+    /// Decodes the log command of a log entry, which was checked before it was proposed. Fails if
+    /// the entry has another [`LOG_COMMAND_VERSION`].
+    pub fn decode(&self) -> Result<LogCommand, String> {
+        let (log_command, _trailing) = committed::decode(|| self.parse())?;
+        Ok(log_command)
+    }
+
     /// Validates a log command from a peer, so that only what a client may request enters the log.
     /// A log command that cannot be applied would permanently stop `cp` on every node.
     pub fn check_forwarded(&self) -> Result<(), String> {
         if self.0.len() > LOG_COMMAND_LEN_MAX {
             return Err("the step is too long".to_owned());
         }
-        let (log_command, rest) = self.read()?;
-        if !rest.is_empty() {
-            // In a merged batch, trailing bytes would corrupt the commands that follow.
+
+        // In a merged batch, trailing bytes would corrupt the commands that follow.
+        let (log_command, trailing) = self.parse()?;
+        if !trailing.is_empty() {
             return Err("the step has trailing bytes".to_owned());
         }
+
+        // Only the leader runs the lease timers, so no other node may expire a lease.
         match log_command {
             LogCommand::Command(_)
             | LogCommand::CommandBy { .. }
@@ -168,31 +92,20 @@ impl Proposal {
                 return Err("the leader's internal steps cannot be forwarded".to_owned());
             }
         }
+
+        // Parsing has validated the strings, but no type enforces these two limits of the API.
         let commands = log_command.commands();
         if commands.len() > BATCH_LEN_MAX {
             return Err("the batch has too many commands".to_owned());
         }
-        let endless = |command: &Command| {
-            matches!(
-                command.action,
-                Action::CreateLease { ttl_ms, .. } if ttl_ms > TTL_MS_MAX
-            )
-        };
-        if commands.iter().any(endless) {
-            Err("the lease would exceed the maximum TTL".to_owned())
-        } else {
-            Ok(())
+        if commands.iter().any(exceeds_max_ttl) {
+            return Err("the lease would exceed the maximum TTL".to_owned());
         }
+        Ok(())
     }
 
-    /// Decodes the log command of a log entry, which was checked before it was proposed. Fails for
-    /// other versions.
-    pub fn decode(&self) -> Result<LogCommand, String> {
-        committed::decode(|| self.read()).map(|(log_command, _)| log_command)
-    }
-
-    /// Decodes the log command, and returns the bytes after it.
-    fn read(&self) -> Result<(LogCommand, &[u8]), String> {
+    /// Parses the log command, and returns it with the bytes that follow it.
+    fn parse(&self) -> Result<(LogCommand, &[u8]), String> {
         match self.0.split_first() {
             Some((&LOG_COMMAND_VERSION, rest)) => postcard::take_from_bytes(rest)
                 .map_err(|e| format!("a log entry cannot be decoded: {e}")),
@@ -202,6 +115,143 @@ impl Proposal {
             None => Err("a log entry is empty".to_owned()),
         }
     }
+
+    /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`].
+    pub fn weight(&self) -> usize {
+        1 + self.0.len() / BYTES_PER_WEIGHT
+    }
+
+    /// Returns whether small commands may overtake this one on its way to the log (protocol C17).
+    pub fn is_large(&self) -> bool {
+        self.0.len() > SMALL_COMMAND_BYTES
+    }
+
+    /// Returns the minimum cluster version that this log command requires (protocol V2). This is
+    /// unrelated to [`LOG_COMMAND_VERSION`].
+    pub fn version(&self) -> u16 {
+        match self.kind_and_fields() {
+            Some((kind, _)) => kind.min_version(),
+            // Rejecting an unknown variant is left to `check_forwarded`.
+            None => PROTOCOL_VERSION_MIN,
+        }
+    }
+
+    /// Returns the number of commands if this is a batch, without decoding them.
+    pub fn batch_len(&self) -> Option<usize> {
+        let (kind, fields) = self.kind_and_fields()?;
+        let list = match kind {
+            LogCommandKind::Batch => fields,
+            LogCommandKind::BatchBy => skip_field::<&str>(fields)?,
+            // `LogCommand::of_one` wraps some single commands in a strict batch.
+            LogCommandKind::StrictBatch if self.as_single_command().is_some() => return None,
+            LogCommandKind::StrictBatch => skip_field::<Option<&str>>(fields)?,
+            LogCommandKind::Command
+            | LogCommandKind::CommandBy
+            | LogCommandKind::CommandOfNextVersion
+            | LogCommandKind::Revoke
+            | LogCommandKind::Expire
+            | LogCommandKind::Release => return None,
+        };
+
+        let (len, _commands) = postcard::take_from_bytes(list).ok()?;
+        Some(len)
+    }
+
+    /// Merges adjacent single commands of the same kind and credential into batches, so that they
+    /// share a log entry (protocol C9). Returns the resulting proposals in order, each with the
+    /// number of original proposals that it contains.
+    pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
+        proposals
+            .chunk_by(Self::can_share_batch)
+            .map(|run| match run {
+                [only] => (only.clone(), 1),
+                _ => (Self::concatenate(run).expect("all are single commands"), run.len()),
+            })
+            .collect()
+    }
+
+    fn can_share_batch(&self, other: &Self) -> bool {
+        match (self.as_single_command(), other.as_single_command()) {
+            (Some(a), Some(b)) => a.batch_kind == b.batch_kind && a.credential == b.credential,
+            _ => false,
+        }
+    }
+
+    /// Combines single commands into a batch without decoding them. This works because postcard
+    /// encodes a list as its length followed by its items.
+    fn concatenate(proposals: &[Self]) -> Option<Self> {
+        let first = proposals.first()?.as_single_command()?;
+        let capacity = proposals.iter().map(|proposal| proposal.0.len()).sum();
+
+        let mut bytes = Vec::with_capacity(capacity);
+        bytes.extend([LOG_COMMAND_VERSION, first.batch_kind.tag()]);
+        bytes.extend(first.credential);
+        bytes = postcard::to_extend(&proposals.len(), bytes).ok()?;
+
+        for proposal in proposals {
+            bytes.extend(proposal.as_single_command()?.command);
+        }
+        Some(Self(bytes.into()))
+    }
+
+    /// Splits this proposal into its encoded parts, if it is one client command that can become an
+    /// item of a batch.
+    fn as_single_command(&self) -> Option<SingleCommand<'_>> {
+        let (kind, fields) = self.kind_and_fields()?;
+        match kind {
+            LogCommandKind::Command => Some(SingleCommand {
+                batch_kind: LogCommandKind::Batch,
+                credential: &[],
+                command: fields,
+            }),
+
+            LogCommandKind::CommandBy => {
+                let command = skip_field::<&str>(fields)?;
+                let credential = &fields[..fields.len() - command.len()];
+                Some(SingleCommand { batch_kind: LogCommandKind::BatchBy, credential, command })
+            }
+
+            // There is no strict variant for one command. `LogCommand::of_one` uses a strict batch
+            // that has no credential, and a list of length 1.
+            LogCommandKind::StrictBatch => {
+                let command = fields.strip_prefix(&[NO_CREDENTIAL, 1])?;
+                Some(SingleCommand { batch_kind: kind, credential: &[NO_CREDENTIAL], command })
+            }
+
+            LogCommandKind::Batch
+            | LogCommandKind::BatchBy
+            | LogCommandKind::CommandOfNextVersion
+            | LogCommandKind::Revoke
+            | LogCommandKind::Expire
+            | LogCommandKind::Release => None,
+        }
+    }
+
+    /// Returns the variant and its encoded fields, or `None` if the tag is missing or unknown.
+    fn kind_and_fields(&self) -> Option<(LogCommandKind, &[u8])> {
+        let (tag, fields) = self.0.get(1..)?.split_first()?;
+        Some((LogCommandKind::from_tag(*tag)?, fields))
+    }
+}
+
+/// The encoded parts of a log command that has one client command.
+struct SingleCommand<'a> {
+    /// The kind of batch that applies the command by the same rules.
+    batch_kind: LogCommandKind,
+    /// The `by` field as such a batch encodes it. Empty if the batch has no such field.
+    credential: &'a [u8],
+    /// The encoded [`Command`].
+    command: &'a [u8],
+}
+
+/// Returns the bytes that follow the first field, which has the type `T`.
+fn skip_field<'a, T: Deserialize<'a>>(fields: &'a [u8]) -> Option<&'a [u8]> {
+    let (_field, rest) = postcard::take_from_bytes::<T>(fields).ok()?;
+    Some(rest)
+}
+
+fn exceeds_max_ttl(command: &Command) -> bool {
+    matches!(command.action, Action::CreateLease { ttl_ms, .. } if ttl_ms > TTL_MS_MAX)
 }
 
 impl fmt::Debug for Proposal {

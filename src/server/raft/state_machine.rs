@@ -58,7 +58,7 @@ impl PublishedState {
 pub struct StateView {
     published: Arc<ArcSwap<PublishedState>>,
     /// The index of the next entry to apply. It is updated after `published`.
-    next: watch::Receiver<u64>,
+    next_index: watch::Receiver<u64>,
     events: Feed<ChangeSet>,
     membership: watch::Receiver<Arc<Membership>>,
     snapshot_wanted: Arc<AtomicBool>,
@@ -89,12 +89,9 @@ impl StateView {
 
     /// Returns once this index is applied. Fails when the node stops.
     pub async fn wait_for(&self, index: u64) -> Result<(), FailureReason> {
-        self.next
-            .clone()
-            .wait_for(|next| *next > index)
-            .await
-            .map(drop)
-            .map_err(|_| FailureReason::stopping())
+        let mut next_index = self.next_index.clone();
+        let applied = next_index.wait_for(|next| *next > index).await;
+        applied.map(drop).map_err(|_| FailureReason::stopping())
     }
 
     /// Requests one snapshot at the next opportunity, even if the current one is being sent to a
@@ -114,8 +111,10 @@ impl StateView {
         &self,
         condition: impl Fn(&PublishedState) -> bool,
     ) -> Result<(), FailureReason> {
-        let waited = self.next.clone().wait_for(|_| condition(&self.now())).await.map(drop);
-        waited.map_err(|_| FailureReason::stopping())
+        // The index changes whenever a state is published, so it serves as the wake-up signal.
+        let mut next_index = self.next_index.clone();
+        let satisfied = next_index.wait_for(|_| condition(&self.now())).await;
+        satisfied.map(drop).map_err(|_| FailureReason::stopping())
     }
 }
 
@@ -125,7 +124,7 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: watch::Sender<Arc<Membership>>,
     published: Arc<ArcSwap<PublishedState>>,
-    next: watch::Sender<u64>,
+    next_index: watch::Sender<u64>,
     events: Feed<ChangeSet>,
     leases: Arc<LeaseClock>,
     snapshots: Arc<SnapshotStore>,
@@ -146,31 +145,27 @@ impl StateMachine {
         events: Feed<ChangeSet>,
         leases: Arc<LeaseClock>,
     ) -> (Self, StateView) {
-        let published = Arc::new(ArcSwap::default());
-        let (next, next_seen) = watch::channel(0);
-        let (membership, membership_seen) = watch::channel(Arc::default());
-        let snapshot_wanted = Arc::<AtomicBool>::default();
-        let (failure, failure_seen) = watch::channel(None);
-        let view = StateView {
-            published: published.clone(),
-            next: next_seen,
-            events: events.clone(),
-            membership: membership_seen,
-            snapshot_wanted: snapshot_wanted.clone(),
-            failure: failure_seen,
-        };
         let machine = Self {
             table: Table::default(),
             applied: None,
-            membership,
-            published,
-            next,
+            membership: watch::Sender::new(Arc::default()),
+            published: Arc::default(),
+            next_index: watch::Sender::new(0),
             events,
             leases,
             snapshots,
-            snapshot_wanted,
-            failure,
+            snapshot_wanted: Arc::default(),
+            failure: watch::Sender::new(None),
             durable,
+        };
+
+        let view = StateView {
+            published: machine.published.clone(),
+            next_index: machine.next_index.subscribe(),
+            events: machine.events.clone(),
+            membership: machine.membership.subscribe(),
+            snapshot_wanted: machine.snapshot_wanted.clone(),
+            failure: machine.failure.subscribe(),
         };
         (machine, view)
     }
@@ -179,42 +174,61 @@ impl StateMachine {
     /// of being returned as an error. An error would stop the process, and also every restart,
     /// because openraft replays the log during startup.
     async fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
-        let Some((last, _)) = batch.last() else { return Ok(()) };
+        let Some((last_entry, _)) = batch.last() else { return Ok(()) };
+        let last_index = last_entry.log_id.index();
+
+        // An earlier entry could not be applied, and no entry may be skipped.
         if self.failure.borrow().is_some() {
             batch.clear();
             return Ok(());
         }
-        let last = last.log_id.index();
+
+        // Other nodes can commit an entry before it is on this node's disk. If readers saw it now,
+        // a restart could take this node's revision back (protocol C8).
         if let Some(durable) = &mut self.durable {
-            let gone = |_| io::Error::other("the Raft log is closed");
-            durable.wait_for(|next| *next > last).await.map_err(gone)?;
+            durable
+                .wait_for(|first_missing| *first_missing > last_index)
+                .await
+                .map_err(|_| io::Error::other("the Raft log is closed"))?;
         }
+
+        // Change only the private table, and collect all other effects. If an entry cannot be
+        // decoded or causes a panic, nobody has seen any part of the batch.
         let mut responses = Vec::with_capacity(batch.len());
         let mut events = Events::default();
         let mut memberships = Vec::new();
-        let apply_all = || {
+        let outcome = panics::catch(|| {
             for (entry, responder) in batch.drain(..) {
                 let results = self.apply_entry(&entry, &mut events)?;
                 if let EntryPayload::Membership(membership) = entry.payload {
                     memberships.push(StoredMembership::new(Some(entry.log_id), membership));
                 }
-                responses.extend(responder.map(|responder| (responder, results)));
+                if let Some(responder) = responder {
+                    responses.push((responder, results));
+                }
             }
             Ok(())
-        };
-        if let Err(error) = panics::catch(apply_all).flatten() {
+        });
+        if let Err(error) = outcome.flatten() {
             self.fail(&error);
             return Ok(());
         }
+
+        // The membership goes first, so that it is never older than the state that a reader sees.
         for stored in memberships {
             self.membership.send_modify(|membership| Arc::make_mut(membership).follow(stored));
         }
-        // Publish before responding, so that a client can always read its own write.
         self.publish();
+
+        // Watchers and lease timers learn of a change only once a read would show it.
         self.events.append(events.change_sets);
         self.events.publish();
         self.leases.apply(&events.leases);
-        responses.into_iter().for_each(|(responder, results)| responder.send(results));
+
+        // Respond after publishing, so that a client can always read its own write.
+        for (responder, results) in responses {
+            responder.send(results);
+        }
         Ok(())
     }
 
@@ -224,7 +238,13 @@ impl StateMachine {
         entry: &LogEntry,
         events: &mut Events,
     ) -> Result<Vec<CommandResult>, String> {
-        debug_assert!(self.applied < Some(entry.log_id), "entries are applied in order");
+        debug_assert!(
+            self.applied < Some(entry.log_id),
+            "entries are applied in order: got {:?} after {:?}",
+            entry.log_id,
+            self.applied
+        );
+
         let results = match &entry.payload {
             EntryPayload::Normal(proposal) => {
                 self.table.apply_log_command(&proposal.decode()?, events)
@@ -238,24 +258,35 @@ impl StateMachine {
     /// Records that the next entry cannot be applied, and freezes the state. Other replicas may be
     /// able to apply the entry, so skipping it would make this replica diverge.
     fn fail(&mut self, reason: &str) {
-        let at = self.applied.map_or(0, |applied| applied.index() + 1);
-        // Roll back, because the entry may have been applied partially.
+        let index = self.applied.map_or(0, |applied| applied.index() + 1);
+
+        // Roll back the whole batch, because the entry may have been applied partially.
         let PublishedState { table, applied } = PublishedState::clone(&self.published.load());
         self.table = table;
         self.applied = applied;
-        self.failure.send_replace(Some(format!("log entry {at} cannot be applied: {reason}")));
+
+        self.failure.send_replace(Some(format!("log entry {index} cannot be applied: {reason}")));
     }
 
+    /// Makes the table visible to readers, and then wakes the tasks that wait for a newer state.
     fn publish(&mut self) {
-        let published = PublishedState { table: self.table.clone(), applied: self.applied };
-        let next = published.next_index();
-        debug_assert!(next >= *self.next.borrow(), "a node's state never goes back (protocol C8)");
+        let state = PublishedState { table: self.table.clone(), applied: self.applied };
+        let next_index = state.next_index();
+
         debug_assert!(
-            published.table.revision() >= self.published.load().table.revision(),
-            "a fencing token is never issued twice (protocol C1)"
+            next_index >= *self.next_index.borrow(),
+            "a node's state never goes back (protocol C8): next index {next_index} after {}",
+            *self.next_index.borrow()
         );
-        self.published.store(Arc::new(published));
-        self.next.send_replace(next);
+        debug_assert!(
+            state.table.revision() >= self.published.load().table.revision(),
+            "a fencing token is never issued twice (protocol C1): revision {} after {}",
+            state.table.revision(),
+            self.published.load().table.revision()
+        );
+
+        self.published.store(Arc::new(state));
+        self.next_index.send_replace(next_index);
     }
 }
 
@@ -286,26 +317,39 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        // A newer snapshot would allow the log to be purged beyond the snapshot that a peer is
-        // receiving. The peer would then need the newer snapshot too, and might never catch up.
         let is_being_sent = self.snapshots.is_read();
-        // openraft never sets `force`, not even when a snapshot is triggered explicitly.
-        let wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
-        // A request may arrive just after the snapshot was built, and openraft does not filter it
-        // out.
-        let exists = self
+        let is_wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
+        let is_up_to_date = self
             .snapshots
             .current()
             .is_some_and(|current| current.meta.last_log_id == self.applied);
-        if !force && (exists || (is_being_sent && !wanted)) {
-            return None;
+
+        // openraft never sets `force`, not even when a snapshot is triggered explicitly. That is
+        // why `snapshot_wanted` exists.
+        if !force {
+            // A request may arrive just after the snapshot was built, and openraft does not filter
+            // it out.
+            if is_up_to_date {
+                return None;
+            }
+
+            // A newer snapshot would allow the log to be purged beyond the snapshot that a peer is
+            // receiving. The peer would then need the newer snapshot too, and might never catch up.
+            if is_being_sent && !is_wanted {
+                return None;
+            }
         }
+
+        // Only one snapshot is written at a time, whether it is built here or sent by the leader.
         let permit = self.snapshots.try_reserve()?;
+
         // A snapshot that does not fit would take the space that the log needs for deletes.
-        let len = self.table.bytes() as u64;
-        if !self.snapshots.on_disk(move |store| Ok(store.has_room(len))).await.unwrap_or(false) {
+        let table_bytes = self.table.bytes() as u64;
+        let has_room = self.snapshots.on_disk(move |store| Ok(store.has_room(table_bytes))).await;
+        if !has_room.unwrap_or(false) {
             return None;
         }
+
         Some(SnapshotBuilder { permit: Some(permit), ..self.get_snapshot_builder().await })
     }
 
@@ -323,14 +367,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let keep = meta.clone();
+        let owned_meta = meta.clone();
         let SnapshotContent { table, removed } =
-            self.snapshots.on_disk(move |store| store.install(&keep, &snapshot)).await?;
+            self.snapshots.on_disk(move |store| store.install(&owned_meta, &snapshot)).await?;
+
         self.table = table;
         self.applied = meta.last_log_id;
-        self.membership
-            .send_replace(Arc::new(Membership { stored: meta.last_membership.clone(), removed }));
+        let membership = Membership { stored: meta.last_membership.clone(), removed };
+        self.membership.send_replace(Arc::new(membership));
         self.publish();
+
         // There are no events for the changes that the snapshot skips, so watchers must resync.
         self.events.restart(self.table.revision() + 1);
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use quorate_api::NodeId;
@@ -12,6 +13,9 @@ use crate::raft::log_command::CommandResult;
 #[cfg(test)]
 pub use crate::raft::proposal::LOG_COMMAND_VERSION;
 pub use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, LOG_COMMAND_LEN_MAX, Proposal};
+
+/// The numbers at the end of a node's name that may become its id.
+const IDS_FROM_NAMES: Range<NodeId> = 1..1_000;
 
 openraft::declare_raft_types!(
     /// openraft's type configuration. There is at most one leader per term, as in the Raft paper.
@@ -37,15 +41,15 @@ impl ClusterMember {
     }
 }
 
-/// Returns the cluster version of these members, or 0 if there are none.
-pub fn version_of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a ClusterMember)>) -> u16 {
-    members.into_iter().map(|(_, member)| member.version).max().unwrap_or(0)
-}
-
 impl fmt::Display for ClusterMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.addr)
     }
+}
+
+/// Returns the cluster version of these members, or 0 if there are none.
+pub fn version_of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a ClusterMember)>) -> u16 {
+    members.into_iter().map(|(_, member)| member.version).max().unwrap_or(0)
 }
 
 /// Nodes that were removed from the cluster. Their ids are never used again (protocol C12).
@@ -62,16 +66,21 @@ impl Membership {
     /// Advances to the next membership in the log. Nodes that it no longer lists count as removed,
     /// so a removal needs no separate log entry.
     pub fn follow(&mut self, next: StoredMembership) {
-        let gone = self.stored.membership().nodes().map(|(id, _)| *id);
-        let gone = gone.filter(|id| next.membership().get_node(id).is_none()).collect::<Vec<_>>();
-        self.removed.extend(gone);
+        for (id, _) in self.stored.nodes() {
+            if next.membership().get_node(id).is_none() {
+                self.removed.insert(*id);
+            }
+        }
+
         debug_assert!(
             next.nodes().all(|(id, _)| !self.removed.contains(id)),
-            "a removed node never returns (protocol C12)"
+            "a removed node never returns (protocol C12): {:?} are removed, but got {next:?}",
+            self.removed
         );
         debug_assert!(
             version_of(next.nodes()) >= self.version(),
-            "the cluster version never falls (protocol V2)"
+            "the cluster version never falls (protocol V2): it is {}, but got {next:?}",
+            self.version()
         );
         self.stored = next;
     }
@@ -94,14 +103,20 @@ impl Membership {
     /// Returns an id that was never used. Prefers the number at the end of the name, so that `db-4`
     /// becomes node 4.
     pub fn unused_id(&self, name: &str) -> NodeId {
-        let used =
-            self.members().into_keys().chain(self.removed.iter().copied()).collect::<BTreeSet<_>>();
-        let number = name
-            .rsplit(|c: char| !c.is_ascii_digit())
-            .next()
-            .and_then(|digits| digits.parse().ok());
-        let number = number.filter(|number| (1..1_000).contains(number) && !used.contains(number));
-        number.unwrap_or_else(|| used.last().map_or(1, |last| last.saturating_add(1)))
+        let mut used = self.removed.clone();
+        used.extend(self.stored.nodes().map(|(id, _)| *id));
+
+        if let Some(number) = trailing_number(name)
+            && IDS_FROM_NAMES.contains(&number)
+            && !used.contains(&number)
+        {
+            return number;
+        }
+
+        match used.last() {
+            Some(highest) => highest.saturating_add(1),
+            None => 1,
+        }
     }
 
     pub fn address(&self, node: NodeId) -> Option<&str> {
@@ -132,6 +147,12 @@ impl Membership {
     pub fn is_joint(&self) -> bool {
         self.stored.membership().get_joint_config().len() > 1
     }
+}
+
+/// Parses the digits at the end of a name, such as the 4 of `db-4`.
+fn trailing_number(name: &str) -> Option<u64> {
+    let digits = name.rsplit(|c: char| !c.is_ascii_digit()).next()?;
+    digits.parse().ok()
 }
 
 #[cfg(test)]
