@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The time that a new connection has to identify itself, however many others arrive.
 pub const GRACE_MS: u64 = 100;
 
-/// Returns the holder for a source address. One IPv6 machine can use a whole /64 network.
+/// Returns the source that an address counts towards. All addresses of an IPv6 /64 network are one
+/// source, because a single machine can use all of them.
 pub fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) if !address.is_loopback() => {
@@ -31,6 +32,7 @@ pub struct ConnectionId(u64);
 /// The way to make room for a connection whose holder is not known yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turnover {
+    /// The caller removes and closes this connection.
     Evict(ConnectionId),
     /// The newcomer has to stay in the listener's queue for this many milliseconds.
     WaitMs(u64),

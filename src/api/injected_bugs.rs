@@ -20,6 +20,8 @@ macro_rules! injected {
 }
 
 /// The bugs that are injected into one node. The default has none.
+///
+/// Each variant of [`InjectedBug`] has one bit, so that enum can have at most 64 variants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InjectedBugs(u64);
 
@@ -124,7 +126,8 @@ pub enum InjectedBug {
     ForgetUndecided,
     /// Any page of a peer's state is accepted as the requested page.
     MixPages,
-    /// The second `left` of a token is dropped as a duplicate, though the member had come back.
+    /// The second `left` event of a fencing token is dropped as a duplicate, although the member
+    /// had come back.
     LeaveOnce,
     /// An expired timer ends the lease's timers at all other nodes too.
     ExpiryEndsAll,

@@ -25,7 +25,12 @@ pub struct LeaseUsage {
     pub bytes: usize,
 }
 
-/// The usage of each credential that has a live lease. A clone is O(1).
+/// The usage of each credential that has a live lease. A clone is O(1), because `cp` clones its
+/// table whenever it publishes a state.
+///
+/// - A credential is listed only while it has a lease, so that the ledger does not accumulate
+///   credentials that are no longer used.
+/// - `bytes` is the sum over all credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseLedger {
     by_credential: OrdMap<Option<CredentialName>, LeaseUsage>,
@@ -33,7 +38,8 @@ pub struct LeaseLedger {
 }
 
 impl LeaseLedger {
-    /// Replaces a part of a credential's usage, which must have been added before.
+    /// Replaces a part of a credential's usage, which must have been added before. To add usage,
+    /// pass the default as `old`. To remove usage, pass the default as `new`.
     pub fn replace(
         &mut self,
         credential: &Option<CredentialName>,
@@ -46,6 +52,7 @@ impl LeaseLedger {
         if usage.leases == 0 {
             self.by_credential.remove(credential);
         }
+
         self.bytes = self.bytes + new.bytes - old.bytes;
     }
 
@@ -74,6 +81,7 @@ impl TableUsage {
         self.bytes.saturating_sub(self.garbage + self.leases.bytes)
     }
 
+    /// Returns the bytes that are charged to an account.
     pub fn of(&self, account: &TableAccount) -> usize {
         match account {
             TableAccount::Unleased => self.unleased(),
@@ -86,6 +94,7 @@ impl TableUsage {
 
 /// A table that can say how much memory its parts take. All sizes are estimates in bytes.
 pub trait SizedTable {
+    /// Returns the size of a registration or membership.
     fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize;
 
     /// Returns the size of a lease without its entries. The id is none if the table will choose it.
@@ -98,7 +107,8 @@ pub trait SizedTable {
     /// Returns the existing entry that a write with this holder would replace.
     fn replaced_entry(&self, holder: &Holder) -> Option<Entry>;
 
-    /// Returns the lease's optional credential, or `None` if the lease is not live.
+    /// Returns the credential that created a lease: `Some(None)` for a live lease without one, and
+    /// `None` if the lease is not live.
     fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>>;
 }
 
@@ -116,13 +126,14 @@ const AGE_MS_MAX: u64 = 120_000;
 /// The number of bytes that a history retains regardless of age, so that the watchers of a quiet
 /// registry can resume after hours.
 pub const AGELESS_BYTES: usize = 1 << 20;
+/// The minimum time between two samples of a history.
 const MARK_PERIOD_MS: u64 = 1_000;
 
 /// The ages of a history's items, which are numbered consecutively. It spares each item a
 /// timestamp by sampling the history's progress instead.
 ///
 /// - The marks are in order of time, and at least `MARK_PERIOD_MS` apart. Expired marks are
-///   dropped, so about 120 remain.
+///   dropped, so at most 120 remain.
 /// - An item counts as too old only once a later mark is too old. It may therefore be dropped late,
 ///   but never early.
 #[derive(Clone, Debug, Default)]

@@ -1,4 +1,6 @@
 //! Request options, and the information that is returned along with a result.
+//!
+//! Only [`FailureReason`] is [frozen](super#frozen-types). The other types have no binary format.
 
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +77,8 @@ impl Provenance {
 }
 
 /// The reason why a request produced no result.
+///
+/// The encoding is positional and frozen, because the `cp` leader sends this type to its followers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum FailureReason {

@@ -1,4 +1,7 @@
 //! Commands: the changes that clients request.
+//!
+//! All types here are [frozen](super#frozen-types), because they are the content of the Raft log.
+//! Their JSON is in `wire/command.rs` and `wire/lease.rs`.
 
 use serde::{Deserialize, Serialize};
 

@@ -14,7 +14,8 @@ pub fn is_decoding() -> bool {
 
 /// Runs `decode` with string validation turned off on this thread.
 pub fn decode<T>(decode: impl FnOnce() -> T) -> T {
-    /// Resets the flag even after a panic, because the thread may later decode untrusted data.
+    /// A guard that resets the flag even after a panic, because the thread may later decode
+    /// untrusted data.
     struct Reset(bool);
 
     impl Drop for Reset {

@@ -1,4 +1,9 @@
 //! Registrations and memberships as clients see them, and conflict records.
+//!
+//! All types here are [frozen](super#frozen-types). The `cp` leader sends entries to its followers
+//! in outcomes, and conflict records are part of the reply to a keep-alive. [`Holder`] and
+//! [`UnixMillis`] are also in the operations of `ap`. A new JSON field belongs in `EntryBody` or
+//! `ConflictBody`.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
 //! The changes that a watch reports, and the filters that select them.
+//!
+//! Only [`EndReason`] is [frozen](super#frozen-types). Each server derives events from its own
+//! state, and neither stores them nor sends them to peers. Their JSON is in `wire/event.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,6 +75,8 @@ pub enum Change {
 }
 
 /// The reason why a grant was deleted.
+///
+/// The encoding is positional and frozen, because `cp` snapshots contain this type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum EndReason {
@@ -204,6 +209,7 @@ impl Filter {
         if self.is_everything() {
             return true;
         }
+
         match subject {
             Subject::Name(name) => {
                 self.names.contains(name)

@@ -1,5 +1,9 @@
 //! Names, ids, metadata, fencing tokens and revisions. Each is parsed once, where it enters the
 //! process.
+//!
+//! Every type here that implements `Serialize` is [frozen](super#frozen-types), because it is part
+//! of the log, of snapshots or of messages between servers. In JSON, fencing tokens and revisions
+//! are strings instead (see `wire/json.rs`).
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -57,6 +61,7 @@ fn check_segment(what: &'static str, text: &str) -> Result<(), IdentError> {
     if text == "." || text == ".." { Err(IdentError::Dots { what }) } else { Ok(()) }
 }
 
+/// Checks an owner. Unlike a name, it may be `.` or `..`.
 fn check_owner(what: &'static str, text: &str) -> Result<(), IdentError> {
     check_len(what, text, IDENT_LEN_MAX)?;
     match text.char_indices().find(|(_, c)| c.is_control()) {
@@ -65,11 +70,13 @@ fn check_owner(what: &'static str, text: &str) -> Result<(), IdentError> {
     }
 }
 
+/// Checks a name, group or member.
 fn check_name(what: &'static str, text: &str) -> Result<(), IdentError> {
     check_owner(what, text)?;
     check_segment(what, text)
 }
 
+/// Checks the id of a lease or conflict record, or the name of a credential.
 fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
     check_len(what, text, ID_LEN_MAX)?;
     if !text.bytes().all(|b| b.is_ascii_graphic()) {
@@ -98,6 +105,7 @@ macro_rules! text_conversions {
 
         impl TryFrom<String> for $type {
             type Error = IdentError;
+
             fn try_from(text: String) -> Result<Self, IdentError> {
                 text.parse()
             }
@@ -105,6 +113,7 @@ macro_rules! text_conversions {
 
         impl TryFrom<&str> for $type {
             type Error = IdentError;
+
             fn try_from(text: &str) -> Result<Self, IdentError> {
                 text.parse()
             }
@@ -118,8 +127,8 @@ macro_rules! text_conversions {
     };
 }
 
-/// Parses a string without an intermediate copy, which matters because messages consist mostly of
-/// strings.
+/// A visitor that parses a string without an intermediate copy, which matters because messages
+/// consist mostly of strings.
 struct TextVisitor<T> {
     /// The constructor for [committed] data, which skips validation.
     wrap_unchecked: fn(&str) -> T,
@@ -140,6 +149,8 @@ impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
     }
 }
 
+/// Defines a string type that is valid by construction. `$check` validates the text, and `$what`
+/// names the type in error messages. Clones share the text.
 macro_rules! ident {
     ($(#[$doc:meta])* $type:ident, $what:literal, $check:ident) => {
         $(#[$doc])*
@@ -164,6 +175,7 @@ macro_rules! ident {
 
         impl FromStr for $type {
             type Err = IdentError;
+
             fn from_str(text: &str) -> Result<Self, IdentError> {
                 $check($what, text)?;
                 Ok(Self(Arc::from(text)))
@@ -296,20 +308,26 @@ impl PartialOrd for Meta {
 
 impl FromStr for Meta {
     type Err = IdentError;
+
     fn from_str(text: &str) -> Result<Self, IdentError> {
         let what = "metadata";
         if text.len() > META_LEN_MAX {
             return Err(IdentError::TooLong { what, len: text.len(), max: META_LEN_MAX });
         }
+
+        // Most entries have no metadata, and need neither parsing nor an allocation.
         if text == Self::EMPTY {
             return Ok(Self::empty());
         }
+
         let not_an_object = IdentError::Malformed { what, reason: "must be a JSON object" };
         if !text.trim_start().starts_with('{') {
             return Err(not_an_object);
         }
+
         match portable_json(what, text) {
             Ok(compact) => Ok(Self::committed(&compact)),
+            // `portable_json` blames a limit or a parser even if the text is not JSON at all.
             Err(_) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() => {
                 Err(not_an_object)
             }
@@ -334,6 +352,9 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
     let mut compact = String::with_capacity(json.len());
     let mut rest = json.trim_ascii_start();
     let mut depth = 0_usize;
+
+    // Copy the text token by token, which drops the white space and keeps everything else as it was
+    // sent. This pass checks only the limits, and tolerates invalid syntax.
     while let Some(first) = rest.chars().next() {
         let (token, after) = rest.split_at(token_len(first, rest));
         match first {
@@ -350,9 +371,12 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
             }
             _ => {}
         }
+
         compact.push_str(token);
         rest = after.trim_ascii_start();
     }
+
+    // Check the syntax of the original text. Without white space, the invalid `1 2` would be `12`.
     match serde_json::from_str::<serde_json::Value>(json) {
         Ok(_) => Ok(compact),
         Err(_) => reject(
@@ -422,6 +446,7 @@ impl fmt::Display for Mode {
 
 impl FromStr for Mode {
     type Err = IdentError;
+
     fn from_str(text: &str) -> Result<Self, IdentError> {
         match text {
             "ap" => Ok(Mode::Ap),
@@ -462,6 +487,7 @@ impl ApToken {
     /// Returns the four numbers, hexadecimal and joined by dots.
     pub fn text(&self) -> String {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
         // Every `ap` response contains tokens, and `fmt` would take longer than the rest of the
         // response.
         let mut text = Vec::with_capacity(4 * 16 + 3);

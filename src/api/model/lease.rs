@@ -1,4 +1,7 @@
 //! Leases as clients see them, and the pagination of their entries.
+//!
+//! [`KeepAlive`], [`KeepAliveReply`] and [`TokenDigest`] are [frozen](super#frozen-types).
+//! [`LeaseInfo`] and [`LeaseStatus`] are not. The JSON of all five is in `wire/lease.rs`.
 
 use std::fmt::{self, Write};
 use std::str::FromStr;
@@ -42,6 +45,8 @@ pub struct LeaseStatus {
 }
 
 /// Leases to keep alive.
+///
+/// The encoding is positional and frozen, because `cp` followers forward this type to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepAlive {
     /// The leases to renew. Each succeeds or fails separately.
@@ -55,7 +60,7 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Returns each lease with the tokens to check for it.
+    /// Returns each lease with the fencing tokens to check for it. Only the first lease has any.
     pub fn each(&self) -> impl Iterator<Item = (&LeaseId, &[Token])> {
         self.leases.iter().enumerate().map(|(index, lease)| {
             let tokens: &[Token] = if index == 0 { &self.tokens } else { &[] };
@@ -66,6 +71,15 @@ impl KeepAlive {
 
 /// The response to a keep-alive. It confirms that the lease is alive, and lets the client check
 /// whether its entries still exist (protocol H1).
+///
+/// The encoding is positional and frozen, because the `cp` leader sends this type to its followers.
+/// Clients receive a [`KeptAliveBody`](crate::KeptAliveBody) instead.
+//
+// To add a field to the JSON, add it to `KeptAliveBody` and `KeepAliveResultBody`. This type can
+// carry the value only with `#[serde(skip)]`, as for `meta_digest`. A skipped field does not travel
+// from the leader to a follower, so in `cp` the server that responds to the client has to fill it
+// in. A value that only the leader knows needs a new variant of `ForwardReply`, and with it a new
+// protocol version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepAliveReply {
     /// The time until the lease expires, measured from when the client *sent* the keep-alive.
@@ -95,7 +109,7 @@ impl KeepAliveReply {
 
 /// A digest of a set of tokens: the XOR of the first 8 bytes of the SHA-256 of each token's text.
 /// In JSON it is 16 hexadecimal digits. The default is the digest of no tokens. The digest of a set
-/// of revisions is computed in the same way.
+/// of revisions is computed in the same way. Snapshots contain digests, so the encoding is frozen.
 ///
 /// ```
 /// use quorate_api::{Token, TokenDigest};
@@ -138,6 +152,7 @@ impl fmt::Display for TokenDigest {
 
 impl FromStr for TokenDigest {
     type Err = IdentError;
+
     fn from_str(text: &str) -> Result<Self, IdentError> {
         let malformed =
             IdentError::Malformed { what: "a digest", reason: "must be 16 hexadecimal digits" };
@@ -165,11 +180,13 @@ pub fn first_after(cursor: &str) -> Option<Holder> {
         // A single space is the smallest valid owner.
         return Some(Holder::Owner(name.parse().ok()?, " ".parse().ok()?));
     }
+
     let (group, member) = cursor.strip_prefix("member:")?.split_once('\u{1f}')?;
     Some(Holder::Member(group.parse().ok()?, member.parse().ok()?))
 }
 
-/// Returns whether an entry follows a [`cursor`]. None if the cursor is malformed.
+/// Returns whether an entry follows a [`cursor`], or `None` if the cursor is malformed. All names
+/// come before all memberships.
 pub fn is_after(holder: &Holder, cursor: &str) -> Option<bool> {
     if let Some(last) = cursor.strip_prefix("name:") {
         return Some(match holder {
@@ -177,6 +194,7 @@ pub fn is_after(holder: &Holder, cursor: &str) -> Option<bool> {
             Holder::Member(..) => true,
         });
     }
+
     let (last_group, last_member) = cursor.strip_prefix("member:")?.split_once('\u{1f}')?;
     Some(match holder {
         Holder::Owner(..) => false,

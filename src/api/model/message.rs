@@ -1,4 +1,7 @@
 //! Messages to the owner of a name, or to the members of a group.
+//!
+//! [`Recipient`] is [frozen](super#frozen-types), because servers route messages to each other. The
+//! JSON is in `wire/message.rs`.
 
 use std::sync::Arc;
 
@@ -41,7 +44,8 @@ pub struct InboxMessage {
 }
 
 impl InboxMessage {
-    /// Returns the key of the grant with this owner.
+    /// Returns the recipient's key together with this owner or member, or `None` if that string is
+    /// not valid.
     pub fn holder(&self, owner: &str) -> Option<Holder> {
         match &self.to {
             Recipient::Name(name) => Some(Holder::Owner(name.clone(), owner.parse().ok()?)),

@@ -1,4 +1,8 @@
 //! The outcomes of commands. Every replica computes the same outcome.
+//!
+//! All types here are [frozen](super#frozen-types), because the leader sends an outcome to the
+//! follower that forwarded the command. A new JSON field belongs in `EntryBody`, `LeaseBody` or
+//! `ProblemBody`.
 
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +48,17 @@ pub enum DeleteOutcome {
 }
 
 /// The reason why the registry rejected a command. A rejected command changes nothing.
+//
+// A new rejection needs three changes:
+//
+// - A variant at the end of this enum. A follower of an older release cannot decode it.
+// - In `cp`, a new variant of `LogCommand` that applies the new rule, as `StrictBatch` does for
+//   `MemberLeased`. Existing log commands must keep their outcomes, or replicas of different
+//   releases would diverge (protocol V2).
+// - An error code: see `wire/status.rs`.
+//
+// A limit that depends on a server's settings cannot be checked while the log is applied, because
+// replicas could disagree. Check it before the command is proposed, as for `FailureReason::Full`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Rejection {

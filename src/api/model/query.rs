@@ -1,4 +1,7 @@
 //! Queries and their paginated results.
+//!
+//! No type here is [frozen](super#frozen-types), because the server that receives a query executes
+//! it on its own state. The JSON of the results is in `wire/body.rs` and `wire/lease.rs`.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -93,6 +96,9 @@ impl Default for Page {
 
 /// Returns one page of a list, and the `after` of the next page if there may be one. In `list`,
 /// keys that are filtered out have the item `None`.
+///
+/// A page ends at `limit` items, at [`PAGE_BYTES_MAX`] bytes as measured by `meta_len`, or after
+/// [`PAGE_KEYS_MAX`] keys, whichever comes first.
 pub fn truncate_page<K: ToString, T>(
     list: impl Iterator<Item = (K, Option<T>)>,
     limit: usize,
@@ -170,6 +176,7 @@ impl QueryResult {
             *later = earlier;
         }
 
+        // Keep everything else from the later page, above all its `next`.
         match (self, &mut later) {
             (Self::Entries { entries, .. }, Self::Entries { entries: rest, .. }) => {
                 prepend(entries, rest)

@@ -128,6 +128,7 @@ impl<'a> EntryBody<'a> {
 
     /// Converts this body back to an entry.
     pub fn entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
+        // The body has no tag, so the fields that are present tell a membership from a name.
         let (holder, since) = match self {
             Self { group: Some(group), member: Some(member), joined_at: Some(since), .. } => {
                 (Holder::Member(group.parse()?, member.parse()?), *since)
@@ -141,6 +142,7 @@ impl<'a> EntryBody<'a> {
             } => (Holder::Owner(name.parse()?, owner.parse()?), *since),
             _ => return Err(DecodeError::NoHolder),
         };
+
         Ok(Entry {
             holder,
             meta: self.meta.get().parse()?,

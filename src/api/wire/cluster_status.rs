@@ -469,6 +469,7 @@ pub struct NodeStatus {
     pub rejected: Option<String>,
 }
 
+// Servers also send this enum to each other in postcard, so the order of its variants is frozen.
 /// The role of a server in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

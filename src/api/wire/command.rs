@@ -2,8 +2,8 @@
 //!
 //! A single request carries its key in the path, and its condition in parameters and headers. A
 //! batch carries both as fields of the body. In either case, the same functions validate them and
-//! build the
-//! [`Action`]: [`ConditionFields::parse`], [`RegisterBody::action`] and [`JoinBody::action`].
+//! build the [`Action`]: [`ConditionFields::parse`], [`RegisterBody::action`] and
+//! [`JoinBody::action`].
 
 use std::borrow::Cow;
 

@@ -131,6 +131,7 @@ pub fn event_name(event: &WatchEvent) -> &'static str {
     }
 }
 
+/// The `data:` field of any event. It needs no tag, because the `event:` field names the type.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum DataBody<'a> {
@@ -215,7 +216,8 @@ const LEASE_EXPIRED: &str = "lease_expired";
 const LEASE_REVOKED: &str = "lease_revoked";
 const CONFLICT: &str = "conflict";
 
-/// Returns the text of a reason. `given` is the one for [`EndReason::Given`].
+/// Returns the text of a reason. `given` is the text for [`EndReason::Given`], which differs
+/// between names and memberships.
 fn reason_text(reason: &EndReason, given: &'static str) -> &'static str {
     match reason {
         EndReason::Given => given,
@@ -257,6 +259,7 @@ pub fn read_message(
         "overflow" => WatchEvent::Overflow,
         _ => return Ok(None),
     };
+
     let position = id.map(|id| Position::parse(mode, id)).transpose()?;
     Ok(Some(WatchMessage { event, position }))
 }

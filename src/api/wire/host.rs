@@ -2,7 +2,7 @@
 
 use core::net::Ipv4Addr;
 
-/// Splits `HOST:PORT`. An IPv6 address keeps its brackets. Returns none for any other text, and
+/// Splits `HOST:PORT`. An IPv6 address keeps its brackets. Returns `None` for any other text, and
 /// for port 0.
 pub fn split_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
@@ -64,6 +64,8 @@ fn is_local_name(host: &str) -> bool {
         || host.to_ascii_lowercase().ends_with(".localhost")
 }
 
+/// Returns whether a host matches `*`, an exact name, or a pattern like `.example.com`, which
+/// stands for all names below that domain.
 fn matches_pattern(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix('.') {
         Some(domain) => {

@@ -78,7 +78,7 @@ pub fn time(at: UnixMillis) -> impl Display {
     Timestamp::from_millisecond(millis).unwrap_or(Timestamp::MAX)
 }
 
-/// Writes a value whose serialisation cannot fail.
+/// Writes a value whose serialisation cannot fail. `capacity` is the expected length in bytes.
 pub fn bytes(capacity: usize, value: &impl Serialize) -> Vec<u8> {
     let mut buffer = Vec::with_capacity(capacity);
     serde_json::to_writer(&mut buffer, value).expect("a body has only strings and numbers");
@@ -119,6 +119,7 @@ pub(super) fn raw(meta: &Meta) -> &RawValue {
     serde_json::from_str(meta.as_str()).expect("metadata is JSON")
 }
 
+/// Lets `skip_serializing_if` omit a flag that is not set.
 pub(super) fn is_false(flag: &bool) -> bool {
     !flag
 }

@@ -1,4 +1,17 @@
 //! The JSON bodies of leases: creating them, listing them, keeping them alive.
+//!
+//! A keep-alive has two forms. The names of the bodies follow the tense: a request asks to *keep*
+//! leases alive, and a response says that they were *kept* alive.
+//!
+//! | | one lease | many leases |
+//! |---|---|---|
+//! | request | [`KeepAliveBody`] | [`KeepAliveEachBody`] |
+//! | response | [`KeptAliveBody`] | [`KeptAliveEachBody`] |
+//!
+//! [`KeepAliveResultBody`] is the exception. It is one item of a [`KeptAliveEachBody`], and holds
+//! either the fields of a [`KeptAliveBody`] or an error. A new field of the response therefore
+//! usually belongs in both types. Both are converted to and from [`KeepAliveReply`], whose own
+//! encoding is frozen.
 
 use std::borrow::Cow;
 

@@ -19,6 +19,15 @@
 //! - [`discovery`]: groups for Prometheus
 //! - [`sse`]: server-sent events
 //! - [`path`], [`header`], [`host`]: percent-encoding, header names, host names
+//!
+//! Unlike the frozen types of `model`, these bodies can gain fields:
+//!
+//! - Clients ignore unknown fields in a response. Give a new field `#[serde(default)]`, so that a
+//!   new client can still read the responses of an older server.
+//! - Servers reject unknown fields in a request. Omit a new field while it has its default value,
+//!   so that an older server still accepts the requests that do not use it.
+//!
+//! The doc comments of types that derive `ToSchema` are published in `/openapi.json`.
 
 pub mod batch;
 pub mod body;

@@ -7,7 +7,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 /// All characters but the unreserved ones of RFC 3986.
 const QUOTED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Why a part of a URL cannot be decoded.
+/// The reason why a part of a URL cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnquoteError {
     /// A percent sign is not followed by two hexadecimal digits.
@@ -28,6 +28,7 @@ pub fn unquote(segment: &str) -> Result<Cow<'_, str>, UnquoteError> {
     if !segment.as_bytes().contains(&b'%') {
         return Ok(Cow::Borrowed(segment));
     }
+
     // The decoder would accept a broken escape as plain text, and two URLs would name one key.
     check_escapes(segment.as_bytes())?;
     percent_decode_str(segment).decode_utf8().map_err(|_| UnquoteError::Utf8)
@@ -39,10 +40,12 @@ pub fn unquote_parameter(text: &str) -> Result<Cow<'_, str>, UnquoteError> {
     if !text.as_bytes().contains(&b'+') {
         return unquote(text);
     }
+
     let spaced = text.replace('+', " ");
     unquote(&spaced).map(|text| Cow::Owned(text.into_owned()))
 }
 
+/// Checks that every percent sign is followed by two hexadecimal digits.
 fn check_escapes(bytes: &[u8]) -> Result<(), UnquoteError> {
     let mut rest = bytes;
     while let Some(at) = rest.iter().position(|&b| b == b'%') {

@@ -104,19 +104,24 @@ pub fn query_result(mode: Mode, query: &Query, body: &[u8]) -> Result<QueryResul
         Query::Whereis { .. } | Query::Membership { .. } => {
             QueryResult::Entry(serde_json::from_slice::<EntryBody>(body)?.entry(mode)?)
         }
+
         Query::Names { .. } => {
             let NamesBody { names, next, .. } = serde_json::from_slice(body)?;
             QueryResult::Entries { entries: entries(mode, &names)?, next: next.map(Into::into) }
         }
+
         Query::Members { .. } => {
             let MembersBody { members, next, .. } = serde_json::from_slice(body)?;
             QueryResult::Entries { entries: entries(mode, &members)?, next: next.map(Into::into) }
         }
+
         Query::Lease { .. } => QueryResult::Lease(lease::read_status(mode, body)?),
+
         Query::Leases { .. } => {
             let (leases, next) = lease::read_list(body)?;
             QueryResult::Leases { leases, next }
         }
+
         Query::Groups { .. } => {
             let GroupsBody { groups, next, .. } = serde_json::from_slice(body)?;
             let groups = groups.iter().map(group_count).collect::<Result<_, _>>()?;

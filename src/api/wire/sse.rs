@@ -9,10 +9,12 @@ pub fn event(name: &str, id: Option<&Position>, data: &(impl Serialize + ?Sized)
     let mut text = Vec::with_capacity(512);
     text.extend_from_slice(b"event: ");
     text.extend_from_slice(name.as_bytes());
+
     if let Some(id) = id {
         text.extend_from_slice(b"\nid: ");
         text.extend_from_slice(id.to_string().as_bytes());
     }
+
     // JSON without white space has no line breaks, so that one `data:` line is enough.
     text.extend_from_slice(b"\ndata: ");
     serde_json::to_writer(&mut text, data).expect("a body has only strings and numbers");
@@ -41,15 +43,26 @@ pub struct EventTooLong {
     pub max: usize,
 }
 
-/// Decodes a stream from bytes as they arrive. Comments and unknown fields are ignored.
+/// A decoder that turns the bytes of a stream into events, however the bytes are split into chunks.
+/// Comments and unknown fields are ignored.
+///
+/// Between calls, the following holds:
+///
+/// - `buffer` begins at the start of a line. Only complete lines are decoded, so a chunk may end in
+///   the middle of a character.
+/// - The first `searched` bytes of `buffer` contain no line break, so that a long line that arrives
+///   in many chunks is searched only once.
 #[derive(Debug)]
 pub struct Decoder {
     /// Bytes that are not decoded yet.
     buffer: Vec<u8>,
     /// How many bytes of the buffer were searched for the end of a line.
     searched: usize,
+    /// The event whose lines are being read.
     current: SentEvent,
+    /// True if the current event has a `data` line, even an empty one.
     has_data: bool,
+    /// The latest id. By the standard, it also applies to later events that have none.
     last_id: Option<String>,
     event_len_max: usize,
 }
@@ -122,6 +135,7 @@ impl Decoder {
     fn read_field(&mut self, line: &str) {
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
+
         match field {
             "event" => value.clone_into(&mut self.current.event),
             "data" => {

@@ -1,5 +1,10 @@
 //! The table of error codes and their HTTP statuses. The server uses it to build responses, and the
 //! client to interpret them.
+//!
+//! To add an error code, add a variant to [`Code`], and a row at the same position of
+//! [`CODE_TABLE`]. Any position will do, because a code is sent only as text. Then declare the code
+//! in each route that can return it, in `src/server/http/`. A code that stands for a [`Rejection`]
+//! is also mapped in [`rejection_code`] and `code_rejection`.
 
 use std::fmt::Write;
 
@@ -52,6 +57,7 @@ pub enum Code {
     Unsure,
     /// The registry has used its share of memory or disk.
     Full,
+
     // The request was rejected before it reached the registry.
     /// The request cannot be parsed, or has an invalid value.
     Malformed,
@@ -75,7 +81,8 @@ pub enum Code {
     TooLarge,
     /// The body is JSON, but not of the shape that the path expects.
     WrongShape,
-    // Failures: the outcome is not known.
+
+    // The request produced no result. A command may or may not have been applied.
     /// The server has too many requests in progress.
     Overloaded,
     /// No leader is known, or the leader cannot be reached.
@@ -152,6 +159,7 @@ pub struct CodeRow {
     pub title: &'static str,
 }
 
+/// Builds a row from positional arguments, which keeps the table compact.
 const fn row(
     code: Code,
     text: &'static str,
@@ -441,7 +449,8 @@ impl Code {
         }
     }
 
-    /// Returns the HTTP status for a query.
+    /// Returns the HTTP status for a query. A timeout is always 504, because a query has no outcome
+    /// that the status would have to express.
     pub fn query_status(self) -> u16 {
         match self {
             Code::Timeout => 504,
@@ -566,6 +575,7 @@ pub fn format_code_table() -> String {
             CodeKind::Deferral => "safe",
             CodeKind::Failure => "safe / if safe",
         };
+
         writeln!(
             text,
             "{:<20} {:<7} {:<11} {:<19} {}",

@@ -1,4 +1,6 @@
 //! Serialises requests and responses as JSON, directly from model types.
+//!
+//! The first argument of [`bytes`] is an estimate of the length, which usually avoids reallocation.
 
 use super::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody,
@@ -87,7 +89,7 @@ pub struct Problem<'a> {
     pub current: Option<&'a Entry>,
     /// The leader, if the client should ask it instead.
     pub leader: Option<NodeId>,
-    /// That leader's client address, if known.
+    /// The leader's client address, if known.
     pub leader_http: Option<&'a str>,
     /// The revision that this server has applied, if it is behind the requested revision.
     pub applied: Option<&'a Revision>,

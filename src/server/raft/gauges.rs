@@ -18,6 +18,7 @@ pub struct RaftGauges {
 }
 
 impl RaftNode {
+    /// Reads the current values.
     pub fn gauges(&self) -> RaftGauges {
         let registry = &self.registry;
         let latest_vote = match registry.log.vote_progress() {
@@ -53,7 +54,8 @@ impl RaftNode {
         ]
     }
 
-    /// Returns a copy of the table whose sizes and charges have been counted from scratch.
+    /// Returns a copy of the table whose sizes and charges have been counted from scratch. Decoding
+    /// a table recounts them.
     pub fn recounted_table(&self) -> Table {
         let bytes = postcard::to_stdvec(&self.registry.view.now().table).expect("it is plain data");
         quorate_api::committed::decode(|| postcard::from_bytes(&bytes)).expect("it is a table")

@@ -1,4 +1,9 @@
 //! A log command is the content of one log entry: an input to the replicated table.
+//!
+//! The types here are frozen: postcard encodes them by position, in the log and between servers. A
+//! new field or a new rule for applying a command needs a new variant at the end of [`LogCommand`],
+//! so that old entries keep their meaning (protocol V2). The compiler then asks for its
+//! [`LogCommandKind`], and for the cluster version that it requires.
 
 use quorate_api::{Action, Command, CredentialName, LeaseId, Outcome};
 use serde::{Deserialize, Serialize};
@@ -18,44 +23,28 @@ pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
 /// because a later lease can reuse the id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogCommand {
+    /// Applies one command, which may use any lease.
     Command(Command),
     /// Applies commands in order, each with its own revision. A rejected command does not stop the
     /// rest.
     Batch(Vec<Command>),
     /// Applies a command from a client that may bind entries only to leases of this credential.
-    CommandBy {
-        by: CredentialName,
-        command: Command,
-    },
+    CommandBy { by: CredentialName, command: Command },
     /// Applies a batch from such a client.
-    BatchBy {
-        by: CredentialName,
-        commands: Vec<Command>,
-    },
+    BatchBy { by: CredentialName, commands: Vec<Command> },
     /// Revokes a lease with very many entries. `Release` log commands follow.
-    Revoke {
-        lease: LeaseId,
-        by: Option<CredentialName>,
-    },
+    Revoke { lease: LeaseId, by: Option<CredentialName> },
     /// Deletes up to [`EXPIRE_LEN_MAX`] expired leases with their entries, each in its own
     /// revision.
-    Expire {
-        leases: Vec<u64>,
-    },
+    Expire { leases: Vec<u64> },
     /// Expires a large lease if it is still live, and releases some of its entries. The leader
     /// repeats this log command until no entry is left.
-    Release {
-        lease: u64,
-        entries_max: u64,
-    },
+    Release { lease: u64, entries_max: u64 },
     /// Like `Command`. Only test builds have it.
     CommandOfNextVersion(NextVersion, Command),
     /// Applies a batch, but rejects a join without a lease if the member has one. Old logs have
     /// such joins in the other log commands, where they remove the member from its lease.
-    StrictBatch {
-        by: Option<CredentialName>,
-        commands: Vec<Command>,
-    },
+    StrictBatch { by: Option<CredentialName>, commands: Vec<Command> },
 }
 
 impl LogCommand {
@@ -86,7 +75,7 @@ impl LogCommand {
         Self::Command(command)
     }
 
-    /// Returns the log command for a client's batch.
+    /// Returns the log command for a client's batch, by the same rules as for one command.
     pub fn of_batch(commands: Vec<Command>, by: Option<&CredentialName>) -> Self {
         let by = if commands.iter().any(binds_to_lease) { by.cloned() } else { None };
 

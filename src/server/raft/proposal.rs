@@ -1,4 +1,14 @@
 //! A proposal is a [`LogCommand`] in its encoded form.
+//!
+//! A command is encoded once, by the node that received it. On the way to the log it is weighed,
+//! routed and merged with other commands by looking only at its first bytes:
+//!
+//! ```text
+//! LOG_COMMAND_VERSION | variant tag | the variant's fields in postcard
+//! ```
+//!
+//! postcard writes fields one after another without names, an `Option` as 0 or as 1 and its value,
+//! and a list as its length and its items.
 
 use std::fmt;
 
@@ -19,6 +29,7 @@ const LOG_COMMAND_LEN_USUAL: usize = 128;
 /// The maximum total [`weight`](Proposal::weight) of the commands from different clients that share
 /// a log entry: a thousand commands, or 256 KiB.
 pub const COMMANDS_WEIGHT_MAX: usize = 1_000;
+/// The number of bytes that weigh as much as one more command.
 const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 
 /// The version of a log command's encoding, which is stored as the first byte. Other versions are
@@ -28,8 +39,11 @@ pub const LOG_COMMAND_VERSION: u8 = 4;
 /// The encoding of `by: None`.
 const NO_CREDENTIAL: u8 = 0;
 
-/// A log command as the log keeps it, encoded once by the node that received the command. Clones
-/// share the bytes.
+/// A log command as the log keeps it. Clones share the bytes.
+///
+/// The bytes may come from a peer or a disk, so the type does not guarantee that they are valid. A
+/// forwarded proposal must pass [`check_forwarded`](Self::check_forwarded) before it is merged or
+/// appended to the log.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(Bytes);
 

@@ -77,7 +77,7 @@ impl StateView {
         self.membership.clone()
     }
 
-    /// Returns why this node cannot apply the next log entry, or none if it can.
+    /// Returns why this node cannot apply the next log entry, or `None` if it can.
     pub fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
@@ -95,7 +95,7 @@ impl StateView {
     }
 
     /// Requests one snapshot at the next opportunity, even if the current one is being sent to a
-    /// peer.
+    /// peer. `false` withdraws the request.
     pub fn want_snapshot(&self, wanted: bool) {
         self.snapshot_wanted.store(wanted, Ordering::Relaxed);
     }
@@ -118,7 +118,19 @@ impl StateView {
     }
 }
 
-/// Applies the log to the table.
+/// The state machine that openraft drives. It applies committed entries to a private table, and
+/// publishes the result to the [`StateView`].
+///
+/// - Between batches, `table` and `applied` equal the published state. A batch that fails can
+///   therefore be rolled back to that state.
+/// - The published index and revision never decrease. Otherwise a `stale` read would go back in
+///   time (protocol C8), or a fencing token would be issued twice (protocol C1).
+/// - The effects of a batch become visible in a fixed order: the membership, the table, the events,
+///   and last the responses. Whoever sees one of them can rely on the earlier ones.
+/// - Once `failure` is set, no further entry is applied.
+///
+/// A panic here would recur on every replica and after every restart, so these rules are asserted
+/// only in debug builds.
 pub struct StateMachine {
     table: Table,
     applied: Option<LogId>,
@@ -128,17 +140,19 @@ pub struct StateMachine {
     events: Feed<ChangeSet>,
     leases: Arc<LeaseClock>,
     snapshots: Arc<SnapshotStore>,
+    /// Set by [`StateView::want_snapshot`], and cleared by the next attempt to build a snapshot.
     snapshot_wanted: Arc<AtomicBool>,
-    /// Why the next entry cannot be applied. From then on the state stays as it is.
+    /// The reason why the next entry cannot be applied.
     failure: watch::Sender<Option<String>>,
     /// First index that is not on this node's disk, if applying has to wait for the disk.
     durable: Option<watch::Receiver<u64>>,
 }
 
 impl StateMachine {
-    /// Returns an empty table that appends its changes to `events`. With `durable`,
-    /// only entries on this node's disk are applied, so that a restarted node can tell from its log
-    /// what its readers may have seen.
+    /// Returns a state machine with an empty table, and its view. Changes are appended to `events`.
+    ///
+    /// With `durable`, only entries on this node's disk are applied, so that a restarted node can
+    /// tell from its log what its readers may have seen.
     pub fn new(
         snapshots: Arc<SnapshotStore>,
         durable: Option<watch::Receiver<u64>>,
@@ -251,6 +265,7 @@ impl StateMachine {
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
         };
+
         self.applied = Some(entry.log_id);
         Ok(results)
     }
@@ -308,11 +323,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let entry = entry?;
             bytes += cache::entry_bytes(&entry.0);
             batch.push(entry);
+
+            // The stream can be long, for example while the log is replayed. Clients and readers
+            // should not have to wait for its end.
             if batch.len() == APPLY_BATCH_LEN_MAX || bytes >= APPLY_BATCH_BYTES_MAX {
                 self.apply_batch(&mut batch).await?;
                 bytes = 0;
             }
         }
+
         self.apply_batch(&mut batch).await
     }
 
@@ -387,11 +406,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes a snapshot of the state as of its creation, in the background.
+/// A copy of the state, which openraft writes as a snapshot in the background while later entries
+/// are applied.
 pub struct SnapshotBuilder {
     content: SnapshotContent,
     meta: SnapshotMeta,
     store: Arc<SnapshotStore>,
+    /// Keeps other snapshots from being written until this one is complete.
     permit: Option<DraftPermit>,
 }
 

@@ -34,7 +34,7 @@ pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 
 impl ClusterMember {
-    /// Returns a member that is named after its address.
+    /// Returns a permanent learner that is named after its address.
     pub fn new(addr: impl Into<String>) -> Self {
         let addr = addr.into();
         Self { name: addr.clone(), addr, disk: 0, stays_learner: true, version: PROTOCOL_VERSION }
@@ -47,7 +47,7 @@ impl fmt::Display for ClusterMember {
     }
 }
 
-/// Returns the cluster version of these members, or 0 if there are none.
+/// Returns the cluster version, which every member records, or 0 if there are no members.
 pub fn version_of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a ClusterMember)>) -> u16 {
     members.into_iter().map(|(_, member)| member.version).max().unwrap_or(0)
 }
@@ -56,8 +56,17 @@ pub fn version_of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a Cluster
 pub type RemovedNodes = BTreeSet<NodeId>;
 
 /// The members and removed nodes as of one membership entry of the log.
+///
+/// - No node is both a member and removed, and `removed` only grows. An id therefore never stands
+///   for two different nodes (protocol C12).
+/// - The cluster version never falls, because the log may already contain entries that need it
+///   (protocol V2).
+///
+/// A change of the voters passes through joint consensus, in which the old and the new set of
+/// voters must both agree (section 6 of the Raft paper).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
+    /// openraft's membership, with the id of the log entry that contains it.
     pub stored: StoredMembership,
     pub removed: RemovedNodes,
 }
@@ -119,6 +128,7 @@ impl Membership {
         }
     }
 
+    /// Returns a member's peer address.
     pub fn address(&self, node: NodeId) -> Option<&str> {
         self.stored.membership().get_node(&node).map(|node| node.addr.as_str())
     }
