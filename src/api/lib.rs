@@ -55,8 +55,8 @@ pub use crate::model::event::{
     Change, ChangeSet, EndReason, FILTER_LEN_MAX, Filter, Subject, WatchEvent, WatchMessage,
 };
 pub use crate::model::ident::{
-    ApToken, CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX,
-    Member, Meta, Mode, Name, NodeId, Owner, Position, RecordId, Revision, Token, portable_json,
+    CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member,
+    Meta, Mode, Name, NodeId, Owner, RecordId, portable_json,
 };
 pub use crate::model::lease::{
     KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN,
@@ -68,6 +68,7 @@ pub use crate::model::query::{
     GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query,
     QueryResult, truncate_page,
 };
+pub use crate::model::token::{ApToken, Position, Revision, Token};
 pub use crate::wire::batch::{
     BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody,
 };

@@ -5,7 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::event::Filter;
-use super::ident::{Mode, NodeId, Position, Revision};
+use super::ident::{Mode, NodeId};
+use super::token::{Position, Revision};
 
 /// The consistency level of a read. The first two are for `cp`, the others for `ap`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

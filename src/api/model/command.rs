@@ -6,9 +6,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::entry::UnixMillis;
-use super::ident::{
-    CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, Owner, Revision, Token,
-};
+use super::ident::{CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, Owner};
+use super::token::{Revision, Token};
 
 /// Maximum number of commands in a batch.
 pub const BATCH_LEN_MAX: usize = 1_000;

@@ -7,7 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::ident::{Group, LeaseId, Member, Meta, Name, NodeId, Owner, RecordId, Revision, Token};
+use super::ident::{Group, LeaseId, Member, Meta, Name, NodeId, Owner, RecordId};
+use super::token::{Revision, Token};
 
 /// The key of an entry and who holds it. A name has one owner, a group has many members.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

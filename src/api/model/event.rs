@@ -9,7 +9,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ConflictRecord, Entry, Holder};
-use super::ident::{Group, LeaseId, Name, Position, Revision, Token};
+use super::ident::{Group, LeaseId, Name};
+use super::token::{Position, Revision, Token};
 
 /// All changes made at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

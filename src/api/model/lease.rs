@@ -10,7 +10,8 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ConflictRecord, Entry, Holder};
-use super::ident::{CredentialName, IdentError, LeaseId, RecordId, Token};
+use super::ident::{CredentialName, IdentError, LeaseId, RecordId};
+use super::token::Token;
 
 /// Minimum TTL of a lease.
 pub const TTL_MS_MIN: u64 = 1_000;

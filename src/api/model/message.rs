@@ -8,7 +8,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::entry::Holder;
-use super::ident::{Group, Name, Token};
+use super::ident::{Group, Name};
+use super::token::Token;
 
 /// Maximum length of a message, in bytes of JSON as sent.
 pub const MESSAGE_LEN_MAX: usize = 64 * 1024;

@@ -2,7 +2,8 @@
 //!
 //! Nothing here reads a clock, draws a random number or does I/O. Read in this order:
 //!
-//! - [`ident`]: names, ids, metadata, fencing tokens, revisions
+//! - [`ident`]: names, ids, metadata
+//! - [`token`]: fencing tokens, revisions, positions
 //! - [`entry`]: registrations, memberships, conflict records
 //! - [`command`], [`outcome`]: writes and their results
 //! - [`query`]: reads and their results
@@ -35,3 +36,4 @@ pub mod lease;
 pub mod message;
 pub mod outcome;
 pub mod query;
+pub mod token;

@@ -7,7 +7,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::entry::Entry;
-use super::ident::{LeaseId, Owner, Token};
+use super::ident::{LeaseId, Owner};
+use super::token::Token;
 
 /// The outcome of a command that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,9 +10,10 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use serde::{Deserialize, Serialize};
 
 use super::entry::Entry;
-use super::ident::{CredentialName, Group, LeaseId, Member, Name, NodeId, Token};
+use super::ident::{CredentialName, Group, LeaseId, Member, Name, NodeId};
 use super::lease::{LeaseInfo, LeaseStatus};
 use super::outcome::Rejection;
+use super::token::Token;
 
 /// Maximum number of items on a page.
 pub const PAGE_LIMIT_MAX: usize = 1_000;

@@ -12,8 +12,9 @@ use super::read::{self, ReceivedProblem};
 use super::status::{FailureOutcome, outcome_status};
 use super::write::Problem;
 use crate::model::command::Action;
-use crate::model::ident::{Mode, Revision};
+use crate::model::ident::Mode;
 use crate::model::outcome::{DeleteOutcome, Outcome};
+use crate::model::token::Revision;
 
 /// The request to apply a batch.
 #[derive(Debug, Serialize, Deserialize)]

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::ident::{Name, Position, Revision};
+use crate::model::ident::Name;
+use crate::model::token::{Position, Revision};
 
 /// The names that a change check is about.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

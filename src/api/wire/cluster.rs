@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::error::DecodeError;
 use super::json::{parse_time, time};
 use crate::model::entry::{ConflictRecord, Contender};
-use crate::model::ident::{Mode, Token};
+use crate::model::ident::Mode;
+use crate::model::token::Token;
 
 /// The cluster version after an upgrade.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

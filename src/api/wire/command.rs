@@ -12,7 +12,8 @@ use serde_json::value::RawValue;
 
 use super::json::{is_false, raw};
 use crate::model::command::{Action, Condition};
-use crate::model::ident::{Group, IdentError, LeaseId, Member, Meta, Mode, Name, Revision, Token};
+use crate::model::ident::{Group, IdentError, LeaseId, Member, Meta, Mode, Name};
+use crate::model::token::{Revision, Token};
 
 /// The reason why a request is not a valid command.
 #[derive(Debug, thiserror::Error)]

@@ -14,7 +14,8 @@ use super::json::{NumberText, bytes};
 use super::sse;
 use crate::model::entry::Entry;
 use crate::model::event::{Change, ChangeSet, EndReason, WatchEvent, WatchMessage};
-use crate::model::ident::{Mode, Position};
+use crate::model::ident::Mode;
+use crate::model::token::Position;
 
 /// `event: change`: all changes made at one revision.
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,7 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 use crate::model::entry::UnixMillis;
-use crate::model::ident::{IdentError, Meta, Mode, Revision, Token};
+use crate::model::ident::{IdentError, Meta, Mode};
+use crate::model::token::{Revision, Token};
 
 /// A fencing token or revision, represented in JSON as a string. Serialising `Number` does not
 /// allocate.

@@ -23,9 +23,10 @@ use super::error::DecodeError;
 use super::json::{NumberText, bytes};
 use super::status::{Code, code_rejection};
 use super::write::Problem;
-use crate::model::ident::{IdentError, LeaseId, Mode, RecordId, Revision, Token};
+use crate::model::ident::{IdentError, LeaseId, Mode, RecordId};
 use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
 use crate::model::outcome::Rejection;
+use crate::model::token::{Revision, Token};
 
 /// The request to create a lease.
 #[derive(Debug, Serialize, Deserialize)]

@@ -7,9 +7,10 @@ use super::error::DecodeError;
 use super::lease::{self, LeaseBody};
 use super::status::{Code, FailureOutcome, code_rejection};
 use crate::model::command::Action;
-use crate::model::ident::{Mode, NodeId, Revision};
+use crate::model::ident::{Mode, NodeId};
 use crate::model::outcome::{Outcome, Rejection};
 use crate::model::query::{GroupCount, Query, QueryResult};
+use crate::model::token::Revision;
 
 /// A problem body as a client has parsed it.
 #[derive(Debug)]

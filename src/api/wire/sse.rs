@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::model::ident::Position;
+use crate::model::token::Position;
 
 /// Writes one event with the empty line that ends it.
 pub fn event(name: &str, id: Option<&Position>, data: &(impl Serialize + ?Sized)) -> Vec<u8> {

@@ -9,9 +9,10 @@ use super::command::{JoinBody, RegisterBody};
 use super::json::{bytes, raw};
 use super::status::{Code, FailureOutcome, rejection_code};
 use crate::model::entry::Entry;
-use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner, Revision};
+use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner, Rejection};
 use crate::model::query::GroupCount;
+use crate::model::token::Revision;
 
 /// Writes an entry as the response to a registration, join or lookup.
 pub fn entry(entry: &Entry, hides: Option<&HiddenOwner>) -> Vec<u8> {
