@@ -399,5 +399,5 @@ where
         Some(async move { encode_results(&results.await) })
     };
 
-    rpc::serve(transport, serve_one).await;
+    rpc::serve(accepted, serve_one).await;
 }
