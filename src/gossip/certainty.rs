@@ -55,15 +55,23 @@ impl Certainty {
     /// Updates the state, and must be called in every step. `is_serving` says whether clients can
     /// use the node.
     pub fn update(&mut self, has_majority: bool, is_serving: bool, now: Now) {
+        // The node may have missed operations since it received the state of a sure peer.
         let was_paused = self.was_paused(now);
-        if was_paused || (self.has_majority && !has_majority) {
+        let has_lost_majority = self.has_majority && !has_majority;
+        if was_paused || has_lost_majority {
             self.has_sure_state = false;
         }
-        if was_paused || !has_majority || (!self.is_serving && !self.has_sure_state) {
+
+        if was_paused || !has_majority {
+            // Leases may have expired here while their holders used other nodes.
             self.sure_from_ms = now.ms + UNSURE_FOR_MS;
         } else if !self.is_serving {
-            self.sure_from_ms = now.ms;
+            // Clients have had no chance to return yet. There is no need to wait for them if a
+            // sure peer has sent their entries.
+            let wait_ms = if self.has_sure_state { 0 } else { UNSURE_FOR_MS };
+            self.sure_from_ms = now.ms + wait_ms;
         }
+
         self.updated_ms = now.ms;
         self.is_serving = is_serving;
         self.has_majority = has_majority;

@@ -54,6 +54,8 @@ impl UndecidedNames {
         self.resolve(names, replica, contacts, now);
     }
 
+    /// Withdraws the losers for which this node is responsible, and remembers the names that have
+    /// further losers.
     fn resolve(
         &mut self,
         names: Vec<Name>,
@@ -67,19 +69,22 @@ impl UndecidedNames {
                 self.names.insert(name);
             }
             for defeat in decision.defeats {
-                let stamp = replica.next_stamp(now);
-                let loser = OpId::of(&defeat.loser.1);
-                tracing::debug!(
-                    name = %defeat.name,
-                    loser = %defeat.loser.0,
-                    winner = %defeat.winner.0,
-                    "resolved a conflict"
-                );
-                let reason = RemoveReason::Conflict(Box::new(defeat));
-                replica.commit(Operation::Remove { stamp, grants: vec![loser], reason });
+                withdraw(defeat, replica, now);
             }
         }
     }
+}
+
+/// Removes a losing grant. Each node that applies the operation creates the conflict record.
+fn withdraw(defeat: Defeat, replica: &mut Replica, now: Now) {
+    let stamp = replica.next_stamp(now);
+    let (loser, loser_token) = &defeat.loser;
+    let (winner, _) = &defeat.winner;
+    tracing::debug!(name = %defeat.name, %loser, %winner, "resolved a conflict");
+
+    let grants = vec![OpId::of(loser_token)];
+    let reason = RemoveReason::Conflict(Box::new(defeat));
+    replica.commit(Operation::Remove { stamp, grants, reason });
 }
 
 /// Decides when this node forgets conflict records: some time after they were acknowledged, or
@@ -98,15 +103,20 @@ impl RecordRetention {
 
     /// Forgets some records, and returns whether more are left to forget.
     pub fn forget_some(&mut self, records: &mut LossRecords, now: Now) -> bool {
-        self.due.extend(
-            records.take_new_acks().into_iter().map(|loser| (now.ms + KEPT_ACKNOWLEDGED_MS, loser)),
-        );
+        for loser in records.take_new_acks() {
+            self.due.insert((now.ms + KEPT_ACKNOWLEDGED_MS, loser));
+        }
+
+        // A record that was dropped to free memory leaves the queue early, so that the queue does
+        // not keep growing for an hour.
         while let Some((due_ms, loser)) = self.due.first().copied()
             && (due_ms <= now.ms || records.get(loser).is_none())
         {
             self.due.pop_first();
             records.remove(loser);
         }
+
+        // Clients may never acknowledge their records, so the memory limit applies to all records.
         for _ in 0..FORGET_LEN_MAX {
             if records.bytes() <= self.bytes_max {
                 return false;
@@ -124,6 +134,11 @@ struct Decision {
     is_final: bool,
 }
 
+impl Decision {
+    const NO_CONFLICT: Self = Self { defeats: Vec::new(), is_final: true };
+    const POSTPONED: Self = Self { defeats: Vec::new(), is_final: false };
+}
+
 /// Decides conflicts based on this node's state and the peers that it can reach. It has no side
 /// effects.
 struct ConflictResolver<'a> {
@@ -135,28 +150,39 @@ impl ConflictResolver<'_> {
     /// Picks the losers of a name. The best-ranked active grant is never one of them.
     fn decide(&self, name: &Name, now: Now) -> Decision {
         let grants = &self.replica.map.grants;
-        let slot = grants.names().get(name);
-        let Some(winner) =
-            slot.and_then(|slot| slot.shown(&grants.visibility)).map(|held| &held.grant)
-        else {
-            return Decision { defeats: Vec::new(), is_final: true };
-        };
-        let losers = slot.into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
-        let losers = losers
-            .filter(|loser| loser.holder != winner.holder && grants.visibility.is_active(loser));
-        let losers = losers.collect::<Vec<_>>();
-        if !losers.is_empty() && self.may_have_ended(winner) {
-            return Decision { defeats: Vec::new(), is_final: false };
+        let Some(slot) = grants.names().get(name) else { return Decision::NO_CONFLICT };
+        let Some(shown) = slot.shown(&grants.visibility) else { return Decision::NO_CONFLICT };
+        let winner = &shown.grant;
+
+        // Grants to the same owner never conflict (protocol A7), and an inactive grant cannot lose.
+        let losers = slot
+            .all()
+            .iter()
+            .map(|held| &held.grant)
+            .filter(|grant| grant.holder != winner.holder && grants.visibility.is_active(grant))
+            .collect::<Vec<_>>();
+        if losers.is_empty() {
+            return Decision::NO_CONFLICT;
         }
-        let defeats =
-            losers.iter().filter(|loser| self.is_mine_to_withdraw(loser)).map(|loser| Defeat {
+
+        // A withdrawal cannot be undone. If the winner is already gone, nobody would have the name.
+        if self.may_have_ended(winner) {
+            return Decision::POSTPONED;
+        }
+
+        let defeats = losers
+            .iter()
+            .filter(|loser| self.is_mine_to_withdraw(loser))
+            .map(|loser| Defeat {
                 name: name.clone(),
                 loser: contender(loser),
                 lease: loser.lease.clone(),
                 winner: contender(winner),
                 at: UnixMillis(now.wall_ms),
-            });
-        let defeats = defeats.collect::<Vec<_>>();
+            })
+            .collect::<Vec<_>>();
+
+        // A node that must withdraw one of the other losers may go down before it has done so.
         let is_final = defeats.len() == losers.len();
         Decision { defeats, is_final }
     }

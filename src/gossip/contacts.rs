@@ -113,6 +113,46 @@ impl Peer {
     fn responds_directly(&self, now: Now) -> bool {
         self.responded_ms.is_some_and(|responded_ms| now.ms < responded_ms + DOWN_AFTER_MS)
     }
+
+    /// Returns the peer's incarnation, unless the peer is down.
+    fn reachable_incarnation(&self) -> Option<Incarnation> {
+        if self.liveness == Liveness::Down {
+            return None;
+        }
+
+        debug_assert!(self.incarnation.is_some(), "{:?} without an incarnation", self.liveness);
+        self.incarnation
+    }
+
+    /// Records that this incarnation has begun to respond or, for `None`, that the peer is down.
+    fn set_responding(&mut self, responding: Option<Incarnation>, now: Now) {
+        // A new process begins without state.
+        if responding.is_some() && responding != self.incarnation {
+            self.incarnation = responding;
+            self.applied = VersionVector::default();
+        }
+
+        // A peer counts as alive only after this node has fetched its operations (protocol A5).
+        self.liveness = if responding.is_some() { Liveness::CatchingUp } else { Liveness::Down };
+        self.returned_ms = now.ms;
+        self.push_due_ms = None;
+        self.timeouts = 0;
+    }
+
+    /// Records the peer's own response to a ping that was sent at `sent_ms`.
+    fn note_pong(&mut self, sent_ms: u64, is_sure: bool, now: Now) {
+        // A late peer is pinged over both connections, so its pongs can arrive out of order.
+        let round_trip_ms = now.ms - sent_ms;
+        if self.responded_ms < Some(sent_ms) {
+            self.responded_ms = Some(sent_ms);
+            self.round_trip_ms = round_trip_ms;
+        }
+
+        // Pongs are never relayed, so the direct link works.
+        self.via = None;
+        self.says_sure = is_sure;
+        self.window.on_pong(round_trip_ms);
+    }
 }
 
 impl PeerContacts {
@@ -192,11 +232,13 @@ impl PeerContacts {
 
     /// Returns how many of the other voters are alive, and their number.
     pub(crate) fn alive_share(&self) -> (usize, usize) {
-        let count = |(alive, all), peer: &Peer| {
-            (alive + usize::from(peer.liveness == Liveness::Alive), all + 1)
-        };
-        let voters = self.members().filter(|(node, _)| !self.learners.contains(node));
-        voters.map(|(_, peer)| peer).fold((0, 0), count)
+        let mut alive = 0;
+        let mut all = 0;
+        for (_, voter) in self.members().filter(|(node, _)| !self.learners.contains(node)) {
+            alive += usize::from(voter.liveness == Liveness::Alive);
+            all += 1;
+        }
+        (alive, all)
     }
 
     /// Returns whether more than half of the voters are alive.
@@ -208,12 +250,15 @@ impl PeerContacts {
 
     /// Returns how current and complete this node's responses are.
     pub(crate) fn provenance(&self, now: Now) -> Provenance {
+        // This node may lack any write that a peer has accepted since contact with it was lost.
         let absent = self.joined_peers().filter(|peer| peer.liveness != Liveness::Alive);
-        let absent_since = absent.map(|peer| peer.down_since_ms).min();
+        let absent_since_ms = absent.map(|peer| peer.down_since_ms).min();
+        let staleness_ms = absent_since_ms.map_or(0, |since_ms| now.ms.saturating_sub(since_ms));
+
         Provenance {
             peers: Some(self.alive_share()),
             is_sure: Some(self.certainty.is_sure(now)),
-            staleness_ms: Some(absent_since.map_or(0, |since_ms| now.ms.saturating_sub(since_ms))),
+            staleness_ms: Some(staleness_ms),
             acks: None,
             is_reserved: None,
         }
@@ -251,7 +296,10 @@ impl PeerContacts {
 
     pub(crate) fn random_peer_in_reach(&mut self) -> Option<NodeId> {
         let peers = self.peers_in_reach();
-        (!peers.is_empty()).then(|| peers[self.rng.random_range(0..peers.len())])
+        if peers.is_empty() {
+            return None;
+        }
+        Some(peers[self.rng.random_range(0..peers.len())])
     }
 
     /// Returns whether this node has the lowest id of all reachable nodes. That node performs the
@@ -265,12 +313,13 @@ impl PeerContacts {
     pub(crate) fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (node, peer) in &mut self.peers {
+            // A node that is no longer a member is down, even if it still responds.
             let responding =
                 if peer.is_member { self.heartbeats.responding(*node, now) } else { None };
-            let known = if peer.liveness == Liveness::Down { None } else { peer.incarnation };
-            if responding == known {
+            if responding == peer.reachable_incarnation() {
                 continue;
             }
+
             match peer.liveness {
                 Liveness::Alive => peer.down_since_ms = now.ms,
                 // The catch-up was interrupted. It may have delivered the start of a timer that
@@ -278,20 +327,16 @@ impl PeerContacts {
                 Liveness::CatchingUp => self.heartbeats.await_all(),
                 Liveness::Down => {}
             }
-            if responding.is_some()
-                && std::mem::replace(&mut peer.incarnation, responding) != responding
-            {
-                // A new process begins without state.
-                peer.applied = VersionVector::default();
-            }
-            peer.liveness =
-                if responding.is_some() { Liveness::CatchingUp } else { Liveness::Down };
-            peer.returned_ms = now.ms;
-            peer.push_due_ms = None;
-            peer.timeouts = 0;
-            self.side_epoch = self.side_epoch.wrapping_add(responding.is_some().into());
+            peer.set_responding(responding, now);
             changed.push(*node);
+
+            // The peer may learn of leases that only this side has known (protocol A3).
+            if responding.is_some() {
+                self.side_epoch = self.side_epoch.wrapping_add(1);
+            }
         }
+
+        // The reports were made for a set of reachable processes that no longer exists.
         if !changed.is_empty() {
             self.peers.values_mut().for_each(|peer| peer.report = None);
         }
@@ -306,21 +351,28 @@ impl PeerContacts {
     /// Returns whether a peer reports that it is sure, or `None` if it does not respond to this
     /// node directly.
     pub fn is_peer_sure(&self, node: NodeId, now: Now) -> Option<bool> {
-        self.peers.get(&node).filter(|peer| peer.responds_directly(now)).map(|peer| peer.says_sure)
+        let peer = self.peers.get(&node)?;
+        if peer.responds_directly(now) { Some(peer.says_sure) } else { None }
     }
 
     /// Records a message from a peer. If the peer was down, this starts a new side epoch, because
     /// our response may carry operations across the partition (protocol A3).
     pub(crate) fn note_contact(&mut self, node: NodeId) {
-        self.side_epoch =
-            self.side_epoch.wrapping_add((self.liveness(node) == Liveness::Down).into());
+        if self.liveness(node) == Liveness::Down {
+            self.side_epoch = self.side_epoch.wrapping_add(1);
+        }
     }
 
+    /// Returns the id of this node's side of a partition: a hash of the reachable nodes, including
+    /// this one, and the side epoch.
     pub(crate) fn side(&self) -> SideId {
+        let mut nodes = BTreeSet::from_iter(self.peers_in_reach());
+        nodes.insert(self.me.node);
+
         let mut hash = Fingerprint::default();
-        let nodes =
-            self.peers_in_reach().into_iter().chain([self.me.node]).collect::<BTreeSet<_>>();
-        nodes.iter().for_each(|node| hash.add(&node.to_le_bytes()));
+        for node in nodes {
+            hash.add(&node.to_le_bytes());
+        }
         SideId { nodes: hash.finish() as u64, epoch: self.side_epoch }
     }
 
@@ -328,59 +380,69 @@ impl PeerContacts {
     /// reachable nodes.
     pub(crate) fn reported_sides(&self) -> Option<Vec<SideId>> {
         let own = self.side();
-        let of = |node| {
-            Some(self.peers[&node].report.as_ref()?.side).filter(|side| side.nodes == own.nodes)
-        };
-        self.peers_in_reach().into_iter().map(of).chain([Some(own)]).collect()
+
+        let mut sides = Vec::new();
+        for node in self.peers_in_reach() {
+            let report = self.peers[&node].report.as_ref()?;
+            if report.side.nodes != own.nodes {
+                return None;
+            }
+            sides.push(report.side);
+        }
+
+        sides.push(own);
+        Some(sides)
     }
 
     /// Asks all reachable peers for their version vectors. `read` is the id of a quorum read.
     pub fn ask_applied(&self, read: Option<u64>, effects: &mut Effects) {
-        effects.extend(
-            self.peers_in_reach()
-                .into_iter()
-                .map(|peer| self.post(peer, Message::AskApplied { read })),
-        );
+        for peer in self.peers_in_reach() {
+            effects.push(self.post(peer, Message::AskApplied { read }));
+        }
     }
 
     /// Returns how many nodes, including this one, have all of these operations, and how many
     /// either have them or are reachable and so may have them soon.
     pub fn holders(&self, operations: &VersionVector) -> (usize, usize) {
-        let holds = |peer: &Peer| peer.applied.covers_all(operations);
-        let holding = self.peers.values().filter(|peer| holds(peer)).count();
-        let expected = self
-            .peers
-            .values()
-            .filter(|peer| holds(peer) || peer.liveness != Liveness::Down)
-            .count();
-        (1 + holding, 1 + expected)
+        let mut holding = 1;
+        let mut expected = 1;
+        for peer in self.peers.values() {
+            if peer.applied.covers_all(operations) {
+                holding += 1;
+                expected += 1;
+            } else if peer.liveness != Liveness::Down {
+                expected += 1;
+            }
+        }
+        (holding, expected)
     }
 
     /// Returns whether this process's operation with this number is still on its way to some peer
     /// that is making steady progress.
     pub fn is_in_transit(&self, number: u64, now: Now) -> bool {
-        let lacks = |peer: &&Peer| peer.applied.get(self.me) < number;
-        self.peers.values().filter(lacks).any(|peer| {
-            peer.liveness == Liveness::Alive
+        self.peers.values().any(|peer| {
+            peer.applied.get(self.me) < number
+                && peer.liveness == Liveness::Alive
                 && peer.progress.is_steady(peer.window.round_trip_ms(), now)
         })
     }
 
-    /// Notes what a peer has applied.
+    /// Records what a peer has applied, and wakes the requests that wait for confirmations.
     pub(crate) fn set_applied(
         &mut self,
         node: NodeId,
         version: &VersionVector,
         effects: &mut Effects,
     ) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.applied.merge(version);
-            // Incarnations that only this peer has ever mentioned must not accumulate.
-            if peer.applied.len() > APPLIED_INCARNATIONS_MAX {
-                peer.applied = version.clone();
-            }
-            effects.push(Effect::Confirmed);
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.applied.merge(version);
+
+        // Incarnations that only this peer has ever mentioned must not accumulate.
+        if peer.applied.len() > APPLIED_INCARNATIONS_MAX {
+            peer.applied = version.clone();
         }
+
+        effects.push(Effect::Confirmed);
     }
 }
 
@@ -391,20 +453,26 @@ impl PeerContacts {
     /// This is rendezvous hashing (Thaler and Ravishankar 1998), so a node that comes or goes
     /// affects only its own names. All releases must compute the same hash.
     pub(crate) fn arbiter(&self, name: &Name) -> Option<NodeId> {
-        let is_candidate = |(node, peer): &(&NodeId, &Peer)| {
-            peer.liveness != Liveness::Down && !self.has_stopped(**node, peer)
-        };
-        let mut peers = self.peers.iter().filter(is_candidate).peekable();
-        peers.peek()?;
-        let mut of_name = Fingerprint::default();
-        of_name.add(name.as_str().as_bytes());
-        let weight = |node: &NodeId| {
-            let mut hash = of_name;
+        let mut candidates = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.liveness != Liveness::Down)
+            .filter(|(node, peer)| !self.has_stopped(**node, peer))
+            .map(|(node, _)| *node)
+            .peekable();
+
+        // A node that is alone is the arbiter of all names, and need not hash them.
+        candidates.peek()?;
+
+        let mut name_hash = Fingerprint::default();
+        name_hash.add(name.as_str().as_bytes());
+        let arbiter = candidates.chain([self.me.node]).max_by_key(|node| {
+            let mut hash = name_hash;
             hash.add(&node.to_le_bytes());
             hash.finish()
-        };
-        let arbiter = peers.map(|(node, _)| *node).chain([self.me.node]).max_by_key(weight);
-        arbiter.filter(|arbiter| *arbiter != self.me.node)
+        })?;
+
+        if arbiter == self.me.node { None } else { Some(arbiter) }
     }
 
     /// Records that a peer's port has begun to refuse connections.
@@ -438,7 +506,8 @@ impl PeerContacts {
 
     /// Returns whether a heartbeat proves that a peer was running at this time or later.
     pub(crate) fn has_heard_since(&self, node: NodeId, since_ms: u64) -> bool {
-        self.last_incarnation(node).is_some_and(|of| self.heartbeats.was_heard_since(of, since_ms))
+        self.last_incarnation(node)
+            .is_some_and(|incarnation| self.heartbeats.was_heard_since(incarnation, since_ms))
     }
 }
 
@@ -465,17 +534,28 @@ impl PeerContacts {
         effects: &mut Effects,
     ) {
         if self.peers.get(&to).is_some_and(|peer| peer.timeouts > 0) {
-            let can_relay = |(node, peer): &(&NodeId, &Peer)| {
-                **node != to && peer.liveness == Liveness::Alive && peer.via.is_none()
-            };
-            let mut relays =
-                self.peers.iter().filter(can_relay).map(|(node, _)| *node).collect::<Vec<_>>();
-            while relays.len() > RELAYS_MAX {
-                relays.swap_remove(self.rng.random_range(0..relays.len()));
+            for via in self.choose_relays(to) {
+                effects.push(self.post_by(via, to, message.clone()));
             }
-            effects.extend(relays.into_iter().map(|via| self.post_by(via, to, message.clone())));
         }
         effects.push(self.post(to, message));
+    }
+
+    /// Chooses up to [`RELAYS_MAX`] random peers that may be able to relay a message to `to`.
+    fn choose_relays(&mut self, to: NodeId) -> Vec<NodeId> {
+        // A message is relayed only once, so a peer that needs a relay cannot be one.
+        let mut relays = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.liveness == Liveness::Alive && peer.via.is_none())
+            .map(|(node, _)| *node)
+            .filter(|node| *node != to)
+            .collect::<Vec<_>>();
+
+        while relays.len() > RELAYS_MAX {
+            relays.swap_remove(self.rng.random_range(0..relays.len()));
+        }
+        relays
     }
 
     /// Records the route of a peer's message, so that responses take the same route back.
@@ -529,32 +609,37 @@ impl PeerContacts {
     /// Responds to a ping with heartbeats for this process, and for all others that respond to it
     /// or have lease timers.
     pub(crate) fn pong(&self, to: NodeId, ping: Ping, map: &ReplicatedMap, now: Now) -> Effect {
-        let others = self.heartbeats.incarnations().filter_map(|incarnation| {
-            let age_ms = self.heartbeats.silence_ms(incarnation, now)?;
-            let peer = self
-                .peers
-                .get(&incarnation.node)
-                .filter(|peer| peer.incarnation == Some(incarnation));
-            let is_direct = peer.is_some_and(|peer| peer.responds_directly(now));
-            let last = self.heartbeats.last(incarnation);
-            (is_direct || map.timers.has_incarnation(incarnation)).then_some(Heartbeat {
-                incarnation,
-                age_ms,
-                is_direct,
-                last,
-            })
-        });
-        let own = Heartbeat {
-            incarnation: self.me,
-            age_ms: 0,
-            is_direct: true,
-            last: map.version.get(self.me),
-        };
-        let heartbeats = std::iter::once(own)
-            .chain(others.filter(|other| other.incarnation != self.me))
-            .collect();
+        // The receiver expects the sender's own heartbeat first.
+        let last = map.version.get(self.me);
+        let own = Heartbeat { incarnation: self.me, age_ms: 0, is_direct: true, last };
+        let others = self
+            .heartbeats
+            .incarnations()
+            .filter(|incarnation| *incarnation != self.me)
+            .filter_map(|incarnation| self.heartbeat_of(incarnation, map, now));
+        let heartbeats = std::iter::once(own).chain(others).collect();
+
         let is_sure = self.certainty.is_sure(now);
         Effect::Send { to, relay: None, message: Message::Pong { ping, is_sure, heartbeats } }
+    }
+
+    /// Returns the heartbeat that this node passes on for another process, if peers need it.
+    fn heartbeat_of(
+        &self,
+        incarnation: Incarnation,
+        map: &ReplicatedMap,
+        now: Now,
+    ) -> Option<Heartbeat> {
+        let age_ms = self.heartbeats.silence_ms(incarnation, now)?;
+        let is_direct = self.peers.get(&incarnation.node).is_some_and(|peer| {
+            peer.incarnation == Some(incarnation) && peer.responds_directly(now)
+        });
+
+        // A process that does not respond matters only while its silence can hide a lease.
+        if !is_direct && !map.timers.has_incarnation(incarnation) {
+            return None;
+        }
+        Some(Heartbeat { incarnation, age_ms, is_direct, last: self.heartbeats.last(incarnation) })
     }
 
     /// Handles a pong. Its sender becomes the relay for peers that it hears and this node does not.
@@ -570,24 +655,17 @@ impl PeerContacts {
         if ping.incarnation != self.me.bits || ping.sent_ms > now.ms {
             return;
         }
+
         self.heartbeats.add(from, ping.sent_ms, heartbeats, now);
-        for node in heartbeats
-            .iter()
-            .filter(|heartbeat| heartbeat.is_direct)
-            .map(|heartbeat| heartbeat.incarnation.node)
-        {
-            match self.peers.get_mut(&node) {
-                Some(peer) if node == from => {
-                    if peer.responded_ms < Some(ping.sent_ms) {
-                        peer.responded_ms = Some(ping.sent_ms);
-                        peer.round_trip_ms = now.ms - ping.sent_ms;
-                    }
-                    peer.via = None;
-                    peer.says_sure = is_sure;
-                    peer.window.on_pong(now.ms - ping.sent_ms);
-                }
-                Some(peer) if !peer.responds_directly(now) => peer.via = Some(from),
-                Some(_) | None => {}
+
+        for heartbeat in heartbeats.iter().filter(|heartbeat| heartbeat.is_direct) {
+            let node = heartbeat.incarnation.node;
+            let Some(peer) = self.peers.get_mut(&node) else { continue };
+
+            if node == from {
+                peer.note_pong(ping.sent_ms, is_sure, now);
+            } else if !peer.responds_directly(now) {
+                peer.via = Some(from);
             }
         }
     }

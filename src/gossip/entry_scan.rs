@@ -20,14 +20,35 @@ const SCAN_LEN_MAX: usize = 1_000;
 const PAGE_LEN_MAX: usize = 500;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
+/// The two key spaces, which are scanned separately.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeySpace {
+    Names,
+    Groups,
+}
+
 /// One name or group, or all that have a given prefix.
 struct KeyRange {
-    of_groups: bool,
+    space: KeySpace,
     text: String,
     is_prefix: bool,
-    /// For each page, its last key (`None` for the last page) and the number of the next event when
-    /// it was built.
-    pages: Vec<(Option<GrantKey>, u64)>,
+    /// The pages that were built so far. Each covers the keys after those of the previous page.
+    pages: Vec<SentPage>,
+}
+
+/// The keys and events that one page reflects.
+#[derive(Debug)]
+struct SentPage {
+    /// The last key that was examined, or `None` if the page reaches the end of its range.
+    last_key: Option<GrantKey>,
+    /// The number of the next event when the page was built.
+    next_event: u64,
+}
+
+impl SentPage {
+    fn ends_before(&self, key: &GrantKey) -> bool {
+        self.last_key.as_ref().is_some_and(|last_key| last_key < key)
+    }
 }
 
 /// A scan that pages through the entries at the beginning of a watch, while they keep changing.
@@ -35,111 +56,134 @@ pub struct EntryScan {
     /// Sorted and non-overlapping.
     ranges: Vec<KeyRange>,
     /// The range that is being sent.
-    at: usize,
+    current: usize,
 }
 
 impl EntryScan {
     /// Returns a scan of the entries that match a filter.
     pub fn new(filter: &Filter) -> Self {
+        // Every key begins with the empty prefix.
         let everything = [String::new()];
-        let of = |prefixes| if filter.is_everything() { &everything[..] } else { prefixes };
+        let (name_prefixes, group_prefixes) = if filter.is_everything() {
+            (&everything[..], &everything[..])
+        } else {
+            (&filter.name_prefixes[..], &filter.group_prefixes[..])
+        };
+
         let names = filter.names.iter().map(Name::as_str).collect();
         let groups = filter.groups.iter().map(Group::as_str).collect();
-        let mut ranges = ranges(false, of(&filter.name_prefixes), names);
-        ranges.extend(self::ranges(true, of(&filter.group_prefixes), groups));
-        Self { ranges, at: 0 }
+        let mut ranges = disjoint_ranges(KeySpace::Names, name_prefixes, names);
+        ranges.extend(disjoint_ranges(KeySpace::Groups, group_prefixes, groups));
+        Self { ranges, current: 0 }
     }
 
     /// Returns the next page, which may be empty, or `None` at the end. `next` is the number of the
     /// next event.
     pub fn page(&mut self, map: &ReplicatedMap, next: u64) -> Option<Vec<Entry>> {
-        let range = self.ranges.get_mut(self.at)?;
-        let after = range.pages.last().and_then(|(last, _)| last.clone());
+        let range = self.ranges.get_mut(self.current)?;
+        let after = range.pages.last().and_then(|page| page.last_key.clone());
+
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let mut last = None;
-        for (looked, (key, slot)) in range.slots(&map.grants, after).enumerate() {
+        let mut last_key = None;
+        for (index, (key, slot)) in range.slots(&map.grants, after).enumerate() {
             // Use the counted entry, because lookups may be ahead of the events.
             if let Some(entry) = slot.counted_entry() {
                 bytes += entry.meta.size();
                 entries.push(entry);
             }
-            if looked + 1 == SCAN_LEN_MAX
-                || entries.len() == PAGE_LEN_MAX
-                || bytes >= PAGE_BYTES_MAX
-            {
-                last = Some(key);
+
+            // Keys without a visible entry take time too, and writers are waiting.
+            let is_full = entries.len() == PAGE_LEN_MAX || bytes >= PAGE_BYTES_MAX;
+            if is_full || index + 1 == SCAN_LEN_MAX {
+                last_key = Some(key);
                 break;
             }
         }
-        self.at += usize::from(last.is_none());
-        range.pages.push((last, next));
+
+        if last_key.is_none() {
+            self.current += 1;
+        }
+        range.add_page(SentPage { last_key, next_event: next });
         Some(entries)
     }
 
     /// Returns the number of the first event that no page reflects.
     pub fn end(&self) -> u64 {
-        self.ranges.iter().flat_map(|range| &range.pages).map(|(_, next)| *next).max().unwrap_or(0)
+        let pages = self.ranges.iter().flat_map(|range| &range.pages);
+        pages.map(|page| page.next_event).max().unwrap_or(0)
     }
 
     /// Returns the part of an event that no page reflects, or `None` if that is the whole event.
     pub fn rest(&self, number: u64, event: &ChangeSet) -> Option<ChangeSet> {
-        let shows = |key: GrantKey| {
-            let range = self.ranges.iter().find(|range| range.has(&key));
-            range.is_some_and(|range| {
-                let at = range
-                    .pages
-                    .partition_point(|(last, _)| last.as_ref().is_some_and(|last| *last < key));
-                range.pages.get(at).is_some_and(|(_, next)| number < *next)
-            })
-        };
-        let is_new = |change: &&Change| {
-            !change.entry().is_some_and(|entry| shows(GrantKey::of(&entry.holder)))
-        };
-        if event.changes.iter().all(|change| is_new(&change)) {
+        if !event.changes.iter().any(|change| self.reflects(number, change)) {
             return None;
         }
-        let changes = event.changes.iter().filter(is_new).cloned().collect();
-        Some(ChangeSet { revision: event.revision.clone(), changes })
+
+        let changes = event.changes.iter().filter(|change| !self.reflects(number, change));
+        Some(ChangeSet { revision: event.revision.clone(), changes: changes.cloned().collect() })
+    }
+
+    /// Returns whether the page with a change's key was built after the event with this number.
+    fn reflects(&self, number: u64, change: &Change) -> bool {
+        let Some(entry) = change.entry() else { return false };
+        let key = GrantKey::of(&entry.holder);
+        let Some(range) = self.ranges.iter().find(|range| range.has(&key)) else { return false };
+
+        let index = range.pages.partition_point(|page| page.ends_before(&key));
+        range.pages.get(index).is_some_and(|page| number < page.next_event)
     }
 }
 
 impl KeyRange {
+    fn add_page(&mut self, page: SentPage) {
+        if let Some(previous) = self.pages.last()
+            && let Some(last_key) = &page.last_key
+        {
+            debug_assert!(previous.ends_before(last_key), "{page:?} does not follow {previous:?}");
+        }
+        self.pages.push(page);
+    }
+
     fn has(&self, key: &GrantKey) -> bool {
-        let (of_groups, text) = match key {
-            GrantKey::Name(name) => (false, name.as_str()),
-            GrantKey::Member(group, _) => (true, group.as_str()),
+        let (space, text) = match key {
+            GrantKey::Name(name) => (KeySpace::Names, name.as_str()),
+            GrantKey::Member(group, _) => (KeySpace::Groups, group.as_str()),
         };
-        self.of_groups == of_groups && self.fits(text)
+        self.space == space && self.fits(text)
     }
 
     fn fits(&self, text: &str) -> bool {
         if self.is_prefix { text.starts_with(&self.text) } else { text == self.text }
     }
 
+    /// Returns the keys of the range that follow `after`, in order, with their grants.
     fn slots<'a>(
         &'a self,
         grants: &'a GrantTable,
         after: Option<GrantKey>,
     ) -> Box<dyn Iterator<Item = (GrantKey, &'a GrantSlot)> + 'a> {
-        let first = match &after {
+        let start = match &after {
             Some(GrantKey::Name(name)) => Excluded(name.as_str()),
+            // The previous page may have ended in the middle of this group.
             Some(GrantKey::Member(group, _)) => Included(group.as_str()),
             None => Included(self.text.as_str()),
         };
-        if !self.of_groups {
-            let names = grants.names().range::<str, _>((first, Unbounded));
+
+        if self.space == KeySpace::Names {
+            let names = grants.names().range::<str, _>((start, Unbounded));
             let names = names.take_while(|(name, _)| self.fits(name.as_str()));
             return Box::new(names.map(|(name, slot)| (GrantKey::Name(name.clone()), slot)));
         }
-        let groups = grants.groups().range::<str, _>((first, Unbounded));
+
+        let groups = grants.groups().range::<str, _>((start, Unbounded));
         let groups = groups.take_while(|(group, _)| self.fits(group.as_str()));
         Box::new(groups.flat_map(move |(group, members)| {
-            let first = match &after {
+            let start = match &after {
                 Some(GrantKey::Member(last, member)) if last == group => Excluded(member.as_str()),
                 _ => Unbounded,
             };
-            let members = members.slots.range::<str, _>((first, Unbounded));
+            let members = members.slots.range::<str, _>((start, Unbounded));
             members.map(|(member, slot)| (GrantKey::Member(group.clone(), member.clone()), slot))
         }))
     }
@@ -147,20 +191,19 @@ impl KeyRange {
 
 /// Returns the ranges of these prefixes and keys in byte order, without those that lie within
 /// another one.
-fn ranges(of_groups: bool, prefixes: &[String], keys: Vec<&str>) -> Vec<KeyRange> {
+fn disjoint_ranges(space: KeySpace, prefixes: &[String], keys: Vec<&str>) -> Vec<KeyRange> {
     let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), true));
-    let mut all = prefixes.chain(keys.into_iter().map(|key| (key, false))).collect::<Vec<_>>();
-    // A prefix sorts before all keys that begin with it, including a key that equals it.
-    all.sort_by_key(|(text, is_prefix)| (*text, !is_prefix));
+    let keys = keys.into_iter().map(|key| (key, false));
+    let mut patterns = prefixes.chain(keys).collect::<Vec<_>>();
+
+    // A prefix sorts before all keys that begin with it, including a key that equals it. So only
+    // the last range that was kept can contain the next pattern.
+    patterns.sort_by_key(|(text, is_prefix)| (*text, !is_prefix));
+
     let mut ranges = Vec::<KeyRange>::new();
-    for (text, is_prefix) in all {
+    for (text, is_prefix) in patterns {
         if !ranges.last().is_some_and(|last| last.fits(text)) {
-            ranges.push(KeyRange {
-                of_groups,
-                text: text.to_owned(),
-                is_prefix,
-                pages: Vec::new(),
-            });
+            ranges.push(KeyRange { space, text: text.to_owned(), is_prefix, pages: Vec::new() });
         }
     }
     ranges

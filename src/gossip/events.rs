@@ -47,26 +47,35 @@ impl EventQueue {
         self.add(map.grants.take_changes(true), map, None);
     }
 
+    /// Turns a log of changed keys and new conflict records into events.
     fn add(&mut self, log: Option<ChangeLog>, map: &ReplicatedMap, operation: Option<&Operation>) {
         let Some(log) = log else { return };
+
+        // Skip a number, so that no later watch can resume from before these changes.
         if !log.is_watched() {
             self.next += 1;
             return;
         }
-        let of_keys = log.keys.into_iter().map(|(key, before)| {
+
+        // A key may have changed and changed back, which is no event.
+        let key_changes = log.keys.into_iter().map(|(key, before)| {
             let after = map.grants.slot_of(&key).and_then(GrantSlot::counted_entry);
             difference(before, after, |before, after| end_reason(map, operation, before, after))
         });
+        let key_changes = key_changes.filter(|changes| !changes.is_empty());
         let records = log.losers.into_iter().filter_map(|loser| map.records.get(loser));
-        let of_records = records.map(|record| vec![Change::Conflict { record: record.shown() }]);
-        let mut all = of_keys.filter(|changes| !changes.is_empty()).chain(of_records).peekable();
-        while all.peek().is_some() {
-            let revision = operation
-                .map_or_else(|| map.revision(), |operation| entries::revision(operation.stamp()));
-            self.made.push(ChangeSet {
-                revision,
-                changes: with_expiries(all.by_ref().take(KEYS_MAX).flatten()),
-            });
+        let conflicts = records.map(|record| vec![Change::Conflict { record: record.shown() }]);
+
+        // The changes of one key stay in one event, so that a watcher never sees a name without
+        // an owner when the name has only changed hands.
+        let mut remaining = key_changes.chain(conflicts).peekable();
+        while remaining.peek().is_some() {
+            let revision = match operation {
+                Some(operation) => entries::revision(operation.stamp()),
+                None => map.revision(),
+            };
+            let changes = with_expiries(remaining.by_ref().take(KEYS_MAX).flatten());
+            self.made.push(ChangeSet { revision, changes });
             self.next += 1;
         }
     }
@@ -79,30 +88,43 @@ fn difference(
     after: Option<Entry>,
     reason: impl Fn(&Entry, Option<&Entry>) -> Option<EndReason>,
 ) -> Vec<Change> {
-    let is_member = |entry: &Entry| matches!(entry.holder, Holder::Member(..));
-    let begin = |entry| match is_member(&entry) {
-        true => Change::Joined { entry },
-        false => Change::Registered { entry, previous: None },
-    };
-    let end = |entry, reason| match is_member(&entry) {
-        true => Change::Left { entry, reason },
-        false => Change::Ended { entry, reason },
-    };
     match (before, after) {
-        (None, after) => after.map(begin).into_iter().collect(),
+        (None, None) => Vec::new(),
+        (None, Some(after)) => vec![creation(after)],
         (Some(before), None) => {
             let reason = reason(&before, None).unwrap_or(EndReason::Given);
-            vec![end(before, reason)]
+            vec![deletion(before, reason)]
         }
-        (Some(before), Some(entry)) if before == entry => Vec::new(),
+        (Some(before), Some(after)) if before == after => Vec::new(),
+
         // A member that is still present through another grant has not left.
-        (Some(before), Some(entry)) if before.token == entry.token || is_member(&entry) => {
-            vec![Change::Updated { entry, previous: Some(Box::new(before)) }]
+        (Some(before), Some(after)) if before.token == after.token || is_member(&after) => {
+            vec![Change::Updated { entry: after, previous: Some(Box::new(before)) }]
         }
-        (Some(before), Some(entry)) => match reason(&before, Some(&entry)) {
-            Some(reason) => vec![end(before, reason), begin(entry)],
-            None => vec![Change::Registered { entry, previous: Some(Box::new(before)) }],
+
+        // The name has another grant now.
+        (Some(before), Some(after)) => match reason(&before, Some(&after)) {
+            Some(reason) => vec![deletion(before, reason), creation(after)],
+            None => vec![Change::Registered { entry: after, previous: Some(Box::new(before)) }],
         },
+    }
+}
+
+fn is_member(entry: &Entry) -> bool {
+    matches!(entry.holder, Holder::Member(..))
+}
+
+fn creation(entry: Entry) -> Change {
+    match entry.holder {
+        Holder::Member(..) => Change::Joined { entry },
+        Holder::Owner(..) => Change::Registered { entry, previous: None },
+    }
+}
+
+fn deletion(entry: Entry, reason: EndReason) -> Change {
+    match entry.holder {
+        Holder::Member(..) => Change::Left { entry, reason },
+        Holder::Owner(..) => Change::Ended { entry, reason },
     }
 }
 
@@ -114,49 +136,78 @@ fn end_reason(
     before: &Entry,
     after: Option<&Entry>,
 ) -> Option<EndReason> {
+    // A conflict record proves that the grant has lost, whichever way its removal arrived.
     let id = grant_of(before);
-    let is_removed = map.grants.get(id).is_none();
     if let Some(record) = map.records.get(id) {
-        return Some(EndReason::Conflict { winner: Token::Ap(record.defeat.winner.1) });
+        let (_, winner) = record.defeat.winner;
+        return Some(EndReason::Conflict { winner: Token::Ap(winner) });
     }
-    if after
-        .and_then(|after| map.grants.get(grant_of(after)))
-        .is_some_and(|grant| grant.takes.contains(&id))
+
+    // A takeover is reported as one change, without a deletion.
+    if let Some(after) = after
+        && let Some(successor) = map.grants.get(grant_of(after))
+        && successor.takes.contains(&id)
     {
         return None;
     }
-    // The event of a contested name is held back, so it may follow an operation that has removed
-    // another grant of the name, for another reason.
-    match operation {
-        _ if !is_removed => {}
+
+    let is_removed = map.grants.get(id).is_none();
+    if is_removed {
         // A lying peer may name a lease as the reason for any removal (protocol T2).
-        _ if before.lease.is_none() => return Some(EndReason::Given),
-        Some(Operation::Remove { grants, reason, .. }) if grants.contains(&id) => {
-            return Some(match reason {
-                RemoveReason::LeaseEnded => EndReason::LeaseExpired,
-                RemoveReason::Given | RemoveReason::Conflict(_) => EndReason::Given,
-            });
+        if before.lease.is_none() {
+            return Some(EndReason::Given);
         }
-        Some(Operation::RemoveUnseen { .. }) => return Some(EndReason::Given),
-        Some(Operation::EndTimers { reason: TimerEnd::Revoked { grants }, .. })
-            if grants.contains(&id) =>
+        if let Some(operation) = operation
+            && let Some(reason) = removal_reason(operation, id)
         {
+            return Some(reason);
+        }
+    }
+
+    // A lease that is not live hides its grants, even before they are removed.
+    if let Some(lease) = &before.lease {
+        if map.grants.revoked.contains_key(lease) {
             return Some(EndReason::LeaseRevoked);
         }
-        _ => {}
+        if map.timers.state(lease) != LeaseState::Live {
+            return Some(EndReason::LeaseExpired);
+        }
     }
-    match (&before.lease, after) {
-        (Some(lease), _) if map.grants.revoked.contains_key(lease) => Some(EndReason::LeaseRevoked),
-        (Some(lease), _) if map.timers.state(lease) != LeaseState::Live => {
-            Some(EndReason::LeaseExpired)
-        }
-        // A peer's state does not say why it lacks a grant.
-        _ if is_removed => Some(EndReason::Given),
+
+    // A peer's state does not say why it lacks a grant.
+    if is_removed {
+        return Some(EndReason::Given);
+    }
+
+    // The grant still exists, and its lease, if any, is live.
+    match after {
         // The lease is live again, and this key has yet to be recounted.
-        (_, None) => Some(EndReason::LeaseExpired),
-        (_, Some(after)) => {
-            (after.holder != before.holder).then_some(EndReason::Conflict { winner: after.token })
+        None => Some(EndReason::LeaseExpired),
+        // Another owner's grant ranks better, and the conflict is not resolved yet.
+        Some(after) if after.holder != before.holder => {
+            Some(EndReason::Conflict { winner: after.token })
         }
+        Some(_) => None,
+    }
+}
+
+/// Returns the reason that an operation gives for removing this grant, if it gives one.
+///
+/// The event of a contested name is held back, so it may follow an operation that has removed
+/// another grant of the name, for another reason.
+fn removal_reason(operation: &Operation, grant: OpId) -> Option<EndReason> {
+    match operation {
+        Operation::Remove { grants, reason, .. } if grants.contains(&grant) => match reason {
+            RemoveReason::LeaseEnded => Some(EndReason::LeaseExpired),
+            RemoveReason::Given | RemoveReason::Conflict(_) => Some(EndReason::Given),
+        },
+        Operation::RemoveUnseen { .. } => Some(EndReason::Given),
+        Operation::EndTimers { reason: TimerEnd::Revoked { grants }, .. }
+            if grants.contains(&grant) =>
+        {
+            Some(EndReason::LeaseRevoked)
+        }
+        _ => None,
     }
 }
 

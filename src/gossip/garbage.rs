@@ -29,20 +29,45 @@ const CLOSE_AFTER_MS: u64 = 10_000;
 /// A revision is shortened when it has this many more incarnations than the cluster has members.
 const REVISION_EXCESS_MAX: usize = 8;
 
+/// The progress of this node's garbage collection.
+///
+/// Invariants:
+/// - Entries are removed only after a round that began when their lease had no timer. Otherwise a
+///   new timer could still be in flight, and a live lease would lose its entries.
+/// - A round for leases is abandoned when `side` changes, because a member that was down may have
+///   learnt of the leases.
+/// - Incarnations are closed only while all members are alive, because any member may have the only
+///   copy of an operation.
+/// - No round runs without work, because peers are asked for their vectors while one runs.
 #[derive(Debug, Default)]
 pub struct GarbageCollector {
+    /// When this node next looks for garbage.
     next_ms: u64,
-    /// Leases without a timer.
-    leases: Option<(Round, Vec<LeaseId>)>,
+    leases: Option<OrphanedLeases>,
     /// The next round begins after this lease.
     last_lease: Option<LeaseId>,
     incarnations: Option<ClosingIncarnations>,
-    /// Set while a member is down and all reachable nodes agree on who is reachable. Holds their
-    /// reports, and this incarnation's last operation number when they first agreed. No later
-    /// operation can have reached the members that are down.
-    side: Option<(Vec<SideId>, u64)>,
+    /// Set while a member is down and all reachable nodes agree on who is reachable.
+    side: Option<AgreedSide>,
 }
 
+/// Leases without a timer, whose entries are removed once the round is complete.
+#[derive(Debug)]
+struct OrphanedLeases {
+    round: Round,
+    ids: Vec<LeaseId>,
+}
+
+/// This node's side of a partition, as all nodes on that side report it.
+#[derive(Debug)]
+struct AgreedSide {
+    reports: Vec<SideId>,
+    /// This incarnation's last operation number when the reports first agreed. No later operation
+    /// can have reached the members that are down.
+    last_shared: u64,
+}
+
+/// Incarnations that have stopped permanently, and are closed once the round is complete.
 #[derive(Debug)]
 struct ClosingIncarnations {
     round: Round,
@@ -51,7 +76,27 @@ struct ClosingIncarnations {
     awaited: BTreeSet<OpId>,
 }
 
+impl ClosingIncarnations {
+    /// Starts a round for these incarnations, unless this node awaits none of their operations.
+    fn start(
+        ended: VersionVector,
+        replica: &Replica,
+        contacts: &PeerContacts,
+        now: Now,
+    ) -> Option<Self> {
+        let awaited: BTreeSet<_> =
+            replica.awaited().filter(|id| contacts.has_ended(id.incarnation)).collect();
+        if awaited.is_empty() {
+            return None;
+        }
+
+        let round = Round::new(&replica.map.version, now.ms + CLOSE_AFTER_MS);
+        Some(Self { round, ended, awaited })
+    }
+}
+
 impl GarbageCollector {
+    /// Removes a batch of the garbage whose round is complete, and periodically looks for more.
     pub fn tick(
         &mut self,
         replica: &mut Replica,
@@ -61,65 +106,87 @@ impl GarbageCollector {
     ) {
         remove_disowned(replica, now);
 
-        let is_whole = contacts.count(Liveness::Down) == 0;
-        let side = if is_whole { None } else { contacts.reported_sides() };
-        let lacks_reports = !is_whole && side.is_none();
-        if lacks_reports || side.as_ref() != self.side.as_ref().map(|(side, _)| side) {
-            self.side = side.map(|side| (side, replica.own_number()));
-            self.leases = None;
-        }
-        if self
-            .leases
-            .as_mut()
-            .is_some_and(|(round, _)| round.is_complete(&replica.map.version, contacts, now))
+        // While a member is down, nothing is collected until the reachable nodes agree on a side.
+        let lacks_reports = !self.update_side(replica, contacts);
+        if let Some(leases) = &mut self.leases
+            && leases.round.is_complete(&replica.map.version, contacts, now)
         {
             self.remove_entries(replica, contacts, now, effects);
         }
+
         if now.ms < self.next_ms {
             return;
         }
         self.next_ms = now.ms + PERIOD_MS;
+
         if self.leases.is_none() && !lacks_reports {
             self.find_leases(replica, contacts, now);
         }
         self.close_incarnations(replica, contacts, now);
         shorten_revision(replica, contacts, now);
-        let is_closing = self
-            .incarnations
-            .as_ref()
-            .is_some_and(|incarnations| incarnations.round.from_ms <= now.ms);
+
+        // Both the rounds and the agreement on a side need reports, which peers send on request.
+        let is_closing =
+            self.incarnations.as_ref().is_some_and(|closing| closing.round.from_ms <= now.ms);
         if lacks_reports || self.leases.is_some() || is_closing {
             contacts.ask_applied(None, effects);
         }
     }
 
+    /// Brings `side` up to date, and abandons the round for leases if the side has changed. Returns
+    /// false if a member is down and the reachable nodes do not agree on a side.
+    fn update_side(&mut self, replica: &Replica, contacts: &PeerContacts) -> bool {
+        let is_member_down = contacts.count(Liveness::Down) > 0;
+        let reports = if is_member_down { contacts.reported_sides() } else { None };
+        let lacks_reports = is_member_down && reports.is_none();
+
+        let has_changed = reports.as_ref() != self.side.as_ref().map(|side| &side.reports);
+        if lacks_reports || has_changed {
+            let last_shared = replica.own_number();
+            self.side = reports.map(|reports| AgreedSide { reports, last_shared });
+            self.leases = None;
+        }
+        !lacks_reports
+    }
+
     /// Starts a round for the next batch of collectable leases. A lease is collectable if it has no
     /// timer, no unreachable member can know of it, and this node must remove some of its entries.
     fn find_leases(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) {
-        let is_after = |origin: OpId, last: u64| {
-            origin.incarnation == replica.incarnation && origin.number > last
-        };
+        debug_assert!(
+            self.side.is_some() || contacts.count(Liveness::Down) == 0,
+            "collecting without a side while the peers are {:?}",
+            contacts.states()
+        );
+
+        // Continue after the previous batch, so that leases that cannot be collected yet do not
+        // block the others. A short batch is the last one, and the scan then starts over.
+        let grants = &replica.map.grants;
         let start = self.last_lease.take().map_or(Unbounded, Excluded);
-        let next = replica
-            .map
-            .grants
-            .orphaned()
-            .range((start, Unbounded))
-            .take(LEASES_MAX)
+        let batch: Vec<_> = grants.orphaned().range((start, Unbounded)).take(LEASES_MAX).collect();
+        self.last_lease = batch.get(LEASES_MAX - 1).map(|(lease, _)| LeaseId::clone(lease));
+
+        let mut ids = batch
+            .into_iter()
+            .filter(|(_, origin)| !self.may_be_known_elsewhere(**origin, replica))
+            .flat_map(|(lease, _)| grants.bound_to(lease).map(move |grant| (lease, grant)))
+            .take(SCAN_LEN_MAX)
+            .filter(|(_, grant)| is_mine_to_remove(*grant, replica, contacts))
+            .map(|(lease, _)| lease.clone())
             .collect::<Vec<_>>();
-        self.last_lease = next.get(LEASES_MAX - 1).map(|(lease, _)| LeaseId::clone(lease));
-        let leases = next.into_iter().filter(|(_, origin)| {
-            self.side
-                .as_ref()
-                .is_none_or(|(_, last)| origin.is_some_and(|origin| is_after(origin, *last)))
-        });
-        let bound = leases
-            .flat_map(|(lease, _)| replica.map.grants.bound_to(lease).map(move |id| (lease, id)));
-        let mine = bound.take(SCAN_LEN_MAX).filter(|(_, id)| removes(*id, replica, contacts));
-        let mut leases = mine.map(|(lease, _)| lease.clone()).collect::<Vec<_>>();
-        leases.dedup();
-        self.leases =
-            (!leases.is_empty()).then(|| (Round::new(&replica.map.version, now.ms), leases));
+        ids.dedup();
+
+        if !ids.is_empty() {
+            let round = Round::new(&replica.map.version, now.ms);
+            self.leases = Some(OrphanedLeases { round, ids });
+        }
+    }
+
+    /// Returns whether a member that is down may know of a lease, and so may be keeping it alive.
+    /// `origin` is the operation that created the lease, if that is known.
+    fn may_be_known_elsewhere(&self, origin: Option<OpId>, replica: &Replica) -> bool {
+        let Some(side) = &self.side else { return false };
+        let Some(origin) = origin else { return true };
+        origin.incarnation != replica.incarnation || origin.number <= side.last_shared
     }
 
     /// Removes some entries of the leases whose round is complete.
@@ -130,55 +197,58 @@ impl GarbageCollector {
         now: Now,
         effects: &mut Effects,
     ) {
-        let Some((_, leases)) = &mut self.leases else { return };
+        let Some(OrphanedLeases { ids: leases, .. }) = &mut self.leases else { return };
+        let batch_len = leases.len().min(REMOVE_LEN_MAX);
+
+        // A lease for which a timer arrived during the round is no longer an orphan.
         let grants = &replica.map.grants;
-        let len = leases.len().min(REMOVE_LEN_MAX);
-        let ended = leases[..len].iter().filter(|lease| grants.orphaned().contains_key(*lease));
-        let bound = ended.flat_map(|lease| grants.bound_to(lease)).take(SCAN_LEN_MAX);
-        let mine = bound.filter(|id| removes(*id, replica, contacts));
-        let mine = mine.take(REMOVE_LEN_MAX).collect::<Vec<_>>();
-        replica.remove_all(&mine, &RemoveReason::LeaseEnded, now);
-        if mine.len() < REMOVE_LEN_MAX {
-            leases.drain(..len);
+        let garbage = leases[..batch_len]
+            .iter()
+            .filter(|lease| grants.orphaned().contains_key(*lease))
+            .flat_map(|lease| grants.bound_to(lease))
+            .take(SCAN_LEN_MAX)
+            .filter(|grant| is_mine_to_remove(*grant, replica, contacts))
+            .take(REMOVE_LEN_MAX)
+            .collect::<Vec<_>>();
+        replica.remove_all(&garbage, &RemoveReason::LeaseEnded, now);
+
+        // After a full operation, the same leases may have more entries.
+        if garbage.len() < REMOVE_LEN_MAX {
+            leases.drain(..batch_len);
         }
-        match leases.is_empty() {
-            true => self.leases = None,
-            false => effects.push(Effect::Unfinished),
+        if leases.is_empty() {
+            self.leases = None;
+        } else {
+            effects.push(Effect::Unfinished);
         }
     }
 
     /// Closes past incarnations once every member has the same operations from them, which means
     /// that no more can arrive.
     fn close_incarnations(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+        // An absent member may have operations that no other node has.
         if !contacts.are_all_alive() {
             self.incarnations = None;
             return;
         }
-        let ended = replica
-            .map
-            .version
-            .iter()
-            .filter(|(incarnation, _)| contacts.has_ended(*incarnation))
-            .collect::<VersionVector>();
-        if let Some(ClosingIncarnations { awaited, .. }) =
-            self.incarnations.take_if(|incarnations| {
-                incarnations.ended == ended
-                    && incarnations.round.is_complete(&replica.map.version, contacts, now)
-            })
-        {
-            awaited
-                .into_iter()
-                .filter(|id| contacts.has_ended(id.incarnation))
-                .for_each(|id| replica.stop_waiting(id));
-        } else if self.incarnations.as_ref().is_none_or(|incarnations| incarnations.ended != ended)
-        {
-            let awaited = replica
-                .awaited()
-                .filter(|id| contacts.has_ended(id.incarnation))
-                .collect::<BTreeSet<_>>();
-            let has_work = !awaited.is_empty();
-            let round = Round::new(&replica.map.version, now.ms + CLOSE_AFTER_MS);
-            self.incarnations = has_work.then_some(ClosingIncarnations { round, ended, awaited });
+
+        // The round starts over if another incarnation has ended, or a late operation has arrived.
+        let version = &replica.map.version;
+        let ended: VersionVector =
+            version.iter().filter(|(incarnation, _)| contacts.has_ended(*incarnation)).collect();
+        if self.incarnations.as_ref().is_none_or(|closing| closing.ended != ended) {
+            self.incarnations = ClosingIncarnations::start(ended, replica, contacts, now);
+            return;
+        }
+
+        // No member has the awaited operations, so whatever waits for them would wait forever.
+        let complete =
+            self.incarnations.take_if(|closing| closing.round.is_complete(version, contacts, now));
+        let Some(closed) = complete else { return };
+        for id in closed.awaited {
+            if contacts.has_ended(id.incarnation) {
+                replica.stop_waiting(id);
+            }
         }
     }
 }
@@ -198,20 +268,25 @@ fn shorten_revision(replica: &mut Replica, contacts: &PeerContacts, now: Now) {
     // One list is enough, so the other nodes act only if the lowest one has not.
     let excess_max = REVISION_EXCESS_MAX * if contacts.is_lowest_in_reach() { 1 } else { 2 };
     let version = &replica.map.version;
-    let is_long = version.revision_len(&replica.map.closed) > contacts.cluster_size() + excess_max;
-    // A list from an incomplete vector would lengthen the revisions of the other nodes.
-    if is_long && !contacts.is_catching_up() && version.len() <= CLOSED_INCARNATIONS_MAX {
-        let incarnations = version.clone().into();
-        let stamp = replica.next_stamp(now);
-        replica.commit(Operation::CloseRuns { stamp, incarnations });
+    if version.revision_len(&replica.map.closed) <= contacts.cluster_size() + excess_max {
+        return;
     }
+
+    // A list from an incomplete vector would lengthen the revisions of the other nodes.
+    if contacts.is_catching_up() || version.len() > CLOSED_INCARNATIONS_MAX {
+        return;
+    }
+
+    let incarnations = version.clone().into();
+    let stamp = replica.next_stamp(now);
+    replica.commit(Operation::CloseRuns { stamp, incarnations });
 }
 
 /// Returns whether this node must remove a grant whose lease has ended. Normally that is the job of
 /// the grant's home (the node that created it), or of the lowest node id if the home was removed.
 /// While a member is down, each node collects only leases that it created, and removes all of their
 /// grants.
-fn removes(grant: OpId, replica: &Replica, contacts: &PeerContacts) -> bool {
+fn is_mine_to_remove(grant: OpId, replica: &Replica, contacts: &PeerContacts) -> bool {
     let home = grant.incarnation.node;
     home == replica.incarnation.node
         || contacts.count(Liveness::Down) > 0

@@ -41,6 +41,31 @@ struct Heard {
     awaited: u64,
 }
 
+impl Heard {
+    /// Records a heartbeat from the response to a ping that was sent at `sent_ms`.
+    fn update(&mut self, heartbeat: &Heartbeat, sent_ms: u64, now: Now) {
+        let at_ms = (sent_ms as i64).saturating_sub_unsigned(heartbeat.age_ms);
+        let was_silent = now.ms.saturating_sub_signed(self.at_ms) >= SILENCE_EXTRA_MS;
+
+        // Use the most recent number rather than the highest, so that a wrong one is not awaited
+        // forever.
+        if at_ms >= self.at_ms {
+            self.at_ms = at_ms;
+            self.last = heartbeat.last;
+        }
+
+        // A process may have ended timers while it was silent. They must not become active again
+        // before those operations have arrived (protocol A2).
+        self.awaited = if was_silent { self.last } else { self.awaited.min(self.last) };
+
+        if heartbeat.is_direct {
+            self.in_reach_ms = self.in_reach_ms.max(Some(at_ms));
+        }
+        self.mentioned_ms = now.ms;
+        debug_assert!(self.in_reach_ms <= Some(self.at_ms), "in reach but not heard: {self:?}");
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct HeartbeatTable {
     heard: BTreeMap<Incarnation, Heard>,
@@ -49,29 +74,20 @@ pub struct HeartbeatTable {
 impl HeartbeatTable {
     /// Records the heartbeats from a peer's response to a ping that was sent at `sent_ms`.
     pub fn add(&mut self, from: NodeId, sent_ms: u64, heartbeats: &[Heartbeat], now: Now) {
-        for (at, Heartbeat { incarnation, age_ms, is_direct, last }) in
-            heartbeats.iter().enumerate()
-        {
-            let is_sender = at == 0 && incarnation.node == from;
-            if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(incarnation) && !is_sender
-            {
+        debug_assert!(sent_ms <= now.ms, "ping sent at {sent_ms}, but it is only {}", now.ms);
+
+        for (index, heartbeat) in heartbeats.iter().enumerate() {
+            // A faulty peer can fill the table with invented processes. The sender's own
+            // heartbeat is always recorded, so that a restarted peer can still come back.
+            let is_sender = index == 0 && heartbeat.incarnation.node == from;
+            let is_full = self.heard.len() >= HEARD_MAX;
+            if is_full && !is_sender && !self.heard.contains_key(&heartbeat.incarnation) {
                 continue;
             }
-            let at_ms = (sent_ms as i64).saturating_sub_unsigned(*age_ms);
-            let heard = self
-                .heard
-                .entry(*incarnation)
-                .or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
-            let was_silent = now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS;
-            // Use the most recent number rather than the highest, so that a wrong one is not
-            // awaited forever.
-            if at_ms >= heard.at_ms {
-                heard.at_ms = at_ms;
-                heard.last = *last;
-            }
-            heard.awaited = if was_silent { heard.last } else { heard.awaited.min(heard.last) };
-            heard.in_reach_ms = heard.in_reach_ms.max(is_direct.then_some(at_ms));
-            heard.mentioned_ms = now.ms;
+
+            let never_heard = Heard { at_ms: i64::MIN, ..Heard::default() };
+            let heard = self.heard.entry(heartbeat.incarnation).or_insert(never_heard);
+            heard.update(heartbeat, sent_ms, now);
         }
     }
 
@@ -104,12 +120,17 @@ impl HeartbeatTable {
 
     /// Returns the node's incarnation that currently responds to this node or to one of its peers.
     pub fn responding(&self, node: NodeId, now: Now) -> Option<Incarnation> {
-        let incarnations =
-            self.heard.range(Incarnation { node, bits: 0 }..=Incarnation { node, bits: u64::MAX });
-        let (at_ms, incarnation) = incarnations
+        // Right after a restart, both incarnations have responded lately. Incarnation ids have no
+        // order in time, so the one that was heard last counts.
+        let incarnations = Incarnation { node, bits: 0 }..=Incarnation { node, bits: u64::MAX };
+        let (at_ms, incarnation) = self
+            .heard
+            .range(incarnations)
             .filter_map(|(incarnation, heard)| Some((heard.in_reach_ms?, *incarnation)))
             .max()?;
-        (now.ms.saturating_sub_signed(at_ms) < DOWN_AFTER_MS).then_some(incarnation)
+
+        let silence_ms = now.ms.saturating_sub_signed(at_ms);
+        if silence_ms < DOWN_AFTER_MS { Some(incarnation) } else { None }
     }
 
     pub fn incarnations(&self) -> impl Iterator<Item = Incarnation> {

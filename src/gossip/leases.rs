@@ -50,9 +50,21 @@ impl OwnDeadlines {
         self.due.len()
     }
 
+    /// Sets the deadline of a timer that has none, and schedules its check.
     fn add(&mut self, number: u64, deadline_ms: u64, now: Now) {
+        let check_ms = (deadline_ms + EXTRA_MS).min(now.ms + CHECK_PERIOD_MS);
         self.deadlines_ms.insert(number, deadline_ms);
-        self.due.insert(((deadline_ms + EXTRA_MS).min(now.ms + CHECK_PERIOD_MS), number));
+        self.due.insert((check_ms, number));
+        debug_assert_eq!(self.due.len(), self.deadlines_ms.len(), "timer {number} has two checks");
+    }
+
+    /// Moves the deadline of a timer. The check stays where it is, and will find the new deadline.
+    fn postpone(&mut self, number: u64, deadline_ms: u64) {
+        let former = self.deadlines_ms.insert(number, deadline_ms);
+        debug_assert!(
+            former.is_some_and(|former_ms| former_ms <= deadline_ms),
+            "the deadline of timer {number} moved from {former:?} to {deadline_ms}"
+        );
     }
 
     fn is_due(&self, now: Now) -> bool {
@@ -64,13 +76,17 @@ impl OwnDeadlines {
     fn take_expired(&mut self, exists: impl Fn(u64) -> bool, now: Now) -> Vec<u64> {
         let mut expired = Vec::new();
         for _ in 0..END_LEN_MAX {
-            let Some((_, number)) = self.is_due(now).then(|| self.due.pop_first()).flatten() else {
+            if !self.is_due(now) {
                 break;
-            };
+            }
+            let Some((_, number)) = self.due.pop_first() else { break };
             let deadline_ms = self.deadlines_ms.remove(&number).expect("each check has a deadline");
-            match now.ms < deadline_ms + EXTRA_MS && exists(number) {
-                true => self.add(number, deadline_ms, now),
-                false => expired.push(number),
+
+            // A check comes too early after a keep-alive, or if the TTL is long.
+            if now.ms < deadline_ms + EXTRA_MS && exists(number) {
+                self.add(number, deadline_ms, now);
+            } else {
+                expired.push(number);
             }
         }
         expired
@@ -129,46 +145,75 @@ impl LeaseView<'_> {
 
     /// Returns this process's timer for a lease, and its deadline.
     fn own_timer(&self, lease: &LeaseId) -> Option<(OpId, u64)> {
-        let mut own = self
-            .replica
-            .map
-            .timers
-            .supporting(lease)
-            .filter(|timer| timer.id.incarnation == self.replica.incarnation);
-        own.find_map(|timer| Some((timer.id, *self.own.deadlines_ms.get(&timer.id.number)?)))
+        for timer in self.replica.map.timers.supporting(lease) {
+            if timer.id.incarnation == self.replica.incarnation
+                && let Some(deadline_ms) = self.own.deadlines_ms.get(&timer.id.number)
+            {
+                return Some((timer.id, *deadline_ms));
+            }
+        }
+        None
     }
 
     /// Returns how much TTL another process's timers have used up while that process was silent.
     fn used_ms(&self, incarnation: Incarnation, now: Now) -> u64 {
-        self.contacts
-            .heartbeats
-            .silence_ms(incarnation, now)
-            .unwrap_or(u64::MAX)
-            .saturating_sub(SILENCE_EXTRA_MS)
+        // A process that no peer has mentioned counts as silent since forever.
+        let silence_ms = self.contacts.heartbeats.silence_ms(incarnation, now).unwrap_or(u64::MAX);
+        silence_ms.saturating_sub(SILENCE_EXTRA_MS)
     }
 
+    /// Returns whether the grant with this fencing token is held under this lease.
     fn token_state(&self, lease: &LeaseId, token: &Token) -> TokenState {
         let Token::Ap(token) = token else { return TokenState::Ended };
         let map = &self.replica.map;
         let id = OpId::of(token);
+
+        // A missing grant was removed if this node has applied the operation that created it.
+        // Otherwise the grant may still be on its way.
         let Some(grant) = map.grants.get(id) else {
-            return if map.version.covers(id) {
-                TokenState::Ended
-            } else {
-                TokenState::Unconfirmed
-            };
+            let was_applied = map.version.covers(id);
+            return if was_applied { TokenState::Ended } else { TokenState::Unconfirmed };
         };
+
+        // The client has sent a token that was never issued, or that is not this lease's.
         if grant.token() != *token || grant.lease.as_ref() != Some(lease) {
             return TokenState::Ended;
         }
-        let shown = map
-            .grants
-            .slot(&grant.holder)
-            .and_then(|slot| ShownEntry::of(slot, &map.grants.visibility));
-        if shown.is_some_and(|shown| shown.has(token)) {
-            TokenState::Held
-        } else {
-            TokenState::Unconfirmed
+
+        // An outranked grant is not lost yet, because the better grant may turn out to have been
+        // deleted (protocol A10).
+        if let Some(slot) = map.grants.slot(&grant.holder)
+            && let Some(shown) = ShownEntry::of(slot, &map.grants.visibility)
+            && shown.has(token)
+        {
+            return TokenState::Held;
+        }
+        TokenState::Unconfirmed
+    }
+
+    /// Returns those of a lease's fencing tokens that are in this state.
+    fn tokens_in(&self, state: TokenState, lease: &LeaseId, tokens: &[Token]) -> Vec<Token> {
+        tokens.iter().copied().filter(|token| self.token_state(lease, token) == state).collect()
+    }
+
+    /// Returns the response for a lease that was just kept alive, with at most `lost_max` conflict
+    /// records.
+    fn keep_alive_reply(
+        &self,
+        lease: &LeaseId,
+        tokens: &[Token],
+        ttl_ms: u64,
+        lost_max: usize,
+    ) -> KeepAliveReply {
+        let map = &self.replica.map;
+        let digests = map.grants.digests(lease);
+        KeepAliveReply {
+            expires_in_ms: ttl_ms,
+            digest: digests.tokens,
+            meta_digest: Some(digests.revisions),
+            ended: self.tokens_in(TokenState::Ended, lease, tokens),
+            unconfirmed: self.tokens_in(TokenState::Unconfirmed, lease, tokens),
+            lost: map.records.lost(lease).take(lost_max).map(|record| record.shown()).collect(),
         }
     }
 
@@ -200,18 +245,18 @@ impl LeaseView<'_> {
     }
 
     /// Lists the leases that are alive here, optionally only those of one credential.
-    pub fn list(&self, page: &Page, of: Option<&CredentialName>) -> QueryResult {
-        let timers = &self.replica.map.timers;
-        let is_listed = |terms: &Arc<LeaseTimer>| {
-            may_act(of, terms) && timers.state(&terms.lease) == LeaseState::Live
-        };
-        let listed = |lease| self.terms(lease).filter(is_listed).map(|terms| info(&terms));
-        let (leases, next) = truncate_page(
-            timers.page(page, of).map(|lease| (lease, listed(lease))),
-            page.limit,
-            |_| 0,
-        );
+    pub fn list(&self, page: &Page, credential: Option<&CredentialName>) -> QueryResult {
+        let candidates = self.replica.map.timers.page(page, credential);
+        let rows = candidates.map(|lease| (lease, self.listed_info(lease, credential)));
+        let (leases, next) = truncate_page(rows, page.limit, |_| 0);
         QueryResult::Leases { leases, next }
+    }
+
+    /// Returns the description of a lease, if the lease is live and the credential may see it.
+    fn listed_info(&self, lease: &LeaseId, by: Option<&CredentialName>) -> Option<LeaseInfo> {
+        let terms = self.terms(lease)?;
+        let is_live = self.replica.map.timers.state(&terms.lease) == LeaseState::Live;
+        if is_live && may_act(by, &terms) { Some(info(&terms)) } else { None }
     }
 }
 
@@ -230,52 +275,40 @@ impl LeaseHandler<'_> {
 
     /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Rejection>> {
-        let ttls = keep
-            .leases
-            .iter()
-            .map(|lease| self.keep_one_alive(lease, keep.by.as_ref()))
-            .collect::<Vec<_>>();
+        let by = keep.by.as_ref();
+        let ttls: Vec<_> = keep.leases.iter().map(|lease| self.keep_one_alive(lease, by)).collect();
+
+        // Acknowledge first, so that the response does not repeat the records that were seen.
+        self.acknowledge_seen(keep, &ttls);
+
+        // All leases share one limit of conflict records. Further records are returned by later
+        // keep-alives, once these have been acknowledged.
+        let mut room = KEEP_ALIVE_LEN_MAX;
+        let replies = keep.each().zip(ttls).map(|((lease, tokens), ttl_ms)| {
+            let reply = self.view().keep_alive_reply(lease, tokens, ttl_ms?, room);
+            room -= reply.lost.len();
+            Ok(reply)
+        });
+        replies.collect()
+    }
+
+    /// Acknowledges the conflict records that a keep-alive lists as seen (protocol A6). `ttls` has
+    /// the result for each of its leases.
+    fn acknowledge_seen(&mut self, keep: &KeepAlive, ttls: &[Result<u64, Rejection>]) {
         // Accept acknowledgements only for leases that were kept alive, so that no client can
         // acknowledge another client's records.
-        let kept =
-            keep.leases.iter().zip(&ttls).filter(|(_, ttl)| ttl.is_ok()).map(|(lease, _)| lease);
-        let kept = kept.collect::<BTreeSet<_>>();
+        let results = keep.leases.iter().zip(ttls);
+        let kept: BTreeSet<_> =
+            results.filter(|(_, ttl_ms)| ttl_ms.is_ok()).map(|(lease, _)| lease).collect();
+
         for loser in keep.seen.iter().filter_map(|record| OpId::parse(record.as_str())) {
-            let lease =
-                self.replica.map.records.get(loser).and_then(|record| record.defeat.lease.as_ref());
-            if lease.is_some_and(|lease| kept.contains(lease)) {
+            if let Some(record) = self.replica.map.records.get(loser)
+                && let Some(lease) = &record.defeat.lease
+                && kept.contains(lease)
+            {
                 self.replica.acknowledge(loser, self.now);
             }
         }
-        // Further records are returned by later keep-alives, once these have been acknowledged.
-        let mut room = KEEP_ALIVE_LEN_MAX;
-        let replies = keep.each().zip(ttls).map(|((lease, tokens), ttl)| {
-            let expires_in_ms = ttl?;
-            let view = self.view();
-            let map = &self.replica.map;
-            let those = |state| {
-                tokens
-                    .iter()
-                    .copied()
-                    .filter(|token| view.token_state(lease, token) == state)
-                    .collect()
-            };
-            let ended = those(TokenState::Ended);
-            let unconfirmed = those(TokenState::Unconfirmed);
-            let lost =
-                map.records.lost(lease).take(room).map(|record| record.shown()).collect::<Vec<_>>();
-            room -= lost.len();
-            let digests = map.grants.digests(lease);
-            Ok(KeepAliveReply {
-                expires_in_ms,
-                digest: digests.tokens,
-                meta_digest: Some(digests.revisions),
-                ended,
-                unconfirmed,
-                lost,
-            })
-        });
-        replies.collect()
     }
 
     /// Keeps one lease alive, and returns its TTL.
@@ -284,24 +317,28 @@ impl LeaseHandler<'_> {
         lease: &LeaseId,
         by: Option<&CredentialName>,
     ) -> Result<u64, Rejection> {
-        // After a pause, thousands of expired timers may be queued for removal, so check this one
-        // now.
-        if let Some((timer, _)) =
-            self.view().own_timer(lease).filter(|(_, ms)| self.now.ms >= ms + EXTRA_MS)
+        // A keep-alive must not revive a timer that has run out (protocol A2). After a pause,
+        // thousands of such timers may be queued for removal, so check this one now.
+        if let Some((timer, deadline_ms)) = self.view().own_timer(lease)
+            && self.now.ms >= deadline_ms + EXTRA_MS
         {
             self.end_timers(vec![timer]);
         }
-        self.view().rejection(lease).map_or(Ok(()), Err)?;
+
+        if let Some(rejection) = self.view().rejection(lease) {
+            return Err(rejection);
+        }
         let terms = self.view().terms(lease).expect("a live lease has a timer");
         if !may_act(by, &terms) {
             return Err(Rejection::LeaseForeign);
         }
+
         match self.view().own_timer(lease) {
+            // Deadlines are local, so the usual keep-alive needs no operation.
             Some((timer, deadline_ms)) => {
-                self.own
-                    .deadlines_ms
-                    .insert(timer.number, deadline_ms.max(self.now.ms + terms.ttl_ms));
+                self.own.postpone(timer.number, deadline_ms.max(self.now.ms + terms.ttl_ms));
             }
+            // Only other processes have timers for the lease, and this one cannot extend them.
             None => {
                 let stamp = self.replica.next_stamp(self.now);
                 self.start_timer(LeaseTimer {
@@ -321,18 +358,27 @@ impl LeaseHandler<'_> {
 
     /// Ends the given timers, if they still exist. A lease stays alive if another node has a timer
     /// for it.
-    fn end_timers(&mut self, mut ended: Vec<OpId>) {
-        ended.retain(|id| self.replica.map.timers.get(*id).is_some());
-        for ended in ended.chunks(END_LEN_MAX) {
+    fn end_timers(&mut self, mut ids: Vec<OpId>) {
+        ids.retain(|id| self.replica.map.timers.get(*id).is_some());
+
+        for batch in ids.chunks(END_LEN_MAX) {
             let timers = &self.replica.map.timers;
-            let gone = ended.iter().copied().collect::<BTreeSet<_>>();
-            let leases = ended.iter().filter_map(|id| timers.get(*id)).map(|timer| &timer.lease);
-            let all =
-                leases.collect::<BTreeSet<_>>().into_iter().flat_map(|lease| timers.of(lease));
-            let others = all.filter(|timer| !gone.contains(&timer.id)).cloned().collect();
+            let ending: BTreeSet<_> = batch.iter().copied().collect();
+            let leases: BTreeSet<_> =
+                batch.iter().filter_map(|id| timers.get(*id)).map(|timer| &timer.lease).collect();
+
+            // The operation lists the timers that remain. Otherwise a live lease would expire on
+            // a node that receives this operation before the start of those timers.
+            let others = leases
+                .into_iter()
+                .flat_map(|lease| timers.of(lease))
+                .filter(|timer| !ending.contains(&timer.id))
+                .cloned()
+                .collect();
+
             let stamp = self.replica.next_stamp(self.now);
             let reason = TimerEnd::Expired { others };
-            self.replica.commit(Operation::EndTimers { stamp, timers: ended.to_vec(), reason });
+            self.replica.commit(Operation::EndTimers { stamp, timers: batch.to_vec(), reason });
         }
     }
 
@@ -348,38 +394,44 @@ impl LeaseHandler<'_> {
     /// Hides the timers whose process has been silent for too long, and reactivates those whose
     /// process has been heard again (protocol A1). Returns whether there may be more.
     pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
-        let incarnations = self
-            .replica
-            .map
-            .timers
-            .incarnations()
-            .chain(self.contacts.heartbeats.incarnations())
-            .collect::<BTreeSet<_>>();
+        // Processes without timers need a threshold too, because their timers may arrive later.
+        let mut incarnations: BTreeSet<_> = self.replica.map.timers.incarnations().collect();
+        incarnations.extend(self.contacts.heartbeats.incarnations());
         let is_catching_up = self.contacts.is_catching_up();
+
         let mut has_more = false;
         for incarnation in incarnations {
-            let timers = &self.replica.map.timers;
-            let is_ahead =
-                self.contacts.heartbeats.is_ahead_of(incarnation, &self.replica.map.version);
-            let stays_hidden = match (is_serving, is_ahead) {
+            // Each process has a threshold, and its timers with a TTL up to that are hidden.
+            let used_ms = self.view().used_ms(incarnation, self.now);
+            let hidden_ttl_ms = match self.contacts.liveness_of(incarnation) {
+                Liveness::Alive => 0,
                 // A new process starts with all timers hidden, and must not begin serving with only
                 // some of the live leases.
-                (false, _) => 0,
-                // The timers that are yet to arrive may have ended long ago.
-                (true, true) if !timers.has_incarnation(incarnation) => u64::MAX,
-                // Hidden timers stay hidden while operations that end them may be in flight.
-                _ if is_ahead || is_catching_up => timers.hidden_ttl(incarnation),
-                _ => 0,
-            };
-            let hidden = match self.contacts.liveness_of(incarnation) {
-                Liveness::Alive => 0,
+                Liveness::CatchingUp | Liveness::Down if !is_serving => used_ms,
                 Liveness::CatchingUp | Liveness::Down => {
-                    self.view().used_ms(incarnation, self.now).max(stays_hidden)
+                    used_ms.max(self.doubtful_ttl_ms(incarnation, is_catching_up))
                 }
             };
-            has_more |= !self.replica.map.hide_timers(incarnation, hidden);
+
+            let is_done = self.replica.map.hide_timers(incarnation, hidden_ttl_ms);
+            has_more |= !is_done;
         }
         has_more
+    }
+
+    /// Returns the TTL up to which the timers of a process stay hidden despite its heartbeats,
+    /// because this node may lack the operations that end them (protocol A2).
+    fn doubtful_ttl_ms(&self, incarnation: Incarnation, is_catching_up: bool) -> u64 {
+        let map = &self.replica.map;
+        let lacks_operations = self.contacts.heartbeats.is_ahead_of(incarnation, &map.version);
+
+        // The timers that are yet to arrive may have ended long ago.
+        if lacks_operations && !map.timers.has_incarnation(incarnation) {
+            return u64::MAX;
+        }
+
+        // Hidden timers stay hidden while operations that end them may be in flight.
+        if lacks_operations || is_catching_up { map.timers.hidden_ttl(incarnation) } else { 0 }
     }
 
     /// Ends a batch of the hidden timers that no process will ever end: those that this node had
@@ -389,23 +441,34 @@ impl LeaseHandler<'_> {
         if self.contacts.is_catching_up() {
             return false;
         }
+
+        // Active timers are left for later, so that their holders have time to fail over.
         let timers = &self.replica.map.timers;
-        let me = self.replica.incarnation;
-        let is_removed = |incarnation: &Incarnation| {
-            self.contacts.removed.contains(&incarnation.node) && self.contacts.is_lowest_in_reach()
-        };
-        let incarnations = timers.incarnations().filter(|incarnation| {
-            *incarnation != me && (incarnation.node == me.node || is_removed(incarnation))
-        });
-        let hidden = incarnations.flat_map(|incarnation| {
-            timers.of_incarnation(incarnation).take_while(|timer| !timers.is_active(timer))
-        });
-        let hidden = hidden.map(|timer| timer.id).take(END_LEN_MAX).collect::<Vec<_>>();
+        let hidden = timers
+            .incarnations()
+            .filter(|incarnation| self.cleans_up_after(*incarnation))
+            .flat_map(|incarnation| {
+                timers.of_incarnation(incarnation).take_while(|timer| !timers.is_active(timer))
+            })
+            .map(|timer| timer.id)
+            .take(END_LEN_MAX)
+            .collect::<Vec<_>>();
+
         let has_more = hidden.len() == END_LEN_MAX;
         self.end_timers(hidden);
         has_more
     }
 
+    /// Returns whether another process has stopped permanently, and this one must end its timers.
+    fn cleans_up_after(&self, incarnation: Incarnation) -> bool {
+        let me = self.replica.incarnation;
+        if incarnation.node == me.node {
+            return incarnation != me;
+        }
+        self.contacts.removed.contains(&incarnation.node) && self.contacts.is_lowest_in_reach()
+    }
+
+    /// Creates a lease with the id that the client has chosen, or else with a generated id.
     pub fn create(
         &mut self,
         lease: Option<&LeaseId>,
@@ -414,38 +477,49 @@ impl LeaseHandler<'_> {
     ) -> Executed {
         if let Some(lease) = lease {
             while self.clear_for_reuse(lease, credential) {}
-            let is_live = self.view().rejection(lease).is_none();
-            match self.view().terms(lease) {
-                Some(timer)
-                    if is_live
-                        && timer.ttl_ms == ttl_ms
-                        && timer.credential.as_ref() == credential =>
-                {
-                    let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
-                    return Executed { outcome, operation: Some(timer.id) };
-                }
-                Some(_) => return Rejection::LeaseTaken.into(),
-                // A generated id names the operation that created the lease, and `has_ended` relies
-                // on that. So a client must not make up an id of this form.
-                None if OpId::parse(lease.as_str()).is_some() => {
-                    return Rejection::LeaseTaken.into();
-                }
-                None if self.replica.map.grants.orphaned().contains_key(lease) => {
-                    return Rejection::LeaseTaken.into();
-                }
-                None => {}
+
+            // A live lease with the same terms makes the request a retry, which must succeed.
+            if let Some(terms) = self.view().terms(lease)
+                && self.view().rejection(lease).is_none()
+                && terms.ttl_ms == ttl_ms
+                && terms.credential.as_ref() == credential
+            {
+                let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
+                return Executed { outcome, operation: Some(terms.id) };
+            }
+
+            if !self.is_id_free(lease) {
+                return Rejection::LeaseTaken.into();
             }
         }
+
         let stamp = self.replica.next_stamp(self.now);
-        let id = stamp.id;
-        let lease = lease
-            .cloned()
-            .unwrap_or_else(|| id.to_string().parse().expect("an operation's id is visible ASCII"));
-        let credential = credential.cloned();
-        let hlc = stamp.hlc;
-        let timer = LeaseTimer { id, hlc, lease: lease.clone(), ttl_ms, credential, origin: stamp };
-        self.start_timer(timer);
-        Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(id) }
+        let lease = match lease {
+            Some(lease) => lease.clone(),
+            None => stamp.id.to_string().parse().expect("an operation's id is visible ASCII"),
+        };
+        self.start_timer(LeaseTimer {
+            id: stamp.id,
+            hlc: stamp.hlc,
+            lease: lease.clone(),
+            ttl_ms,
+            credential: credential.cloned(),
+            origin: stamp,
+        });
+        Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(stamp.id) }
+    }
+
+    /// Returns whether a client may choose this id for a new lease.
+    fn is_id_free(&self, lease: &LeaseId) -> bool {
+        // A generated id names the operation that created the lease, and `has_ended` relies on
+        // that. So a client must not make up an id of this form.
+        if OpId::parse(lease.as_str()).is_some() {
+            return false;
+        }
+
+        // A new timer would revive any entries that a former lease has left behind.
+        let map = &self.replica.map;
+        map.timers.terms(lease).is_none() && !map.grants.orphaned().contains_key(lease)
     }
 
     /// Removes one batch of the remains of a lease that is not live, so that reusing its id does
@@ -455,41 +529,43 @@ impl LeaseHandler<'_> {
         lease: &LeaseId,
         credential: Option<&CredentialName>,
     ) -> bool {
+        // Neither a generated id nor the id of a live lease can be reused.
         let map = &self.replica.map;
+        if OpId::parse(lease.as_str()).is_some() || map.timers.state(lease) == LeaseState::Live {
+            return false;
+        }
+
         // The lease may still be live across a partition. Only its own credential may end it, and
         // only on the majority side, to which its holder would have failed over.
         let is_own = self.view().terms(lease).is_none_or(|terms| may_act(credential, &terms));
-        let may_end = is_own && self.contacts.has_majority();
-        if OpId::parse(lease.as_str()).is_some()
-            || map.timers.state(lease) == LeaseState::Live
-            || !may_end
-        {
+        if !is_own || !self.contacts.has_majority() {
             return false;
         }
+
         let timers = map.timers.of(lease).iter().map(|timer| timer.id).collect();
-        let former = map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
+        let grants = map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
         self.end_timers(timers);
-        self.replica.remove_all(&former, &RemoveReason::LeaseEnded, self.now);
-        former.len() == REMOVE_LEN_MAX
+        self.replica.remove_all(&grants, &RemoveReason::LeaseEnded, self.now);
+        grants.len() == REMOVE_LEN_MAX
     }
 
     /// Revokes a lease, and removes all entries that are known to be bound to it.
     pub fn revoke(&mut self, lease: &LeaseId, by: Option<&CredentialName>) -> Executed {
+        // A lease without a timer has either ended, or this node has not heard of it yet.
         let Some(terms) = self.view().terms(lease) else {
-            return match self.view().has_ended(lease) {
-                true => {
-                    Executed { outcome: Outcome::Ended(DeleteOutcome::Before), operation: None }
-                }
-                false => Rejection::LeaseUnknown.into(),
-            };
+            if self.view().has_ended(lease) {
+                let outcome = Outcome::Ended(DeleteOutcome::Before);
+                return Executed { outcome, operation: None };
+            }
+            return Rejection::LeaseUnknown.into();
         };
+
         if !may_act(by, &terms) {
             return Rejection::LeaseForeign.into();
         }
-        Executed {
-            outcome: Outcome::Ended(DeleteOutcome::Now),
-            operation: Some(self.revoke_some(lease)),
-        }
+
+        let operation = self.revoke_some(lease);
+        Executed { outcome: Outcome::Ended(DeleteOutcome::Now), operation: Some(operation) }
     }
 
     /// Ends all timers of a lease, which hides its entries, and removes some of the entries.
@@ -507,9 +583,14 @@ impl LeaseHandler<'_> {
 
     /// Removes more entries of a lease that this process revoked. Returns false if none is left.
     pub fn continue_revoking(&mut self) -> bool {
-        let own =
-            self.replica.map.grants.revoked.iter().find(|(_, by)| **by == self.replica.incarnation);
-        own.map(|(lease, _)| lease.clone()).map(|lease| self.revoke_some(&lease)).is_some()
+        let mut revoked = self.replica.map.grants.revoked.iter();
+        let Some((lease, _)) = revoked.find(|(_, by)| **by == self.replica.incarnation) else {
+            return false;
+        };
+
+        let lease = lease.clone();
+        self.revoke_some(&lease);
+        true
     }
 }
 
