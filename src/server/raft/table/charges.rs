@@ -44,6 +44,8 @@ impl Charges {
         self.ledger.replace(credential, LeaseUsage { leases: 1, bytes }, LeaseUsage::default());
     }
 
+    /// Applies `change` to the bytes of a lease's entries, and charges the difference to the
+    /// lease's credential.
     fn change_entries(
         &mut self,
         number: u64,
@@ -52,10 +54,14 @@ impl Charges {
     ) {
         let old = self.entry_bytes.get(&number).unwrap_or(0);
         let new = change(old);
-        match new {
-            0 => self.entry_bytes.remove(&number),
-            _ => self.entry_bytes.insert(&number, &new),
-        };
+
+        // Zero is never stored, so that equal tables have equal charges whatever their history.
+        if new == 0 {
+            self.entry_bytes.remove(&number);
+        } else {
+            self.entry_bytes.insert(&number, &new);
+        }
+
         self.ledger.replace(
             credential,
             LeaseUsage { leases: 0, bytes: old },
@@ -80,10 +86,10 @@ impl Table {
                 (previous.as_deref(), Some(entry))
             }
             Change::Joined { entry } => (None, Some(entry)),
+            Change::Ended { entry, reason: EndReason::Given }
+            | Change::Left { entry, reason: EndReason::Given } => (Some(entry), None),
             // For any other reason, the entry's charge was removed together with its lease.
-            Change::Ended { entry, reason } | Change::Left { entry, reason } => {
-                ((*reason == EndReason::Given).then_some(entry), None)
-            }
+            Change::Ended { .. } | Change::Left { .. } => (None, None),
             Change::LeaseExpired { .. } | Change::Conflict { .. } => (None, None),
         };
         if let Some(old) = old {
@@ -135,9 +141,10 @@ impl SizedTable for Table {
 
     fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
         let id_len = lease.map_or(0, |lease| lease.as_str().len());
-        with_overhead(
-            LEASE_ROW_BYTES + 2 * id_len + credential.map_or(0, |name| name.as_str().len()),
-        )
+        let credential_len = credential.map_or(0, |name| name.as_str().len());
+
+        // The id is stored twice: as the key of the lease, and in the index by number.
+        with_overhead(LEASE_ROW_BYTES + 2 * id_len + credential_len)
     }
 
     fn new_group_bytes(&self, _: &Holder) -> usize {

@@ -68,57 +68,64 @@ impl Groups {
 /// Writes each group as a map of its own.
 impl Serialize for Groups {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        struct Members<'a>(&'a Groups, &'a Group, u64);
-
-        impl Serialize for Members<'_> {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                let Self(groups, group, size) = self;
-                let mut map = serializer.serialize_map(Some(*size as usize))?;
-                let mut members = groups.members(group, &Page::default());
-                members.try_for_each(|(member, grant)| map.serialize_entry(&member, &grant))?;
-                map.end()
-            }
-        }
-
         let mut map = serializer.serialize_map(Some(self.sizes.len()))?;
-        self.sizes.iter().try_for_each(|(group, size)| {
-            map.serialize_entry(&group, &Members(self, &group, size))
-        })?;
+        for (group, size) in self.sizes.iter() {
+            map.serialize_entry(&group, &GroupMembers { groups: self, group: &group, size })?;
+        }
+        map.end()
+    }
+}
+
+/// The members of one group, which are written as a map without being collected first.
+struct GroupMembers<'a> {
+    groups: &'a Groups,
+    group: &'a Group,
+    size: u64,
+}
+
+impl Serialize for GroupMembers<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.size as usize))?;
+        for (member, grant) in self.groups.members(self.group, &Page::default()) {
+            map.serialize_entry(&member, &grant)?;
+        }
         map.end()
     }
 }
 
 impl<'de> Deserialize<'de> for Groups {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Each;
+        deserializer.deserialize_map(GroupsVisitor)
+    }
+}
 
-        impl<'de> Visitor<'de> for Each {
-            type Value = Groups;
+/// A reader of groups, which counts the members of each.
+struct GroupsVisitor;
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("groups with their members")
-            }
+impl<'de> Visitor<'de> for GroupsVisitor {
+    type Value = Groups;
 
-            fn visit_map<A: MapAccess<'de>>(self, mut groups: A) -> Result<Groups, A::Error> {
-                let mut members = PackedBuilder::default();
-                let mut sizes = PackedBuilder::default();
-                while let Some(group) = groups.next_key::<Group>()? {
-                    let mut size = 0_u64;
-                    groups.next_value_seed(EachEntry::new(|member: Member, grant: Grant| {
-                        size += 1;
-                        members.push(&(group.clone(), member), &grant)
-                    }))?;
-                    if group.as_str().contains('\0') || !sizes.push(&group, &size) {
-                        return Err(A::Error::custom(
-                            "a group has a zero byte, or is out of order",
-                        ));
-                    }
-                }
-                Ok(Groups { members: members.finish(), sizes: sizes.finish() })
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("groups with their members")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut groups: A) -> Result<Groups, A::Error> {
+        let mut members = PackedBuilder::default();
+        let mut sizes = PackedBuilder::default();
+        while let Some(group) = groups.next_key::<Group>()? {
+            let mut size = 0_u64;
+            groups.next_value_seed(EachEntry::new(|member: Member, grant: Grant| {
+                size += 1;
+                members.push(&(group.clone(), member), &grant)
+            }))?;
+
+            // A zero byte separates the group from the member in a key. With one in its name, this
+            // group's members would be read back as those of another group.
+            if group.as_str().contains('\0') || !sizes.push(&group, &size) {
+                return Err(A::Error::custom("a group has a zero byte, or is out of order"));
             }
         }
-
-        deserializer.deserialize_map(Each)
+        Ok(Groups { members: members.finish(), sizes: sizes.finish() })
     }
 }
 
@@ -136,10 +143,16 @@ impl Table {
 
     /// Returns the grant of a membership, unless its lease has expired or was revoked.
     fn membership(&self, group: &Group, member: &Member) -> Option<Grant> {
-        let key = || Key::Member(group.clone(), member.clone());
-        self.groups.get(group, member).filter(|grant| self.leases.shows(grant.lease.as_ref(), key))
+        let grant = self.groups.get(group, member)?;
+        if self.shows_member(group, member, &grant) { Some(grant) } else { None }
     }
 
+    /// Returns whether clients can see a membership, which they cannot once its lease has ended.
+    pub(super) fn shows_member(&self, group: &Group, member: &Member, grant: &Grant) -> bool {
+        self.leases.shows(grant.lease.as_ref(), || Key::Member(group.clone(), member.clone()))
+    }
+
+    /// Adds a member to a group with the grant `new`, or updates the membership if it exists.
     pub(super) fn join(
         &mut self,
         group: &Group,
@@ -147,38 +160,74 @@ impl Table {
         new: Grant,
         events: &mut Events,
     ) -> Outcome {
-        if let Some(rejection) = new.lease.as_ref().and_then(|lease| self.leases.rejection(lease)) {
+        if let Some(lease) = &new.lease
+            && let Some(rejection) = self.leases.rejection(lease)
+        {
             return Outcome::Rejected(rejection);
         }
-        let holder = Holder::Member(group.clone(), member.clone());
-        let key = || Key::Member(group.clone(), member.clone());
+
         match self.membership(group, member) {
-            Some(grant) if grant.lease == new.lease && grant.meta == new.meta => {
-                Outcome::Held { entry: grant.entry(holder) }
-            }
-            // Joining again with another lease updates the membership, and keeps its fencing token.
-            Some(grant) => {
-                self.leases.unbind(&grant, key());
-                let previous = Some(Box::new(grant.entry(holder.clone())));
-                let grant =
-                    Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..grant };
-                self.leases.bind(&grant, key());
-                let entry = grant.entry(holder);
-                self.groups.insert(group, member, &grant);
-                self.changed(vec![Change::Updated { entry: entry.clone(), previous }], events);
-                Outcome::Held { entry }
-            }
-            None => {
-                let mut changes = Vec::with_capacity(1);
-                changes.extend(self.clear(&key()));
-                self.leases.bind(&new, key());
-                let entry = new.entry(holder);
-                self.groups.insert(group, member, &new);
-                changes.push(Change::Joined { entry: entry.clone() });
-                self.changed(changes, events);
-                Outcome::Granted { entry, hides: None }
-            }
+            Some(current) => self.update_member(group, member, current, new, events),
+            None => self.add_member(group, member, new, events),
         }
+    }
+
+    /// Adds a member that clients do not see in the group.
+    fn add_member(
+        &mut self,
+        group: &Group,
+        member: &Member,
+        grant: Grant,
+        events: &mut Events,
+    ) -> Outcome {
+        // Avoid spare capacity, because the watch history keeps this list.
+        let mut changes = Vec::with_capacity(1);
+
+        // The member may still have the grant of an ending lease. Watchers must see the member
+        // leave first, and the lease must not release the new grant later.
+        let key = Key::Member(group.clone(), member.clone());
+        changes.extend(self.release_if_ending(&key));
+
+        self.leases.bind(&grant, key);
+        self.groups.insert(group, member, &grant);
+
+        let entry = grant.entry(Holder::Member(group.clone(), member.clone()));
+        changes.push(Change::Joined { entry: entry.clone() });
+        self.add_revision(changes, events);
+        Outcome::Granted { entry, hides: None }
+    }
+
+    /// Gives a membership the metadata and lease of `new`. It keeps its fencing token, even if the
+    /// lease is another one.
+    fn update_member(
+        &mut self,
+        group: &Group,
+        member: &Member,
+        current: Grant,
+        new: Grant,
+        events: &mut Events,
+    ) -> Outcome {
+        // A retry changes nothing, so it takes no revision and watchers see no event.
+        let previous = current.entry(Holder::Member(group.clone(), member.clone()));
+        if current.lease == new.lease && current.meta == new.meta {
+            return Outcome::Held { entry: previous };
+        }
+
+        debug_assert!(
+            current.changed < new.changed,
+            "{member} of {group} was changed at revision {}, and now at {}",
+            current.changed,
+            new.changed
+        );
+        self.leases.unbind(&current, Key::Member(group.clone(), member.clone()));
+        let grant = Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..current };
+        self.leases.bind(&grant, Key::Member(group.clone(), member.clone()));
+        self.groups.insert(group, member, &grant);
+
+        let entry = grant.entry(previous.holder.clone());
+        let previous = Some(Box::new(previous));
+        self.add_revision(vec![Change::Updated { entry: entry.clone(), previous }], events);
+        Outcome::Held { entry }
     }
 
     pub(super) fn leave(
@@ -193,7 +242,7 @@ impl Table {
             Ok(DeleteOutcome::Now) => {
                 let change =
                     self.end_member(group, member, EndReason::Given).expect("it has joined");
-                self.changed(vec![change], events);
+                self.add_revision(vec![change], events);
                 Outcome::Ended(DeleteOutcome::Now)
             }
             Ok(DeleteOutcome::Before) => Outcome::Ended(DeleteOutcome::Before),

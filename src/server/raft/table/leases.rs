@@ -62,31 +62,37 @@ pub(super) enum Key {
     Member(Group, Member),
 }
 
+/// The byte that tells the kinds of an encoded [`Key`] apart, in the order of its variants.
+const NAME_TAG: u8 = 0;
+const MEMBER_TAG: u8 = 1;
+
 impl PackedKey for (u64, Option<Key>) {
     fn to_bytes(&self) -> Cow<'_, [u8]> {
-        let number = self.0.to_be_bytes();
-        let key = &self.1;
-        // A zero byte is a safe separator, because no identifier contains one.
-        let key = match key {
+        let (number, key) = self;
+        let number = number.to_be_bytes();
+
+        let bytes = match key {
             None => number.to_vec(),
-            Some(Key::Name(name)) => [&number, &[0][..], name.as_str().as_bytes()].concat(),
+            Some(Key::Name(name)) => [&number, &[NAME_TAG][..], name.as_str().as_bytes()].concat(),
+            // A zero byte is a safe separator, because no identifier contains one.
             Some(Key::Member(group, member)) => {
-                [&number, &[1][..], group.as_str().as_bytes(), &[0], member.as_str().as_bytes()]
-                    .concat()
+                let group = group.as_str().as_bytes();
+                [&number, &[MEMBER_TAG][..], group, &[0], member.as_str().as_bytes()].concat()
             }
         };
-        key.into()
+        bytes.into()
     }
 
     fn from_bytes(bytes: &[u8]) -> Self {
         let (number, key) = bytes.split_at(size_of::<u64>());
-        let key = key.split_first().map(|(kind, key)| match kind {
-            0 => Key::Name(Name::from_bytes(key)),
-            _ => {
-                let (group, member) = PackedKey::from_bytes(key);
-                Key::Member(group, member)
+        let key = match key {
+            [] => None,
+            [NAME_TAG, name @ ..] => Some(Key::Name(Name::from_bytes(name))),
+            [_, membership @ ..] => {
+                let (group, member) = PackedKey::from_bytes(membership);
+                Some(Key::Member(group, member))
             }
-        });
+        };
         (u64::from_bytes(number), key)
     }
 }
@@ -153,15 +159,22 @@ impl Leases {
     /// Returns whether this entry and fencing token are bound to this lease, which may be live or
     /// ending.
     pub fn binds_grant(&self, lease: &LeaseId, key: Key, token: u64) -> bool {
-        self.tokens.get(&token).is_some_and(|number| {
-            let id = self.ids.get(&number).or_else(|| self.ending.0.get(&number).map(|(id, _)| id));
-            id.as_ref() == Some(lease) && self.bound.contains_key(&(number, Some(key)))
-        })
+        let Some(number) = self.tokens.get(&token) else { return false };
+        let id = match self.ids.get(&number) {
+            Some(live) => Some(live),
+            None => self.ending.0.get(&number).map(|(id, _)| id),
+        };
+        id.as_ref() == Some(lease) && self.bound.contains_key(&(number, Some(key)))
     }
 
     /// Returns whether a live lease has this entry.
     pub fn binds(&self, lease: &LeaseId, key: Key) -> bool {
         self.number(lease).is_some_and(|number| self.bound.contains_key(&(number, Some(key))))
+    }
+
+    /// Returns whether the grant with this fencing token is bound to the lease with this number.
+    fn has_token(&self, number: u64, token: &Token) -> bool {
+        matches!(token, Token::Cp(token) if self.tokens.get(token) == Some(number))
     }
 
     pub fn live_len(&self) -> u64 {
@@ -185,63 +198,84 @@ impl Leases {
 
     /// Checks the invariants of the leases, for a table at this revision.
     pub fn check(&self, revision: u64) -> Result<(), &'static str> {
-        let is_live =
-            |number: u64, id: &LeaseId| self.number(id) == Some(number) && number <= revision;
-        if self.ids.len() != self.live.len()
-            || !self.ids.iter().all(|(number, id)| is_live(number, &id))
-        {
+        self.check_numbers(revision)?;
+        self.check_bindings()?;
+        self.check_tokens()?;
+        self.check_ended(revision)
+    }
+
+    /// Checks that `ids` is the inverse of `live`, and that no later lease can repeat a number.
+    fn check_numbers(&self, revision: u64) -> Result<(), &'static str> {
+        let are_valid = self
+            .ids
+            .iter()
+            .all(|(number, id)| self.number(&id) == Some(number) && number <= revision);
+        if self.ids.len() != self.live.len() || !are_valid {
             return Err("a lease and its number are inconsistent");
         }
-        let mut bound = BTreeMap::<u64, u64>::new();
+        Ok(())
+    }
+
+    /// Checks that each binding belongs to a lease that is either live or ending, and that each
+    /// live lease has counted its bindings.
+    fn check_bindings(&self) -> Result<(), &'static str> {
+        let mut counts = BTreeMap::<u64, u64>::new();
         for ((number, key), ()) in self.bound.iter() {
             if key.is_none() {
                 return Err("a lease has a binding without a key");
             }
-            *bound.entry(number).or_default() += 1;
+            *counts.entry(number).or_default() += 1;
         }
-        let counted =
-            |lease: Lease| lease.entries == bound.get(&lease.number).copied().unwrap_or(0);
-        let is_known =
-            |number: &u64| self.has_number(*number) != self.ending.0.contains_key(number);
-        if !bound.keys().all(is_known) || !self.live.iter().all(|(_, lease)| counted(lease)) {
+
+        let have_one_lease = counts
+            .keys()
+            .all(|number| self.has_number(*number) != self.ending.0.contains_key(number));
+        let are_counted = self
+            .live
+            .iter()
+            .all(|(_, lease)| lease.entries == counts.get(&lease.number).copied().unwrap_or(0));
+        if !have_one_lease || !are_counted {
             return Err("a lease and its entries are inconsistent");
         }
+        Ok(())
+    }
+
+    /// Checks that there are as many fencing tokens as bindings, and that each live lease has the
+    /// digest of its fencing tokens.
+    fn check_tokens(&self) -> Result<(), &'static str> {
         let mut digests = BTreeMap::<u64, TokenDigest>::new();
-        self.tokens
-            .iter()
-            .for_each(|(token, number)| digests.entry(number).or_default().toggle(token));
-        let has_digest =
-            |lease: Lease| lease.digest == digests.get(&lease.number).copied().unwrap_or_default();
-        if self.tokens.len() != self.bound.len()
-            || !self.live.iter().all(|(_, lease)| has_digest(lease))
-        {
+        for (token, number) in self.tokens.iter() {
+            digests.entry(number).or_default().toggle(token);
+        }
+
+        let digests_match = self.live.iter().all(|(_, lease)| {
+            lease.digest == digests.get(&lease.number).copied().unwrap_or_default()
+        });
+        if self.tokens.len() != self.bound.len() || !digests_match {
             return Err("a lease and its tokens are inconsistent");
         }
-        let has_ended =
-            |at: u64, id: &LeaseId| self.ended.get(id) == Some(at) && !self.live.contains_key(id);
-        if self.ended.len() != self.ended_at.len()
-            || !self.ended_at.iter().all(|(at, id)| at <= revision && has_ended(at, &id))
-        {
+        Ok(())
+    }
+
+    /// Checks that `ended_at` is the inverse of `ended`, and that no ended lease is live.
+    fn check_ended(&self, revision: u64) -> Result<(), &'static str> {
+        let are_valid = self.ended_at.iter().all(|(at, id)| {
+            at <= revision && self.ended.get(&id) == Some(at) && !self.live.contains_key(&id)
+        });
+        if self.ended.len() != self.ended_at.len() || !are_valid {
             return Err("the records of ended leases are inconsistent");
         }
         Ok(())
     }
 
-    /// Returns why the lease cannot be used. None if the lease is live.
+    /// Returns why the lease cannot be used, or `None` if it is live.
     pub fn rejection(&self, lease: &LeaseId) -> Option<Rejection> {
-        match () {
-            () if self.live.contains_key(lease) => None,
-            () if self.ended.contains_key(lease) => Some(Rejection::LeaseExpired),
-            () => Some(Rejection::LeaseUnknown),
-        }
-    }
-
-    fn facts(&self, lease: &Lease) -> LeaseFacts {
-        LeaseFacts {
-            number: lease.number,
-            ttl_ms: lease.ttl_ms,
-            entries: lease.entries,
-            digest: lease.digest,
+        if self.live.contains_key(lease) {
+            None
+        } else if self.ended.contains_key(lease) {
+            Some(Rejection::LeaseExpired)
+        } else {
+            Some(Rejection::LeaseUnknown)
         }
     }
 
@@ -272,13 +306,13 @@ impl Leases {
 
     /// Returns the entries of a lease after this one, in order.
     pub fn keys(&self, number: u64, after: Option<Key>) -> impl Iterator<Item = Key> {
-        let own = self
-            .bound
+        self.bound
             .after(&(number, after))
-            .map_while(move |((of, key), ())| (of == number).then_some(key));
-        own.flatten()
+            .take_while(move |((lease, _), ())| *lease == number)
+            .filter_map(|((_, key), ())| key)
     }
 
+    /// Adds a lease without entries. No live lease may have its id.
     fn create(
         &mut self,
         id: LeaseId,
@@ -286,26 +320,33 @@ impl Leases {
         ttl_ms: u64,
         credential: Option<CredentialName>,
     ) {
+        // The id of an ended lease can be used again, and a lease is never both live and ended.
         if let Some(at) = self.ended.remove(&id) {
             self.ended_at.remove(&at);
         }
+
+        let lease =
+            Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() };
         self.ids.insert(&number, &id);
-        self.live.insert(
-            &id,
-            &Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() },
-        );
+        self.live.insert(&id, &lease);
+        debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");
     }
 
-    /// Removes a live lease, but not its entries.
+    /// Removes a live lease, but not its entries, and remembers that it ended at revision `at`.
     fn end(&mut self, number: u64, at: u64) -> (LeaseId, Lease) {
         let id = self.ids.remove(&number).expect("it is live");
         let lease = self.live.remove(&id).expect("it is live");
+
+        // Each lease ends in a revision of its own, so the revision can serve as a key.
         self.ended.insert(&id, &at);
         self.ended_at.insert(&at, &id);
+        debug_assert_eq!(self.ended.len(), self.ended_at.len(), "{id} ended at revision {at}");
+
+        // A forgotten lease is rejected as unknown instead of expired.
         while self.ended_at.len() > ENDED_KEPT_MAX || self.ended_at.bytes() > ENDED_BYTES_MAX {
-            let (oldest, id) = self.ended_at.first().expect("there are many");
-            self.ended_at.remove(&oldest);
-            self.ended.remove(&id);
+            let (oldest_at, oldest_id) = self.ended_at.first().expect("there are many");
+            self.ended_at.remove(&oldest_at);
+            self.ended.remove(&oldest_id);
         }
         (id, lease)
     }
@@ -322,20 +363,32 @@ impl Leases {
     /// Returns whether a grant with this lease is visible to clients. If not, the lease has ended,
     /// and a later log command will release the grant.
     pub fn shows(&self, lease: Option<&LeaseId>, key: impl FnOnce() -> Key) -> bool {
-        self.ending.is_empty() || lease.is_none_or(|lease| self.binds(lease, key()))
+        // Usually no lease is ending, and then the lease of every grant is live.
+        if self.ending.is_empty() {
+            return true;
+        }
+
+        // A live lease with this id is not enough, because the id may have been used again.
+        lease.is_none_or(|lease| self.binds(lease, key()))
     }
 
     /// Unbinds this entry if it belongs to an ended lease, and returns why that lease ended.
     pub fn unbind_ended(&mut self, key: &Key) -> Option<EndReason> {
-        let bound = &mut self.bound;
-        let mut ending = self.ending.0.iter();
-        let was_bound =
-            ending.find(|(number, _)| bound.remove(&(*number, Some(key.clone()))).is_some());
-        was_bound.map(|(_, (_, reason))| reason)
+        for (number, (_, reason)) in self.ending.0.iter() {
+            if self.bound.remove(&(number, Some(key.clone()))).is_some() {
+                return Some(reason);
+            }
+        }
+        None
     }
 }
 
 impl Lease {
+    fn facts(&self) -> LeaseFacts {
+        let Self { number, ttl_ms, entries, digest, .. } = *self;
+        LeaseFacts { number, ttl_ms, entries, digest }
+    }
+
     fn info(&self, id: &LeaseId) -> LeaseInfo {
         LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
     }
@@ -347,6 +400,7 @@ impl Lease {
 }
 
 impl Table {
+    /// Creates a lease with the id that the client has chosen, or else with a generated id.
     pub(super) fn create_lease(
         &mut self,
         lease: Option<&LeaseId>,
@@ -354,20 +408,25 @@ impl Table {
         credential: Option<&CredentialName>,
         events: &mut Events,
     ) -> Outcome {
-        let lease = lease.cloned().unwrap_or_else(|| self.free_lease_id());
+        let lease = match lease {
+            Some(chosen) => chosen.clone(),
+            None => self.free_lease_id(),
+        };
+
+        // A live lease with the same terms makes the command a retry, which must succeed.
         if let Some(live) = self.leases.live.get(&lease) {
-            let same = live.ttl_ms == ttl_ms && live.credential.as_ref() == credential;
-            return if same {
-                Outcome::LeaseHeld { lease, ttl_ms }
-            } else {
-                Outcome::Rejected(Rejection::LeaseTaken)
-            };
+            if live.ttl_ms == ttl_ms && live.credential.as_ref() == credential {
+                return Outcome::LeaseHeld { lease, ttl_ms };
+            }
+            return Outcome::Rejected(Rejection::LeaseTaken);
         }
+
+        // No entry changes, but the lease takes a revision, which becomes its number.
         let number = self.revision + 1;
         self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
         self.charges.add_lease(&lease, &credential.cloned());
         events.leases.push(LeaseEvent::Began { number, ttl_ms });
-        self.changed(Vec::new(), events);
+        self.add_revision(Vec::new(), events);
         Outcome::LeaseCreated { lease, ttl_ms }
     }
 
@@ -378,6 +437,7 @@ impl Table {
             .expect("there are more numbers than leases")
     }
 
+    /// Ends a lease at the request of a client with the credential `by`.
     pub(super) fn revoke_lease(
         &mut self,
         lease: &LeaseId,
@@ -385,23 +445,26 @@ impl Table {
         release: Release,
         events: &mut Events,
     ) -> Outcome {
-        match self.leases.live.get(lease) {
-            Some(live) if !live.may_change(by) => Outcome::Rejected(Rejection::LeaseForeign),
-            Some(live) => {
-                let number = live.number;
-                match release {
-                    Release::Now => self.end_lease(number, &EndReason::LeaseRevoked, events),
-                    Release::Later => {
-                        let changes = self.begin_ending(number, EndReason::LeaseRevoked, events);
-                        self.changed(changes, events);
-                    }
-                }
-                Outcome::Ended(DeleteOutcome::Now)
+        let Some(live) = self.leases.live.get(lease) else {
+            // If the lease has already ended, this is probably a retry.
+            if self.leases.ended.contains_key(lease) {
+                return Outcome::Ended(DeleteOutcome::Before);
             }
-            // This is probably a retry.
-            None if self.leases.ended.contains_key(lease) => Outcome::Ended(DeleteOutcome::Before),
-            None => Outcome::Rejected(Rejection::LeaseUnknown),
+            return Outcome::Rejected(Rejection::LeaseUnknown);
+        };
+
+        if !live.may_change(by) {
+            return Outcome::Rejected(Rejection::LeaseForeign);
         }
+
+        match release {
+            Release::Now => self.end_lease(live.number, &EndReason::LeaseRevoked, events),
+            Release::Later => {
+                let changes = self.begin_ending(live.number, EndReason::LeaseRevoked, events);
+                self.add_revision(changes, events);
+            }
+        }
+        Outcome::Ended(DeleteOutcome::Now)
     }
 
     /// Expires a lease, unless it has already ended.
@@ -414,13 +477,15 @@ impl Table {
     /// Deletes a live lease and its entries.
     fn end_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
         let mut changes = self.remove_lease(number, reason, events);
-        for (at, key) in self.leases.release(number, usize::MAX).iter().enumerate() {
-            if at > 0 && at.is_multiple_of(RELEASES_PER_EVENT_MAX) {
-                self.changed(std::mem::take(&mut changes), events);
+
+        // A large lease takes several revisions, so that the size of a change set stays bounded.
+        for (index, key) in self.leases.release(number, usize::MAX).iter().enumerate() {
+            if index > 0 && index.is_multiple_of(RELEASES_PER_EVENT_MAX) {
+                self.add_revision(std::mem::take(&mut changes), events);
             }
             changes.extend(self.end_entry(key, reason.clone()));
         }
-        self.changed(changes, events);
+        self.add_revision(changes, events);
     }
 
     /// Returns the leases that have ended and still have entries to release.
@@ -428,7 +493,8 @@ impl Table {
         &self.leases.ending
     }
 
-    /// Removes a live lease, but not its entries.
+    /// Removes a live lease and its charges, but not its entries. Returns the first changes of the
+    /// next revision, which the caller must add.
     fn remove_lease(
         &mut self,
         number: u64,
@@ -438,9 +504,13 @@ impl Table {
         let (lease, ended) = self.leases.end(number, self.revision + 1);
         self.charges.remove_lease(number, &lease, &ended.credential);
         events.leases.push(LeaseEvent::Ended { number });
-        Vec::from_iter(
-            (*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }),
-        )
+
+        // Watchers see an expiry as a change of its own, and a revocation only through the entries.
+        if *reason == EndReason::LeaseExpired {
+            vec![Change::LeaseExpired { lease }]
+        } else {
+            Vec::new()
+        }
     }
 
     /// Ends a live lease whose entries are released by later log commands.
@@ -454,24 +524,30 @@ impl Table {
     /// Releases up to `entries_max` entries of a lease. If the lease is still live, it expires
     /// first.
     pub(super) fn release_some(&mut self, number: u64, entries_max: u64, events: &mut Events) {
-        let mut changes = match self.leases.has_number(number) {
-            true => self.begin_ending(number, EndReason::LeaseExpired, events),
-            false => Vec::new(),
+        let mut changes = if self.leases.has_number(number) {
+            self.begin_ending(number, EndReason::LeaseExpired, events)
+        } else {
+            Vec::new()
         };
+
+        // An earlier log command may have released the last entries already.
         let Some((_, reason)) = self.leases.ending.0.get(&number) else { return };
+
         for key in self.leases.release(number, entries_max as usize) {
             changes.extend(self.end_entry(&key, reason.clone()));
         }
         if self.leases.keys(number, None).next().is_none() {
             self.leases.ending.0.remove(&number);
         }
+
+        // New grants may have displaced all remaining entries, which leaves nothing to report.
         if !changes.is_empty() {
-            self.changed(changes, events);
+            self.add_revision(changes, events);
         }
     }
 
     /// Releases this entry if its lease has ended, to make room for a new grant.
-    pub(super) fn clear(&mut self, key: &Key) -> Option<Change> {
+    pub(super) fn release_if_ending(&mut self, key: &Key) -> Option<Change> {
         let reason = self.leases.unbind_ended(key)?;
         self.end_entry(key, reason)
     }
@@ -490,7 +566,7 @@ impl Table {
         by: Option<&CredentialName>,
     ) -> Result<LeaseFacts, Rejection> {
         match self.leases.live.get(lease) {
-            Some(live) if live.may_change(by) => Ok(self.leases.facts(&live)),
+            Some(live) if live.may_change(by) => Ok(live.facts()),
             Some(_) => Err(Rejection::LeaseForeign),
             None => Err(self.leases.rejection(lease).expect("it is not live")),
         }
@@ -498,17 +574,12 @@ impl Table {
 
     /// Returns the response to a keep-alive of a live lease that asks about these fencing tokens.
     pub fn keep_alive_reply(&self, lease: &LeaseFacts, tokens: &[Token]) -> KeepAliveReply {
-        let holds = |token: &Token| {
-            matches!(
-                token,
-                Token::Cp(token) if self.leases.tokens.get(token) == Some(lease.number)
-            )
-        };
-        let ended = tokens.iter().copied().filter(|token| !holds(token)).collect();
+        let ended =
+            tokens.iter().copied().filter(|token| !self.leases.has_token(lease.number, token));
         KeepAliveReply {
             expires_in_ms: lease.ttl_ms,
             digest: lease.digest,
-            ended,
+            ended: ended.collect(),
             ..KeepAliveReply::default()
         }
     }
@@ -516,13 +587,13 @@ impl Table {
     /// Returns the live lease with this number.
     pub fn lease_numbered(&self, number: u64) -> Option<LeaseFacts> {
         let id = self.leases.ids.get(&number)?;
-        self.leases.live.get(&id).map(|lease| self.leases.facts(&lease))
+        self.leases.live.get(&id).map(|lease| lease.facts())
     }
 
     /// Returns all live leases, oldest first.
     pub fn leases(&self) -> impl Iterator<Item = LeaseFacts> {
         let leases = self.leases.ids.iter().filter_map(|(_, id)| self.leases.live.get(&id));
-        leases.map(|lease| self.leases.facts(&lease))
+        leases.map(|lease| lease.facts())
     }
 
     /// Returns the ids of the live leases with the longest TTLs, longest first.

@@ -212,42 +212,55 @@ impl Table {
             | LogCommand::Batch(_)
             | LogCommand::CommandBy { .. }
             | LogCommand::BatchBy { .. }
-            | LogCommand::StrictBatch { .. } => return self.apply_all(log_command, events),
+            | LogCommand::StrictBatch { .. } => self.apply_all(log_command, events),
+
             LogCommand::CommandOfNextVersion(..) => {
                 tracing::debug!("a step of the next version is applied");
-                return self.apply_all(log_command, events);
+                self.apply_all(log_command, events)
             }
+
             LogCommand::Revoke { lease, by } => {
                 let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, events);
-                return vec![CommandResult { outcome, revision: self.revision }];
+                vec![CommandResult { outcome, revision: self.revision }]
             }
+
+            // The leader proposes the last two by itself, so no client waits for a result.
             LogCommand::Expire { leases } => {
-                leases.iter().for_each(|number| self.expire(*number, events))
+                for number in leases {
+                    self.expire(*number, events);
+                }
+                Vec::new()
             }
+
             LogCommand::Release { lease, entries_max } => {
-                self.release_some(*lease, *entries_max, events)
+                self.release_some(*lease, *entries_max, events);
+                Vec::new()
             }
         }
-        Vec::new()
     }
 
+    /// Applies the client commands of a log command in order. Each succeeds or fails separately.
     fn apply_all(&mut self, log_command: &LogCommand, events: &mut Events) -> Vec<CommandResult> {
-        let apply = |command| CommandResult {
-            outcome: self.apply_within(log_command, command, events),
-            revision: self.revision,
-        };
-        log_command.commands().iter().map(apply).collect()
+        let commands = log_command.commands();
+        let mut results = Vec::with_capacity(commands.len());
+        for command in commands {
+            let outcome = self.apply_within(log_command, command, events);
+            results.push(CommandResult { outcome, revision: self.revision });
+        }
+        results
     }
 
     /// Applies one command. A rejected command changes nothing, not even the revision.
     pub fn apply(&mut self, command: &Command, events: &mut Events) -> Outcome {
         match &command.action {
             Action::Register { name, owner, meta, lease, condition } => {
-                self.register(name, owner, self.new_grant(command, meta, lease), condition, events)
+                let grant = self.new_grant(command, meta, lease);
+                self.register(name, owner, grant, condition, events)
             }
             Action::Unregister { name, token } => self.unregister(name, *token, events),
             Action::Join { group, member, meta, lease } => {
-                self.join(group, member, self.new_grant(command, meta, lease), events)
+                let grant = self.new_grant(command, meta, lease);
+                self.join(group, member, grant, events)
             }
             Action::Leave { group, member, token } => self.leave(group, member, *token, events),
             Action::CreateLease { lease, ttl_ms, credential } => {
@@ -266,6 +279,8 @@ impl Table {
         command: &Command,
         events: &mut Events,
     ) -> Outcome {
+        // A join without a lease would detach the member from its lease, and the member would
+        // outlive its holder. Old logs have such joins, so only this log command rejects them.
         if let LogCommand::StrictBatch { .. } = log_command
             && let Action::Join { group, member, lease: None, .. } = &command.action
             && let Some(current) = self.member(group, member)
@@ -273,6 +288,8 @@ impl Table {
         {
             return Outcome::Rejected(Rejection::MemberLeased { current });
         }
+
+        // A client may bind entries only to the leases of its own credential.
         let by = log_command.credential();
         if by.is_some()
             && let Some(lease) = command.action.lease_bound_to()
@@ -280,6 +297,7 @@ impl Table {
         {
             return Outcome::Rejected(rejection);
         }
+
         self.apply(command, events)
     }
 
@@ -315,9 +333,13 @@ impl Table {
         }
     }
 
-    /// Increments the revision, and records these changes for it.
-    fn changed(&mut self, changes: Vec<Change>, events: &mut Events) {
-        changes.iter().for_each(|change| self.charge(change));
+    /// Increments the revision, and reports these changes as its change set. Every change to the
+    /// table ends here, which keeps the charges and the watchers in step with the rows.
+    fn add_revision(&mut self, changes: Vec<Change>, events: &mut Events) {
+        for change in &changes {
+            self.charge(change);
+        }
+
         self.revision += 1;
         events.change_sets.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
     }
@@ -328,24 +350,38 @@ impl Table {
         if self.revision > REVISION_MAX {
             return Err("its revision is too large");
         }
+
         self.check_parts()?;
+
         if self.leases().any(|lease| lease.ttl_ms > TTL_MS_MAX) {
-            Err("a lease exceeds the maximum TTL")
-        } else {
-            Ok(())
+            return Err("a lease exceeds the maximum TTL");
         }
+        Ok(())
     }
 
+    /// Checks that the leases, grants and groups agree with each other and with the revision.
     fn check_parts(&self) -> Result<(), &'static str> {
         self.leases.check(self.revision)?;
+        self.check_grants()?;
+
+        if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {
+            return Err("a group has no members");
+        }
+        Ok(())
+    }
+
+    /// Checks the fencing tokens, and that grants and leases refer to each other.
+    fn check_grants(&self) -> Result<(), &'static str> {
         let names = self.names.iter().map(|(name, (_, grant))| (grant, Key::Name(name)));
         let members =
             self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));
+
         let mut leased_tokens = Vec::new();
         for (grant, key) in names.chain(members) {
             if grant.token == 0 || grant.token > grant.changed || grant.changed > self.revision {
                 return Err("an entry has an impossible fencing token or revision");
             }
+
             if let Some(lease) = &grant.lease {
                 if !self.leases.binds_grant(lease, key, grant.token) {
                     return Err("a grant is not bound to its lease");
@@ -353,15 +389,15 @@ impl Table {
                 leased_tokens.push(grant.token);
             }
         }
+
+        // Each leased grant has a binding. If no two share a fencing token and the numbers are
+        // equal, each binding has a grant too.
         leased_tokens.sort_unstable();
         if leased_tokens.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err("two entries of a lease have the same fencing token");
         }
         if leased_tokens.len() != self.leases.bound_len() {
             return Err("a lease refers to an entry that does not exist");
-        }
-        if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {
-            return Err("a group has no members");
         }
         Ok(())
     }

@@ -17,10 +17,13 @@ impl Table {
 
     /// Returns the grant of a name, unless its lease has expired or was revoked.
     fn held(&self, name: &Name) -> Option<(Owner, Grant)> {
-        let key = || Key::Name(name.clone());
-        self.names.get(name).filter(|(_, grant)| self.leases.shows(grant.lease.as_ref(), key))
+        let (owner, grant) = self.names.get(name)?;
+        let is_visible = self.leases.shows(grant.lease.as_ref(), || Key::Name(name.clone()));
+        if is_visible { Some((owner, grant)) } else { None }
     }
 
+    /// Registers a name if the condition holds. A new owner or lease, or a takeover, gets the grant
+    /// `new` and its fencing token. The current owner keeps its grant.
     pub(super) fn register(
         &mut self,
         name: &Name,
@@ -29,98 +32,148 @@ impl Table {
         condition: &Condition,
         events: &mut Events,
     ) -> Outcome {
-        if let Some(rejection) = new.lease.as_ref().and_then(|lease| self.leases.rejection(lease)) {
+        if let Some(lease) = &new.lease
+            && let Some(rejection) = self.leases.rejection(lease)
+        {
             return Outcome::Rejected(rejection);
         }
+
+        // This condition fails even if the name belongs to the same owner and lease.
         let held = self.held(name);
-        if let (Condition::Absent, Some((owner, grant))) = (condition, &held) {
-            let current = grant.entry(Holder::Owner(name.clone(), owner.clone()));
+        if let (Condition::Absent, Some((holder, grant))) = (condition, &held) {
+            let current = grant.entry(Holder::Owner(name.clone(), holder.clone()));
             return Outcome::Rejected(Rejection::NameExists { current });
         }
+
         // For idempotence, a retry must find its own grant before other conditions are checked.
         if let Some((holder, grant)) = &held
             && holder == owner
             && grant.lease == new.lease
             && *condition != Condition::Takeover
         {
-            if let Some(rejection) = self.own_rejection(name, grant, condition) {
-                return Outcome::Rejected(rejection);
-            }
-            let previous = grant.entry(Holder::Owner(name.clone(), owner.clone()));
-            if grant.meta == new.meta {
-                return Outcome::Held { entry: previous };
-            }
-            let grant = Grant { meta: new.meta, changed: new.changed, ..grant.clone() };
-            let entry = grant.entry(previous.holder.clone());
-            self.names.insert(name, &(owner.clone(), grant));
-            let previous = Some(Box::new(previous));
-            self.changed(vec![Change::Updated { entry: entry.clone(), previous }], events);
-            return Outcome::Held { entry };
-        }
-        let superseded =
-            match self.others_rejection(name, held.as_ref().map(|(_, grant)| grant), condition) {
-                Ok(superseded) => superseded,
-                Err(rejection) => return Outcome::Rejected(rejection),
+            return match self.check_update(name, grant, condition) {
+                Ok(()) => self.update_name(name, owner, grant, new, events),
+                Err(rejection) => Outcome::Rejected(rejection),
             };
-        let grant = Grant { superseded, ..new };
-        let entry = grant.entry(Holder::Owner(name.clone(), owner.clone()));
-        // Avoid spare capacity, because the watch history keeps this list.
-        let mut changes = Vec::with_capacity(1);
-        changes.extend(self.clear(&Key::Name(name.clone())));
-        let previous = self.replace(name, owner, grant).map(Box::new);
-        changes.push(Change::Registered { entry: entry.clone(), previous });
-        self.changed(changes, events);
-        Outcome::Granted { entry, hides: None }
+        }
+
+        // The name is free, or is to change hands.
+        let current = held.as_ref().map(|(_, grant)| grant);
+        match self.check_new_grant(name, current, condition) {
+            Ok(superseded) => self.grant_name(name, owner, Grant { superseded, ..new }, events),
+            Err(rejection) => Outcome::Rejected(rejection),
+        }
     }
 
     /// Checks the condition of a registration by the current owner and lease.
-    fn own_rejection(
+    fn check_update(
         &self,
         name: &Name,
         grant: &Grant,
         condition: &Condition,
-    ) -> Option<Rejection> {
+    ) -> Result<(), Rejection> {
         match condition {
-            Condition::Token(token) => {
-                let issued =
-                    [Some(grant.token), grant.superseded].map(|token| token.map(Token::Cp));
-                let stale = || Rejection::TokenStale { current: self.name(name) };
-                (!issued.contains(&Some(*token))).then(stale)
+            // A retried handover still presents the fencing token of the previous grant.
+            Condition::Token(Token::Cp(token))
+                if *token == grant.token || Some(*token) == grant.superseded =>
+            {
+                Ok(())
             }
-            Condition::Unchanged(revision) => {
-                let stale = || Rejection::RevisionStale { current: self.name(name) };
-                (*revision != Revision::Cp(grant.changed)).then(stale)
+            Condition::Token(_) => Err(Rejection::TokenStale { current: self.name(name) }),
+
+            Condition::Unchanged(revision) if *revision == Revision::Cp(grant.changed) => Ok(()),
+            Condition::Unchanged(_) => Err(Rejection::RevisionStale { current: self.name(name) }),
+
+            Condition::Free | Condition::Present | Condition::Absent | Condition::Takeover => {
+                Ok(())
             }
-            Condition::Free | Condition::Present | Condition::Absent | Condition::Takeover => None,
         }
+    }
+
+    /// Gives the current grant of a name the metadata of `new`. Its fencing token stays the same.
+    fn update_name(
+        &mut self,
+        name: &Name,
+        owner: &Owner,
+        current: &Grant,
+        new: Grant,
+        events: &mut Events,
+    ) -> Outcome {
+        // A retry changes nothing, so it takes no revision and watchers see no event.
+        let previous = current.entry(Holder::Owner(name.clone(), owner.clone()));
+        if current.meta == new.meta {
+            return Outcome::Held { entry: previous };
+        }
+
+        debug_assert!(
+            current.changed < new.changed,
+            "{name} was changed at revision {}, and now at {}",
+            current.changed,
+            new.changed
+        );
+        let grant = Grant { meta: new.meta, changed: new.changed, ..current.clone() };
+        let entry = grant.entry(previous.holder.clone());
+        self.names.insert(name, &(owner.clone(), grant));
+
+        let previous = Some(Box::new(previous));
+        self.add_revision(vec![Change::Updated { entry: entry.clone(), previous }], events);
+        Outcome::Held { entry }
     }
 
     /// Checks the condition of a registration by a new owner or lease. Returns the fencing token of
     /// the grant that is handed over, if any.
-    fn others_rejection(
+    fn check_new_grant(
         &self,
         name: &Name,
-        held: Option<&Grant>,
+        current: Option<&Grant>,
         condition: &Condition,
     ) -> Result<Option<u64>, Rejection> {
-        match (condition, held) {
+        match (condition, current) {
+            // A handover needs the fencing token of the current grant.
             (Condition::Token(token), Some(grant)) if *token == Token::Cp(grant.token) => {
                 Ok(Some(grant.token))
             }
             (Condition::Token(_), _) => Err(Rejection::TokenStale { current: self.name(name) }),
+
+            // A compare-and-swap needs an entry, whoever owns it.
             (Condition::Unchanged(revision), Some(grant))
                 if *revision == Revision::Cp(grant.changed) =>
             {
                 Ok(None)
             }
+            (Condition::Present, Some(_)) => Ok(None),
             (Condition::Unchanged(_), _) | (Condition::Present, None) => {
                 Err(Rejection::RevisionStale { current: self.name(name) })
             }
-            (Condition::Present, Some(_)) | (Condition::Takeover, _) | (_, None) => Ok(None),
+
+            (Condition::Takeover, _) | (Condition::Free | Condition::Absent, None) => Ok(None),
             (Condition::Free | Condition::Absent, Some(_)) => {
                 Err(Rejection::NameTaken { current: self.name(name).expect("it is held") })
             }
         }
+    }
+
+    /// Gives a name to a new grant, which replaces any previous one.
+    fn grant_name(
+        &mut self,
+        name: &Name,
+        owner: &Owner,
+        grant: Grant,
+        events: &mut Events,
+    ) -> Outcome {
+        let entry = grant.entry(Holder::Owner(name.clone(), owner.clone()));
+
+        // Avoid spare capacity, because the watch history keeps this list.
+        let mut changes = Vec::with_capacity(1);
+
+        // A name that looks free may still have the grant of an ending lease. Watchers must see
+        // that grant end first, and the lease must not release the new grant later.
+        changes.extend(self.release_if_ending(&Key::Name(name.clone())));
+
+        let previous = self.replace(name, owner, grant).map(Box::new);
+        changes.push(Change::Registered { entry: entry.clone(), previous });
+        self.add_revision(changes, events);
+        Outcome::Granted { entry, hides: None }
     }
 
     pub(super) fn unregister(
@@ -133,7 +186,7 @@ impl Table {
         match self.delete_outcome(current, token) {
             Ok(DeleteOutcome::Now) => {
                 let change = self.end_name(name, EndReason::Given).expect("it is held");
-                self.changed(vec![change], events);
+                self.add_revision(vec![change], events);
                 Outcome::Ended(DeleteOutcome::Now)
             }
             Ok(DeleteOutcome::Before) => Outcome::Ended(DeleteOutcome::Before),
@@ -152,13 +205,25 @@ impl Table {
         Some(Change::Ended { entry, reason })
     }
 
+    /// Stores a grant, and moves the name from the previous grant's lease to the new one's. Returns
+    /// the previous entry.
     fn replace(&mut self, name: &Name, owner: &Owner, grant: Grant) -> Option<Entry> {
-        let granted = (owner.clone(), grant);
-        let previous = self.names.insert(name, &granted);
+        let row = (owner.clone(), grant);
+        let previous = self.names.insert(name, &row);
+        let (_, grant) = &row;
+
+        // Unbind first, because both grants may have the same lease.
         if let Some((_, previous)) = &previous {
+            debug_assert!(
+                previous.token < grant.token,
+                "fencing token {} of {name} does not fence off {}",
+                grant.token,
+                previous.token
+            );
             self.leases.unbind(previous, Key::Name(name.clone()));
         }
-        self.leases.bind(&granted.1, Key::Name(name.clone()));
+        self.leases.bind(grant, Key::Name(name.clone()));
+
         previous.map(|(owner, grant)| grant.entry(Holder::Owner(name.clone(), owner)))
     }
 }

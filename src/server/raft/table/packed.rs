@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::rows::{Rows, RowsBuilder};
 
 /// The usual length of a registration, in bytes.
-const VALUE_LEN: usize = 128;
+const VALUE_LEN_USUAL: usize = 128;
 
 /// A key of a [`PackedMap`].
 pub trait PackedKey: Sized {
@@ -55,7 +55,7 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
 
     /// Inserts or replaces an entry. Returns the previous value.
     pub fn insert(&mut self, key: &K, value: &V) -> Option<V> {
-        let value = encode(value, Vec::with_capacity(VALUE_LEN));
+        let value = encode(value, Vec::with_capacity(VALUE_LEN_USUAL));
         self.rows.insert(&key.to_bytes(), &value).as_deref().map(decode)
     }
 
@@ -68,28 +68,33 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (K, V)> {
-        self.rows.range(Bound::Unbounded).map(entry)
+        self.rows.range(Bound::Unbounded).map(decode_entry)
     }
 
     /// Returns the entries after this key.
     pub fn after(&self, key: &K) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
-        self.rows.range(Bound::Excluded(&key.to_bytes())).map(entry)
+        self.rows.range(Bound::Excluded(&key.to_bytes())).map(decode_entry)
     }
 
     /// Returns the entries whose keys begin with `list` and the page's prefix, starting at its
-    /// cursor.
+    /// cursor. `list` selects one of several lists in the map, such as the members of one group.
     pub fn page(&self, list: &[u8], page: &Page) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
         let prefix = [list, page.prefix.as_bytes()].concat();
         let after = page.after.as_ref().map(|after| [list, after.as_bytes()].concat());
-        let rows = self.rows.range(match &after {
-            Some(after) if *after >= prefix => Bound::Excluded(after),
-            Some(_) | None => Bound::Included(&prefix),
-        });
-        rows.take_while(move |(key, _)| key.starts_with(&prefix)).map(entry)
+
+        // A client may send a cursor that sorts before the prefix. A scan from there could stop at
+        // a key without the prefix, before it has reached the keys that have it.
+        let start = match &after {
+            Some(after) if *after >= prefix => Bound::Excluded(&after[..]),
+            Some(_) | None => Bound::Included(&prefix[..]),
+        };
+
+        let rows = self.rows.range(start);
+        rows.take_while(move |(key, _)| key.starts_with(&prefix)).map(decode_entry)
     }
 }
 
-fn entry<K: PackedKey, V: DeserializeOwned>((key, value): (&[u8], &[u8])) -> (K, V) {
+fn decode_entry<K: PackedKey, V: DeserializeOwned>((key, value): (&[u8], &[u8])) -> (K, V) {
     (K::from_bytes(key), decode(value))
 }
 
@@ -118,7 +123,9 @@ impl<K: PackedKey + fmt::Debug, V: Serialize + DeserializeOwned + fmt::Debug> fm
 impl<K: PackedKey + Serialize, V: Serialize + DeserializeOwned> Serialize for PackedMap<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.len()))?;
-        self.iter().try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
+        for (key, value) in self.iter() {
+            map.serialize_entry(&key, &value)?;
+        }
         map.end()
     }
 }
@@ -216,7 +223,9 @@ pub mod keys {
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         let mut list = serializer.serialize_seq(Some(map.len()))?;
-        map.iter().try_for_each(|(key, ())| list.serialize_element(&key))?;
+        for (key, ()) in map.iter() {
+            list.serialize_element(&key)?;
+        }
         list.end()
     }
 

@@ -1,12 +1,12 @@
 //! Read-only queries of the table.
 
 use quorate_api::{
-    Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, QueryResult, Rejection,
-    Token, lease, truncate_page,
+    CredentialName, Entry, Group, GroupCount, Holder, LeaseId, LeaseStatus, NodeId, Page, Query,
+    QueryResult, Rejection, Token, lease, truncate_page,
 };
 
+use super::Table;
 use super::leases::Key;
-use super::{Grant, Table};
 
 impl Table {
     /// Evaluates a query. A lease's remaining time is reported as its full TTL, which is what a new
@@ -15,69 +15,84 @@ impl Table {
         match query {
             Query::Whereis { name, token } => found(self.name(name), *token),
             Query::Membership { group, member, token } => found(self.member(group, member), *token),
-            Query::Names { page } => {
-                let names = self.names.page(&[], page).map(|(name, (owner, grant))| {
-                    let shown = self.leases.shows(grant.lease.as_ref(), || Key::Name(name.clone()));
-                    (name.clone(), shown.then(|| grant.entry(Holder::Owner(name, owner))))
-                });
-                QueryResult::entries(names, page.limit)
-            }
-            Query::Members { group, page, node } => {
-                let members = self.groups.members(group, page).map(|(member, grant)| {
-                    let wanted = node.is_none_or(|node| node == grant.node)
-                        && self.shows_member(group, &member, &grant);
-                    (
-                        member.clone(),
-                        wanted.then(|| grant.entry(Holder::Member(group.clone(), member))),
-                    )
-                });
-                QueryResult::entries(members, page.limit)
-            }
-            Query::Groups { page } => {
-                let all = Page::default();
-                let shown = |group: &Group| {
-                    let members = self.groups.members(group, &all);
-                    members
-                        .filter(|(member, grant)| self.shows_member(group, member, grant))
-                        .count() as u64
-                };
-                let groups = self.groups.sizes(page).map(|(group, size)| {
-                    let count = if self.ending().is_empty() { size } else { shown(&group) };
-                    (group.clone(), (count > 0).then_some(GroupCount { group, count }))
-                });
-                let (groups, next) = truncate_page(groups, page.limit, |_| 0);
-                QueryResult::Groups { groups, next }
-            }
-            Query::Lease { lease, page } => match self.lease_info(lease) {
-                Ok((number, info)) => {
-                    // Except in stale reads, the registry replaces this with the time on the
-                    // leader's timer.
-                    let expires_in_ms = info.ttl_ms;
-                    let after = page.after.as_deref().and_then(Key::from_cursor);
-                    let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
-                    let bound = bound.map(|entry| (lease::cursor(&entry.holder), Some(entry)));
-                    let (entries, next) =
-                        truncate_page(bound, page.limit, |entry| entry.meta.size());
-                    QueryResult::Lease(LeaseStatus { info, expires_in_ms, entries, next })
-                }
-                Err(rejection) => QueryResult::Rejected(rejection),
-            },
-            Query::Leases { page, of } => {
-                // Filter before paginating, or `next` could reveal a lease of another credential.
-                let infos =
-                    self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
-                let (leases, next) = truncate_page(
-                    infos.map(|info| (info.lease.clone(), Some(info))),
-                    page.limit,
-                    |_| 0,
-                );
-                QueryResult::Leases { leases, next }
-            }
+            Query::Names { page } => self.list_names(page),
+            Query::Members { group, page, node } => self.list_members(group, page, *node),
+            Query::Groups { page } => self.list_groups(page),
+            Query::Lease { lease, page } => self.lease_status(lease, page),
+            Query::Leases { page, of } => self.list_leases(page, of.as_ref()),
         }
     }
 
-    fn shows_member(&self, group: &Group, member: &Member, grant: &Grant) -> bool {
-        self.leases.shows(grant.lease.as_ref(), || Key::Member(group.clone(), member.clone()))
+    fn list_names(&self, page: &Page) -> QueryResult {
+        let rows = self.names.page(&[], page).map(|(name, (owner, grant))| {
+            if !self.leases.shows(grant.lease.as_ref(), || Key::Name(name.clone())) {
+                return (name, None);
+            }
+            (name.clone(), Some(grant.entry(Holder::Owner(name, owner))))
+        });
+        QueryResult::entries(rows, page.limit)
+    }
+
+    /// Lists the members of a group, optionally only those that joined through one node.
+    fn list_members(&self, group: &Group, page: &Page, node: Option<NodeId>) -> QueryResult {
+        let rows = self.groups.members(group, page).map(|(member, grant)| {
+            let is_wanted = node.is_none_or(|node| node == grant.node);
+            if !is_wanted || !self.shows_member(group, &member, &grant) {
+                return (member, None);
+            }
+            (member.clone(), Some(grant.entry(Holder::Member(group.clone(), member))))
+        });
+        QueryResult::entries(rows, page.limit)
+    }
+
+    /// Lists the groups that have visible members.
+    fn list_groups(&self, page: &Page) -> QueryResult {
+        let rows = self.groups.sizes(page).map(|(group, size)| {
+            // The stored size includes the members of ending leases, which clients must not see.
+            let count = if self.ending().is_empty() { size } else { self.count_visible(&group) };
+            if count == 0 {
+                return (group, None);
+            }
+            (group.clone(), Some(GroupCount { group, count }))
+        });
+
+        let (groups, next) = truncate_page(rows, page.limit, |_| 0);
+        QueryResult::Groups { groups, next }
+    }
+
+    /// Counts the visible members of a group by reading all of its rows.
+    fn count_visible(&self, group: &Group) -> u64 {
+        let members = self.groups.members(group, &Page::default());
+        members.filter(|(member, grant)| self.shows_member(group, member, grant)).count() as u64
+    }
+
+    /// Returns a live lease with a page of its entries.
+    fn lease_status(&self, id: &LeaseId, page: &Page) -> QueryResult {
+        let (number, info) = match self.lease_info(id) {
+            Ok(live) => live,
+            Err(rejection) => return QueryResult::Rejected(rejection),
+        };
+
+        let after = page.after.as_deref().and_then(Key::from_cursor);
+        let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
+        let rows = bound.map(|entry| (lease::cursor(&entry.holder), Some(entry)));
+        let (entries, next) = truncate_page(rows, page.limit, |entry| entry.meta.size());
+
+        // Except in stale reads, the registry replaces this with the time on the leader's timer.
+        let expires_in_ms = info.ttl_ms;
+        QueryResult::Lease(LeaseStatus { info, expires_in_ms, entries, next })
+    }
+
+    /// Lists the live leases, optionally only those of one credential.
+    fn list_leases(&self, page: &Page, credential: Option<&CredentialName>) -> QueryResult {
+        // Filter before paginating, or `next` could reveal a lease of another credential.
+        let rows = self
+            .lease_infos(page)
+            .filter(|info| credential.is_none() || info.credential.as_ref() == credential)
+            .map(|info| (info.lease.clone(), Some(info)));
+
+        let (leases, next) = truncate_page(rows, page.limit, |_| 0);
+        QueryResult::Leases { leases, next }
     }
 
     pub(super) fn entry(&self, key: &Key) -> Option<Entry> {

@@ -57,68 +57,75 @@ impl Rows {
         loop {
             match node {
                 Node::Branch(branch) => node = &branch.children[branch.child_of(key)],
-                Node::Block(block) => {
-                    let (_, rest) = split(block, key);
-                    return RowIter(rest)
-                        .next()
-                        .filter(|(found, _)| *found == key)
-                        .map(|(_, value)| value);
-                }
+                Node::Block(block) => return Position::find(block, key).value,
             }
         }
     }
 
     /// Inserts or replaces a row. Returns the previous value.
     pub fn insert(&mut self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+        // The tree grows at the top: a root that splits gets a new root above its two halves.
         let mut previous = None;
         if let Some(right) = self.root.insert(key, value, &mut previous) {
             let left = mem::take(&mut self.root);
             self.root = Node::above(vec![left, right]);
         }
-        self.len += usize::from(previous.is_none());
+
         self.bytes += row_len(key, value);
-        self.bytes -= previous.as_ref().map_or(0, |previous| row_len(key, previous));
+        match &previous {
+            Some(previous) => self.bytes -= row_len(key, previous),
+            None => self.len += 1,
+        }
         previous
     }
 
     /// Removes a row. Returns its value.
     pub fn remove(&mut self, key: &[u8]) -> Option<Vec<u8>> {
+        // Look first, because a removal copies the shared branches on its way down.
         let value = self.get(key)?.to_vec();
         self.root.remove(key);
         self.len -= 1;
         self.bytes -= row_len(key, &value);
+
+        // The tree shrinks at the top: a root with only one child is replaced by that child.
         while let Node::Branch(branch) = &self.root
             && branch.children.len() < 2
         {
             self.root = branch.children.first().cloned().unwrap_or_default();
         }
+
+        debug_assert_eq!(self.root.is_empty(), self.len == 0, "{} rows are counted", self.len);
         Some(value)
     }
 
     /// Returns the rows from this key on, in order.
     pub fn range(&self, from: Bound<&[u8]>) -> RangeIter<'_> {
+        // The empty key sorts before all others.
         let (Bound::Included(key) | Bound::Excluded(key)) = from else {
             return self.range(Bound::Included(&[]));
         };
+
+        // Nodes have no pointers to their siblings, because clones share nodes. So the iterator
+        // remembers the later children of each branch on the way down.
         let mut node = &self.root;
         let mut later = Vec::new();
         let block = loop {
             match node {
                 Node::Branch(branch) => {
-                    let at = branch.child_of(key);
-                    later.push(branch.children[at + 1..].iter());
-                    node = &branch.children[at];
+                    let index = branch.child_of(key);
+                    later.push(branch.children[index + 1..].iter());
+                    node = &branch.children[index];
                 }
                 Node::Block(block) => break block,
             }
         };
-        let mut rows = RowIter(split(block, key).1);
-        if let Bound::Excluded(key) = from
-            && rows.clone().next().is_some_and(|(first, _)| first == key)
-        {
-            rows.next();
-        }
-        RangeIter { rows, later }
+
+        let position = Position::find(block, key);
+        let rows = match from {
+            Bound::Excluded(_) => position.after,
+            Bound::Included(_) | Bound::Unbounded => &block[position.before.len()..],
+        };
+        RangeIter { rows: RowIter(rows), later }
     }
 }
 
@@ -137,9 +144,12 @@ impl Default for Node {
 }
 
 impl Node {
+    /// Returns a branch with these children, which must be in the order of their keys.
     fn above(children: Vec<Node>) -> Self {
         let mut keys = Vec::new();
-        children.iter().for_each(|child| append(&mut keys, child.first_key(), &[]));
+        for child in &children {
+            append(&mut keys, child.first_key(), &[]);
+        }
         Node::Branch(Arc::new(Branch { keys: keys.into(), children }))
     }
 
@@ -159,29 +169,32 @@ impl Node {
         }
     }
 
-    /// Inserts a row. Returns the second half of the node if it was split.
+    /// Inserts a row, and stores the value that it replaces in `previous`. Returns the second half
+    /// of the node if it was split.
     fn insert(&mut self, key: &[u8], value: &[u8], previous: &mut Option<Vec<u8>>) -> Option<Node> {
         let block = match self {
             Node::Branch(branch) => return Arc::make_mut(branch).insert(key, value, previous),
             Node::Block(block) => block,
         };
-        let (before, mut after) = split(block, key);
-        let mut rest = RowIter(after);
-        if let Some((_, value)) = rest.next().filter(|(found, _)| *found == key) {
-            *previous = Some(value.to_vec());
-            after = rest.0;
-        }
+
+        // A block is never changed in place, because a clone may share it.
+        let Position { before, value: replaced, after } = Position::find(block, key);
+        *previous = replaced.map(<[u8]>::to_vec);
         let head = head(key, value);
         let parts = [before, &head[..], key, value, after];
-        if parts.iter().map(|part| part.len()).sum::<usize>() <= BLOCK_LEN_MAX
-            || before.len() + after.len() == 0
-        {
+
+        // A single row cannot be split, however long it is.
+        let others_len = before.len() + after.len();
+        if others_len == 0 || others_len + row_len(key, value) <= BLOCK_LEN_MAX {
             *block = join(&parts);
             return None;
         }
-        let whole = parts.concat();
+
         // When appending, split at the end, so that sequential inserts leave full blocks.
+        let whole = parts.concat();
         let middle = if after.is_empty() { before.len() } else { middle(&whole) };
+        debug_assert!(0 < middle && middle < whole.len(), "split at {middle} of {}", whole.len());
+
         let (left, right) = whole.split_at(middle);
         *block = left.into();
         Some(Node::Block(right.into()))
@@ -192,10 +205,9 @@ impl Node {
         match self {
             Node::Branch(branch) => Arc::make_mut(branch).remove(key),
             Node::Block(block) => {
-                let (before, after) = split(block, key);
-                let mut rest = RowIter(after);
-                rest.next();
-                *block = join(&[before, rest.0]);
+                let Position { before, value, after } = Position::find(block, key);
+                debug_assert!(value.is_some(), "the block lacks the key {key:?}");
+                *block = join(&[before, after]);
             }
         }
     }
@@ -204,38 +216,90 @@ impl Node {
 impl Branch {
     /// Returns the index of the child that this key belongs to.
     fn child_of(&self, key: &[u8]) -> usize {
-        RowIter(&self.keys).skip(1).take_while(|(first, _)| *first <= key).count()
+        RowIter(&self.keys).skip(1).take_while(|(separator, _)| *separator <= key).count()
     }
 
-    /// Returns the offset of the key of a child.
-    fn key_at(&self, child: usize) -> usize {
+    /// Returns the offset of a child's separator in `keys`.
+    fn separator_offset(&self, child: usize) -> usize {
         RowIter(&self.keys).take(child).map(|(key, _)| HEAD_LEN + key.len()).sum()
     }
 
+    /// Inserts a row below this branch, as [`Node::insert`] does.
     fn insert(&mut self, key: &[u8], value: &[u8], previous: &mut Option<Vec<u8>>) -> Option<Node> {
-        let at = self.child_of(key) + 1;
-        let new = self.children[at - 1].insert(key, value, previous)?;
-        let (before, after) = self.keys.split_at(self.key_at(at));
-        self.keys = join(&[before, &head(new.first_key(), &[]), new.first_key(), after]);
-        self.children.insert(at, new);
+        // The branch itself changes only if the child has split.
+        let index = self.child_of(key);
+        let sibling = self.children[index].insert(key, value, previous)?;
+        let sibling_index = index + 1;
+        self.insert_child(sibling_index, sibling);
+
         let len = self.children.len();
         if len <= CHILDREN_MAX {
             return None;
         }
-        let middle = if at + 1 == len { at } else { len / 2 };
-        let (left_keys, right_keys) = self.keys.split_at(self.key_at(middle));
-        let right = Branch { keys: right_keys.into(), children: self.children.split_off(middle) };
-        self.keys = left_keys.into();
-        self.children.shrink_to_fit();
-        Some(Node::Branch(Arc::new(right)))
+
+        // When appending, split at the end, so that sequential inserts leave full branches.
+        let middle = if sibling_index == len - 1 { sibling_index } else { len / 2 };
+        Some(Node::Branch(Arc::new(self.split_off(middle))))
     }
 
+    fn insert_child(&mut self, index: usize, child: Node) {
+        let separator = child.first_key();
+        let (before, after) = self.keys.split_at(self.separator_offset(index));
+        self.keys = join(&[before, &head(separator, &[]), separator, after]);
+        self.children.insert(index, child);
+        debug_assert_eq!(RowIter(&self.keys).count(), self.children.len(), "inserted at {index}");
+    }
+
+    /// Moves the children from this index on into a new branch.
+    fn split_off(&mut self, index: usize) -> Branch {
+        let (left_keys, right_keys) = self.keys.split_at(self.separator_offset(index));
+        let right = Branch { keys: right_keys.into(), children: self.children.split_off(index) };
+        self.keys = left_keys.into();
+        self.children.shrink_to_fit();
+        right
+    }
+
+    /// Removes a row that exists. A child is dropped once it is empty, and is never merged with a
+    /// sibling.
     fn remove(&mut self, key: &[u8]) {
-        let at = self.child_of(key);
-        self.children[at].remove(key);
-        if self.children[at].is_empty() {
-            self.children.remove(at);
-            self.keys = join(&[&self.keys[..self.key_at(at)], &self.keys[self.key_at(at + 1)..]]);
+        let index = self.child_of(key);
+        self.children[index].remove(key);
+
+        if self.children[index].is_empty() {
+            let before = &self.keys[..self.separator_offset(index)];
+            let after = &self.keys[self.separator_offset(index + 1)..];
+            self.keys = join(&[before, after]);
+            self.children.remove(index);
+        }
+    }
+}
+
+/// A block, divided at the place where a key is or would be inserted.
+struct Position<'a> {
+    /// The rows with smaller keys.
+    before: &'a [u8],
+    /// The value of the key, if the block has it.
+    value: Option<&'a [u8]>,
+    /// The rows with greater keys.
+    after: &'a [u8],
+}
+
+impl<'a> Position<'a> {
+    /// Searches a block from its start. Rows differ in length, which rules out a binary search.
+    fn find(block: &'a [u8], key: &[u8]) -> Self {
+        let mut rows = RowIter(block);
+        loop {
+            let rest = rows.0;
+            let before = &block[..block.len() - rest.len()];
+            let Some((row_key, value)) = rows.next() else {
+                return Self { before, value: None, after: rest };
+            };
+
+            match row_key.cmp(key) {
+                Ordering::Less => {}
+                Ordering::Equal => return Self { before, value: Some(value), after: rows.0 },
+                Ordering::Greater => return Self { before, value: None, after: rest },
+            }
         }
     }
 }
@@ -338,21 +402,13 @@ fn head(key: &[u8], value: &[u8]) -> [u8; HEAD_LEN] {
 }
 
 fn append(rows: &mut Vec<u8>, key: &[u8], value: &[u8]) {
-    [&head(key, value)[..], key, value].iter().for_each(|part| rows.extend_from_slice(part));
+    rows.extend_from_slice(&head(key, value));
+    rows.extend_from_slice(key);
+    rows.extend_from_slice(value);
 }
 
 fn join(parts: &[&[u8]]) -> Arc<[u8]> {
     parts.concat().into()
-}
-
-/// Splits a block before the row with this key, or where that row would be inserted.
-fn split<'a>(block: &'a [u8], key: &[u8]) -> (&'a [u8], &'a [u8]) {
-    let mut rows = RowIter(block);
-    let mut rest = rows.0;
-    while rows.next().is_some_and(|(other, _)| other.cmp(key) == Ordering::Less) {
-        rest = rows.0;
-    }
-    block.split_at(block.len() - rest.len())
 }
 
 /// Returns the end of the row that is nearest to the middle.
