@@ -42,6 +42,7 @@ impl Certainty {
         self.is_serving && now.ms >= self.sure_from_ms && !self.was_paused(now)
     }
 
+    /// Returns whether the process has made no step for so long that its peers consider it down.
     fn was_paused(&self, now: Now) -> bool {
         now.ms >= self.updated_ms + DOWN_AFTER_MS
     }

@@ -12,12 +12,15 @@ use quorate_api::{Holder, Name, Owner};
 use crate::crdt::operation::Grant;
 
 /// The registrations at this node that have been deferred, by name and by the id of their inquiry.
-/// Each of them is removed when its request ends.
+///
+/// A registration is removed when its request ends, and a name together with its last registration.
+/// The memory is therefore bounded by the requests in progress.
 #[derive(Debug, Default)]
 pub struct Competitors {
     by_name: BTreeMap<Name, BTreeMap<u64, Contender>>,
 }
 
+/// A deferred registration.
 #[derive(Debug)]
 struct Contender {
     owner: Owner,

@@ -22,6 +22,10 @@ const FORGET_LEN_MAX: usize = 2_000;
 
 /// Names with several owners whose conflict this node could not resolve yet, either because the
 /// winner may have been deleted, or because other nodes are responsible for removing the losers.
+///
+/// A name stays here until this node has seen it without a loser, or has withdrawn the losers
+/// itself. Otherwise the name is examined only when it changes, and a loser might never be
+/// notified.
 #[derive(Debug, Default)]
 pub struct UndecidedNames {
     pub(super) names: BTreeSet<Name>,
@@ -46,8 +50,11 @@ impl UndecidedNames {
             .take(SCAN_LEN_MAX)
             .cloned()
             .collect::<Vec<_>>();
+
         // An empty batch resets the cursor, so the scan wraps around.
         self.last = names.last().cloned();
+
+        // `resolve` puts back the names that are still undecided.
         for name in &names {
             self.names.remove(name);
         }
@@ -87,8 +94,8 @@ fn withdraw(defeat: Defeat, replica: &mut Replica, now: Now) {
     replica.commit(Operation::Remove { stamp, grants, reason });
 }
 
-/// Decides when this node forgets conflict records: some time after they were acknowledged, or
-/// oldest first when they exceed their share of the memory (protocol M1).
+/// The schedule by which this node forgets conflict records: an hour after they were acknowledged,
+/// or oldest first when they exceed their share of the memory (protocol M1).
 #[derive(Debug)]
 pub struct RecordRetention {
     bytes_max: usize,
@@ -127,6 +134,7 @@ impl RecordRetention {
     }
 }
 
+/// What this node does about the grants of one name.
 struct Decision {
     /// The losers that this node withdraws.
     defeats: Vec<Defeat>,
@@ -139,8 +147,8 @@ impl Decision {
     const POSTPONED: Self = Self { defeats: Vec::new(), is_final: false };
 }
 
-/// Decides conflicts based on this node's state and the peers that it can reach. It has no side
-/// effects.
+/// A read-only view from which conflicts are decided: this node's state, and the peers that it can
+/// reach.
 struct ConflictResolver<'a> {
     replica: &'a Replica,
     contacts: &'a PeerContacts,
@@ -204,6 +212,7 @@ impl ConflictResolver<'_> {
         if self.contacts.liveness(home) != Liveness::Down {
             return home == me.node;
         }
+
         let timer_owners = self.timer_owners(loser);
         timer_owners.contains(&me)
             || (timer_owners.is_empty() && self.contacts.is_lowest_in_reach())
@@ -219,6 +228,7 @@ impl ConflictResolver<'_> {
     }
 }
 
+/// Returns the owner and the fencing token by which a conflict record names a grant.
 fn contender(grant: &Grant) -> (Owner, ApToken) {
     let Holder::Owner(_, owner) = &grant.holder else { unreachable!("only names are contested") };
     (owner.clone(), grant.token())

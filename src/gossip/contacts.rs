@@ -38,6 +38,13 @@ pub enum Liveness {
 }
 
 /// This node's record of a peer.
+///
+/// Invariants:
+/// - A peer that is not down has an incarnation.
+/// - A peer that returns or restarts is catching up before it is alive. Otherwise this node could
+///   resolve a conflict in favour of a grant that the peer has removed (protocol A5).
+/// - `applied` is cleared when another incarnation responds. State is kept only in memory, so a
+///   restarted peer no longer counts as a copy of any write.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
     /// False once the peer was removed from the cluster.
@@ -87,6 +94,12 @@ pub struct PeerReport {
 }
 
 /// A node's knowledge of its peers: which of them are alive, and what they have applied.
+///
+/// Invariants:
+/// - Only heartbeats make a peer go down or come back, so that peers and their leases are judged by
+///   the same evidence (protocol A1).
+/// - The side epoch changes before any operation can reach a peer that was down. Garbage collection
+///   relies on that to know which leases cannot have crossed a partition (protocol A3).
 pub struct PeerContacts {
     /// This process.
     me: Incarnation,
@@ -101,6 +114,7 @@ pub struct PeerContacts {
     pub(crate) heartbeats: HeartbeatTable,
     pub(crate) certainty: Certainty,
     next_ping_ms: u64,
+    /// A counter of returning peers. It starts at a random value, so that a restart changes it too.
     side_epoch: u64,
     rng: StdRng,
 }
@@ -264,7 +278,7 @@ impl PeerContacts {
         }
     }
 
-    /// Returns the state of each other member.
+    /// Returns the state of each other member. A member that has never responded is unknown.
     pub(crate) fn states(&self) -> BTreeMap<NodeId, PeerState> {
         let state = |peer: &Peer| match peer.liveness {
             Liveness::Alive => PeerState::Alive,
@@ -489,8 +503,8 @@ impl PeerContacts {
         peer.refused_ms.is_some_and(|refused_ms| !self.has_heard_since(node, refused_ms))
     }
 
-    /// Returns whether no peer has come or gone lately. Otherwise another node may not have noticed
-    /// the change yet, and may be asking another arbiter.
+    /// Returns whether no peer has come or gone lately. After such a change, another node may not
+    /// have noticed it yet, and may be asking another arbiter.
     pub(crate) fn is_stable(&self, now: Now) -> bool {
         self.peers.values().all(|peer| {
             let changed_ms = peer.returned_ms.max(peer.refused_ms.unwrap_or(0));
@@ -568,10 +582,12 @@ impl PeerContacts {
     /// Returns the timeout for the peer's next response.
     pub(crate) fn response_timeout_ms(&self, node: NodeId) -> u64 {
         let Some(peer) = self.peers.get(&node) else { return RESPONSE_TIMEOUT_MS };
+
         let initial_ms = RESPONSE_TIMEOUT_MS.max(2 * peer.window.round_trip_ms());
         (initial_ms << peer.timeouts.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
     }
 
+    /// Records that a peer has responded in time, which resets its response timeout.
     pub(crate) fn has_responded(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.timeouts = 0;

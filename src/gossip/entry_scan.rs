@@ -52,10 +52,16 @@ impl SentPage {
 }
 
 /// A scan that pages through the entries at the beginning of a watch, while they keep changing.
+///
+/// Invariants:
+/// - The ranges do not overlap, and the pages of a range are in the order of their keys. So each
+///   key belongs to at most one page, and no entry is sent twice.
+/// - A page reflects exactly the events before its `next_event`. [`EntryScan::rest`] drops those
+///   changes, which would otherwise take the watcher back to an older state.
 pub struct EntryScan {
-    /// Sorted and non-overlapping.
+    /// The ranges of names and then those of groups, each in byte order.
     ranges: Vec<KeyRange>,
-    /// The range that is being sent.
+    /// The index of the range that is being sent.
     current: usize,
 }
 
@@ -153,6 +159,7 @@ impl KeyRange {
         self.space == space && self.fits(text)
     }
 
+    /// Returns whether a name or group lies within the range.
     fn fits(&self, text: &str) -> bool {
         if self.is_prefix { text.starts_with(&self.text) } else { text == self.text }
     }

@@ -19,6 +19,10 @@ use crate::crdt::version_vector::OpId;
 const KEYS_MAX: usize = 100;
 
 /// The events that the runtime has not taken yet.
+///
+/// Invariants:
+/// - While changes are watched, events are numbered without gaps. A watch resumes by these numbers.
+/// - An event is never empty, and has the changes of at most [`KEYS_MAX`] keys.
 #[derive(Debug, Default)]
 pub struct EventQueue {
     made: Vec<ChangeSet>,
@@ -211,6 +215,7 @@ fn removal_reason(operation: &Operation, grant: OpId) -> Option<EndReason> {
     }
 }
 
+/// Returns the id of the grant whose fencing token an entry shows.
 fn grant_of(entry: &Entry) -> OpId {
     let Token::Ap(token) = &entry.token else {
         unreachable!("this registry makes its own entries")

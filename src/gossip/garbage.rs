@@ -106,7 +106,7 @@ impl GarbageCollector {
     ) {
         remove_disowned(replica, now);
 
-        // While a member is down, nothing is collected until the reachable nodes agree on a side.
+        // While a member is down, no lease is collected until the reachable nodes agree on a side.
         let lacks_reports = !self.update_side(replica, contacts);
         if let Some(leases) = &mut self.leases
             && leases.round.is_complete(&replica.map.version, contacts, now)

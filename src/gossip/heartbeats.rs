@@ -26,6 +26,11 @@ pub const SILENCE_EXTRA_MS: u64 = 1_000;
 const HEARD_MAX: usize = 1_000;
 
 /// The known state of one process. Times before the local process started are negative.
+///
+/// Invariants, regardless of what peers report:
+/// - `at_ms` never decreases, so a delayed pong cannot make a process look silent.
+/// - `in_reach_ms <= at_ms <= now`. A time in the future would keep a dead process alive.
+/// - `awaited <= last`, so the next correct heartbeat cancels the wait for an invented operation.
 #[derive(Clone, Copy, Debug, Default)]
 struct Heard {
     /// When the process was last heard, through any number of intermediate nodes.
@@ -35,7 +40,7 @@ struct Heard {
     in_reach_ms: Option<i64>,
     /// When a peer last mentioned the process.
     mentioned_ms: u64,
-    /// Its last operation at `at_ms`.
+    /// The number of the process's last operation at `at_ms`.
     last: u64,
     /// The operation number that this node must reach before it trusts the process's timers.
     awaited: u64,
@@ -66,6 +71,7 @@ impl Heard {
     }
 }
 
+/// The latest heartbeat of each process that a peer has mentioned.
 #[derive(Debug, Default)]
 pub struct HeartbeatTable {
     heard: BTreeMap<Incarnation, Heard>,

@@ -34,12 +34,18 @@ const EXTRA_MS: u64 = 500;
 const CHECK_PERIOD_MS: u64 = 60_000;
 
 /// The times at which this process's timers expire unless their leases are kept alive.
+///
+/// Invariants:
+/// - Each deadline has exactly one check in `due`. A timer without a check would never expire, and
+///   its lease would hold its names forever.
+/// - A deadline never moves back, because a response to a keep-alive has guaranteed it to a client.
+/// - A deadline may outlast its timer, for example after a revocation. The next check drops it.
 #[derive(Debug, Default)]
 pub struct OwnDeadlines {
     /// Keyed by the timer's operation number.
     deadlines_ms: BTreeMap<u64, u64>,
-    /// When to check each timer again: exactly once for each deadline. A keep-alive only moves the
-    /// deadline, so a timer is checked once per TTL, however often its lease is kept alive.
+    /// The time of the next check and the operation number of each timer. A keep-alive only moves
+    /// the deadline, so the number of checks does not depend on how often a lease is kept alive.
     due: BTreeSet<(u64, u64)>,
 }
 
@@ -96,7 +102,9 @@ impl OwnDeadlines {
 /// The status of a fencing token under a lease, as one node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TokenState {
+    /// The grant exists, and its entry is visible.
     Held,
+    /// The grant was removed, or does not belong to the lease.
     Ended,
     /// The grant has not arrived, or is outranked by another holder's grant.
     Unconfirmed,
@@ -223,10 +231,12 @@ impl LeaseView<'_> {
             return QueryResult::Rejected(rejection);
         }
         let terms = self.terms(lease).expect("a live lease has a timer");
+
         let bound = self.replica.map.grants.bound_after(lease, page.after.as_deref());
         let bound =
             bound.map(entries::of_grant).map(|entry| (lease::cursor(&entry.holder), Some(entry)));
         let (entries, next) = truncate_page(bound, page.limit, |entry| entry.meta.size());
+
         let expires_in_ms = self.time_left_ms(lease, now).min(TTL_MS_MAX);
         QueryResult::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
     }
@@ -237,6 +247,7 @@ impl LeaseView<'_> {
         if let Some((_, deadline_ms)) = self.own_timer(lease) {
             return deadline_ms.saturating_sub(now.ms);
         }
+
         let timers = self.replica.map.timers.supporting(lease);
         timers
             .map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.incarnation, now)))
@@ -260,7 +271,7 @@ impl LeaseView<'_> {
     }
 }
 
-/// Changes leases.
+/// The parts of a node that a change to a lease needs, borrowed for one step.
 pub struct LeaseHandler<'a> {
     pub replica: &'a mut Replica,
     pub contacts: &'a mut PeerContacts,
@@ -351,6 +362,7 @@ impl LeaseHandler<'_> {
         Ok(terms.ttl_ms)
     }
 
+    /// Starts a timer of this process. The timer is replicated, but its deadline is not.
     fn start_timer(&mut self, timer: LeaseTimer) {
         self.own.add(timer.id.number, self.now.ms + timer.ttl_ms, self.now);
         self.replica.commit(Operation::StartTimer(Arc::new(timer)));
@@ -387,6 +399,7 @@ impl LeaseHandler<'_> {
         let timers = &self.replica.map.timers;
         let id = |number| OpId { incarnation: self.replica.incarnation, number };
         let expired = self.own.take_expired(|number| timers.get(id(number)).is_some(), self.now);
+
         self.end_timers(expired.into_iter().map(id).collect());
         self.own.is_due(self.now)
     }
@@ -572,6 +585,7 @@ impl LeaseHandler<'_> {
     fn revoke_some(&mut self, lease: &LeaseId) -> OpId {
         let grants = self.replica.map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect();
         let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect();
+
         let stamp = self.replica.next_stamp(self.now);
         self.replica.commit(Operation::EndTimers {
             stamp,
@@ -594,7 +608,8 @@ impl LeaseHandler<'_> {
     }
 }
 
-/// Returns whether a client with this credential may renew and revoke the lease.
+/// Returns whether a client with this credential may renew and revoke the lease. `None` stands for
+/// an admin, who may act on any lease.
 pub fn may_act(by: Option<&CredentialName>, terms: &LeaseTimer) -> bool {
     by.is_none() || by == terms.credential.as_ref()
 }
