@@ -23,6 +23,12 @@ pub(super) fn with_overhead(row_bytes: usize) -> usize {
 }
 
 /// The sizes of the live leases with their entries.
+///
+/// Invariants between log commands:
+/// - The ledger charges each credential for exactly its live leases and their entries. An ending
+///   lease costs nothing, although its entries still have rows.
+/// - The charges equal [`Table::count_charges`]. Otherwise a leader that was restored from a
+///   snapshot would enforce other limits than one that has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Charges {
     /// The bytes of the entries, by the number of their lease. Leases without entries are absent.
@@ -31,6 +37,7 @@ pub(super) struct Charges {
 }
 
 impl Charges {
+    /// Charges a credential for a new lease, which has no entries yet.
     pub fn add_lease(&mut self, id: &LeaseId, credential: &Option<CredentialName>) {
         let bytes = Table::lease_bytes(Some(id), credential.as_ref());
         self.ledger.replace(credential, LeaseUsage::default(), LeaseUsage { leases: 1, bytes });
@@ -75,6 +82,7 @@ fn size_of_entry(entry: &Entry) -> usize {
 }
 
 impl Table {
+    /// Returns the size of the table, and the share of each credential.
     pub(crate) fn usage(&self) -> TableUsage {
         TableUsage { bytes: self.bytes(), garbage: 0, leases: self.charges.ledger.clone() }
     }
@@ -92,6 +100,8 @@ impl Table {
             Change::Ended { .. } | Change::Left { .. } => (None, None),
             Change::LeaseExpired { .. } | Change::Conflict { .. } => (None, None),
         };
+
+        // The two entries may have different leases, and so different credentials.
         if let Some(old) = old {
             self.change_charge(old, |bytes| bytes - size_of_entry(old));
         }
@@ -100,6 +110,7 @@ impl Table {
         }
     }
 
+    /// Applies `change` to the bytes that are charged to an entry's lease, if it has a live one.
     fn change_charge(&mut self, entry: &Entry, change: impl Fn(usize) -> usize) {
         if let Some(lease) = &entry.lease
             && let Ok((number, info)) = self.lease_info(lease)
@@ -114,7 +125,9 @@ impl Table {
         for info in self.lease_infos(&Page::default()) {
             charges.add_lease(&info.lease, &info.credential);
             let Some(number) = self.leases.number(&info.lease) else { continue };
+
             // In a damaged table, many leases may have the same number and the same entries.
+            // Those entries are counted only for the lease that the number refers to.
             if self.leases.id(number) == Some(info.lease) {
                 let entries = self.leases.keys(number, None).filter_map(|key| self.entry(&key));
                 let bytes = entries.map(|entry| size_of_entry(&entry)).sum();
@@ -135,6 +148,8 @@ impl SizedTable for Table {
                 GROUP_ROW_BYTES + group.as_str().len(),
             ),
         };
+
+        // The lease lists the entry under a second copy of its key.
         let binding = lease.map_or(0, |_| BINDING_ROW_BYTES + key_len);
         with_overhead(ENTRY_ROW_BYTES + text_len(holder, meta, lease) + binding + group_row)
     }

@@ -14,6 +14,10 @@ use super::packed::{EachEntry, PackedBuilder, PackedMap, group_prefix};
 use super::{Events, Grant, NeverIssued, Table};
 
 /// Every group with its members.
+///
+/// `sizes` counts the rows of `members`, including those of ending leases, so that a list of groups
+/// need not read the members. A snapshot does not store the counts separately, so a decoded count
+/// is always right.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Groups {
     members: PackedMap<(Group, Member), Grant>,
@@ -48,6 +52,7 @@ impl Groups {
         self.members.get(&(group.clone(), member.clone()))
     }
 
+    /// Adds or replaces a membership. The first member creates the group.
     fn insert(&mut self, group: &Group, member: &Member, grant: &Grant) {
         if self.members.insert(&(group.clone(), member.clone()), grant).is_none() {
             let size = self.sizes.get(group).unwrap_or(0);
@@ -55,6 +60,7 @@ impl Groups {
         }
     }
 
+    /// Removes a membership. The group disappears with its last member.
     fn remove(&mut self, group: &Group, member: &Member) -> Option<Grant> {
         let grant = self.members.remove(&(group.clone(), member.clone()))?;
         match self.sizes.get(group) {
@@ -230,6 +236,8 @@ impl Table {
         Outcome::Held { entry }
     }
 
+    /// Deletes a membership. With a fencing token, deletes only the grant that has that token, so
+    /// that a delayed leave cannot undo a later join.
     pub(super) fn leave(
         &mut self,
         group: &Group,

@@ -3,7 +3,8 @@
 //!
 //! The *number* of a lease is the revision that created it. A lease with very many entries ends
 //! over several log commands. The first log command hides the lease and its entries from clients,
-//! and later log commands release the entries.
+//! and later log commands release the entries. Such a lease is *ending* in between. Its id is free
+//! for a new lease, so only the number identifies a lease.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -27,9 +28,21 @@ const ENDED_BYTES_MAX: usize = 4 << 20;
 /// revisions.
 pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
 
+/// The leases, and the indexes that lead from a lease to its entries.
+///
+/// Invariants between log commands, which [`Leases::check`] verifies:
+/// - `ids` is the inverse of `live`. The leader expires leases by number, so that a late expiry
+///   cannot end a newer lease with the same id.
+/// - Each row of `bound` belongs to a lease that is either live or ending. Otherwise nothing would
+///   ever release the entry.
+/// - `tokens` has one row for each row of `bound`, and a live lease has their count and digest. A
+///   keep-alive reports lost entries from these, without reading the entries.
+/// - `ended_at` is the inverse of `ended`, and no live lease is in either. Every replica forgets
+///   the same leases first, and so rejects a command for the same reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Leases {
     live: PackedMap<LeaseId, Lease>,
+    /// The ids of the live leases, by number.
     ids: PackedMap<u64, LeaseId>,
     /// The entries of all leases, by lease number. `None` is never stored. It sorts before all keys
     /// of a lease, and so serves as the start of a range.
@@ -44,6 +57,7 @@ pub(super) struct Leases {
     ending: EndingLeases,
 }
 
+/// A live lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease {
     number: u64,
@@ -120,6 +134,7 @@ impl EndingLeases {
 /// When a revoked lease releases its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Release {
+    /// In the same log command.
     Now,
     /// In later `Release` log commands.
     Later,
@@ -279,13 +294,15 @@ impl Leases {
         }
     }
 
-    /// Binds a new grant to its lease, if it has one.
+    /// Binds a grant to its lease, if it has one. The lease must be live.
     pub fn bind(&mut self, grant: &Grant, key: Key) {
         let Some(id) = &grant.lease else { return };
         let mut lease = self.live.get(id).expect("only live leases are bound to");
+
         let former = self.bound.insert(&(lease.number, Some(key)), &());
         debug_assert!(former.is_none(), "the grant before this one was unbound");
         self.tokens.insert(&grant.token, &lease.number);
+
         lease.entries += 1;
         lease.digest.toggle(grant.token);
         self.live.insert(id, &lease);
@@ -295,8 +312,11 @@ impl Leases {
     pub fn unbind(&mut self, grant: &Grant, key: Key) {
         let Some(id) = &grant.lease else { return };
         self.tokens.remove(&grant.token);
-        // When the lease itself ends, it is removed first.
+
+        // A lease that ends is removed before its entries, and their bindings are already gone.
         let Some(mut lease) = self.live.get(id) else { return };
+
+        // The live lease may be a newer one with the same id, which does not have this entry.
         if self.bound.remove(&(lease.number, Some(key))).is_some() {
             lease.entries -= 1;
             lease.digest.toggle(grant.token);
@@ -304,7 +324,7 @@ impl Leases {
         }
     }
 
-    /// Returns the entries of a lease after this one, in order.
+    /// Returns the keys that are bound to a lease, in order, starting after the key `after`.
     pub fn keys(&self, number: u64, after: Option<Key>) -> impl Iterator<Item = Key> {
         self.bound
             .after(&(number, after))
@@ -430,6 +450,8 @@ impl Table {
         Outcome::LeaseCreated { lease, ttl_ms }
     }
 
+    /// Returns an id for a new lease: its number in decimal, or the next higher number if a client
+    /// has chosen that id for a live lease.
     fn free_lease_id(&self) -> LeaseId {
         let mut ids = (self.revision + 1..)
             .map(|number| number.to_string().parse().expect("digits make an id"));
@@ -546,12 +568,13 @@ impl Table {
         }
     }
 
-    /// Releases this entry if its lease has ended, to make room for a new grant.
+    /// Releases this entry ahead of its turn if its lease is ending, to make room for a new grant.
     pub(super) fn release_if_ending(&mut self, key: &Key) -> Option<Change> {
         let reason = self.leases.unbind_ended(key)?;
         self.end_entry(key, reason)
     }
 
+    /// Removes the grant of a name or membership. The caller must increment the revision.
     fn end_entry(&mut self, key: &Key, reason: EndReason) -> Option<Change> {
         match key {
             Key::Name(name) => self.end_name(name, reason),

@@ -70,7 +70,7 @@ pub struct Table {
     charges: Charges,
 }
 
-/// The fields of a [`Table`] that a snapshot has.
+/// The fields of a [`Table`] that a snapshot has. The charges are recomputed from them.
 #[derive(Deserialize)]
 struct StoredTable {
     revision: u64,
@@ -91,17 +91,21 @@ impl From<StoredTable> for Table {
 struct Grant {
     meta: Meta,
     lease: Option<LeaseId>,
+    /// The fencing token, which is the revision that created the grant.
     token: u64,
     /// The fencing token of the grant that was handed over to this one. A retried handover still
     /// presents that token.
     superseded: Option<u64>,
     /// The revision of the last change.
     changed: u64,
+    /// The node and the time of the command that created the grant. They are part of the command,
+    /// so that all replicas store the same values.
     node: NodeId,
     since: UnixMillis,
 }
 
 impl Grant {
+    /// Returns the grant as clients see it.
     fn entry(&self, holder: Holder) -> Entry {
         Entry {
             holder,
@@ -159,7 +163,7 @@ impl Table {
         with_overhead(self.names.bytes() + self.groups.bytes() + self.leases.bytes())
     }
 
-    /// Returns the entry for the key of a holder.
+    /// Returns the visible entry of a holder's name or membership. A name may have another owner.
     pub fn entry_of(&self, holder: &Holder) -> Option<Entry> {
         match holder {
             Holder::Owner(name, _) => self.name(name),
@@ -182,7 +186,9 @@ impl Table {
     ) -> Vec<CommandResult> {
         let revision = self.revision;
         let change_sets = events.change_sets.len();
+
         let results = self.execute_log_command(log_command, events);
+
         if cfg!(debug_assertions) {
             self.assert_invariants(revision, events.change_sets.len() - change_sets);
         }
@@ -194,6 +200,7 @@ impl Table {
     /// log commands stay cheap.
     fn assert_invariants(&self, before: u64, change_sets: usize) {
         assert_eq!(self.revision - before, change_sets as u64, "each revision has one change set");
+
         let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
         let period = len.next_power_of_two() as u64;
         if len <= CHECKED_LEN_MAX && before / period != self.revision / period {
@@ -325,7 +332,10 @@ impl Table {
             (Some(_), None) => Ok(DeleteOutcome::Now),
             (None, None) => Err(NeverIssued),
             (Some(current), Some(Token::Cp(token))) if token == current => Ok(DeleteOutcome::Now),
-            // Any past revision may have been the fencing token of a grant.
+
+            // The table does not remember deleted grants, and any past revision may have been the
+            // fencing token of one. A retried delete therefore succeeds, and leaves a successor's
+            // grant alone.
             (_, Some(Token::Cp(token))) if (1..=self.revision).contains(&token) => {
                 Ok(DeleteOutcome::Before)
             }

@@ -176,6 +176,8 @@ impl Table {
         Outcome::Granted { entry, hides: None }
     }
 
+    /// Deletes the grant of a name. With a fencing token, deletes only the grant that has that
+    /// token, so that a former owner cannot delete its successor's grant.
     pub(super) fn unregister(
         &mut self,
         name: &Name,

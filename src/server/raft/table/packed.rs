@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::rows::{Rows, RowsBuilder};
 
-/// The usual length of a registration, in bytes.
+/// The usual length of an encoded registration in bytes, which is reserved for encoding a value.
 const VALUE_LEN_USUAL: usize = 128;
 
 /// A key of a [`PackedMap`].
@@ -25,6 +25,12 @@ pub trait PackedKey: Sized {
     fn from_bytes(bytes: &[u8]) -> Self;
 }
 
+/// An ordered map whose keys and values are encoded on every write, and decoded on every read.
+///
+/// Invariants:
+/// - Encoded keys sort as the keys do, so the order of the rows is the order of the map.
+/// - Every row was encoded by this process, even if it came from a snapshot. Decoding a row
+///   therefore cannot fail because of what a peer or a disk has supplied.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PackedMap<K, V> {
     rows: Rows,
@@ -140,9 +146,10 @@ impl<'de, K: PackedKey + Deserialize<'de>, V: Serialize + DeserializeOwned> Dese
     }
 }
 
-/// Builds a map from entries in the order of their keys.
+/// A builder of a map from entries in the order of their keys, as a snapshot has them.
 pub struct PackedBuilder<K, V> {
     rows: RowsBuilder,
+    /// The encoding of the latest value. It is reused, to save an allocation for each entry.
     buffer: Vec<u8>,
     types: PhantomData<fn(K, V)>,
 }
@@ -166,8 +173,8 @@ impl<K, V> Default for PackedBuilder<K, V> {
     }
 }
 
-/// Reads an encoded map entry by entry, and fails if `take` rejects one. No memory is reserved in
-/// advance, because the number of entries is untrusted.
+/// A reader that passes each entry of an encoded map to `take`, and fails if `take` returns false.
+/// No memory is reserved in advance, because the number of entries is untrusted.
 pub struct EachEntry<K, V, F> {
     take: F,
     types: PhantomData<fn(K, V)>,
@@ -214,7 +221,7 @@ where
     }
 }
 
-/// Writes and reads keys without values as a list.
+/// A serde adapter that stores a map without values as a list of its keys.
 pub mod keys {
     use super::*;
 
@@ -262,6 +269,7 @@ fn text(bytes: &[u8]) -> &str {
     str::from_utf8(bytes).expect("it was a text")
 }
 
+/// Implements [`PackedKey`] for identifiers, which sort by their bytes.
 macro_rules! by_text {
     ($($key:ident),*) => {
         $(impl PackedKey for $key {
@@ -278,6 +286,7 @@ macro_rules! by_text {
 
 by_text!(Name, Group, LeaseId);
 
+/// Uses big-endian bytes, which sort as the numbers do.
 impl PackedKey for u64 {
     fn to_bytes(&self) -> Cow<'_, [u8]> {
         self.to_be_bytes().to_vec().into()

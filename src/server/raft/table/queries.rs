@@ -1,4 +1,8 @@
 //! Read-only queries of the table.
+//!
+//! The entries of an ending lease still have rows, but clients must not see them. A list passes
+//! such a row to [`truncate_page`] as a key without an item. The row then counts towards the work
+//! that one page may take, and the cursor moves past it.
 
 use quorate_api::{
     CredentialName, Entry, Group, GroupCount, Holder, LeaseId, LeaseStatus, NodeId, Page, Query,
@@ -95,6 +99,7 @@ impl Table {
         QueryResult::Leases { leases, next }
     }
 
+    /// Returns the visible entry of a name or membership.
     pub(super) fn entry(&self, key: &Key) -> Option<Entry> {
         match key {
             Key::Name(name) => self.name(name),
@@ -104,7 +109,7 @@ impl Table {
 }
 
 impl Key {
-    /// Returns the key that a [`cursor`](lease::cursor) stands for. None if the cursor is
+    /// Returns the key that a [`cursor`](lease::cursor) stands for, or `None` if the cursor is
     /// malformed.
     fn from_cursor(cursor: &str) -> Option<Self> {
         if let Some(name) = cursor.strip_prefix("name:") {

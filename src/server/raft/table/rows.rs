@@ -8,14 +8,27 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::{iter, mem, slice};
 
-/// Maximum size of a block, unless it has only one row.
+/// The size beyond which an insert splits a block. A block with a very long row can be larger.
 const BLOCK_LEN_MAX: usize = 4 * 1024;
+/// Maximum number of children of a branch. A write copies the shared branches above its row, which
+/// is cheap if they are narrow.
 const CHILDREN_MAX: usize = 8;
-/// The lengths of the key and value, which are at the beginning of a row.
+/// The size of a row's head, which holds the lengths of the key and the value. A row is its head,
+/// its key and its value, without padding.
 const HEAD_LEN: usize = 8;
 
+/// A key and its value.
 type Row<'a> = (&'a [u8], &'a [u8]);
 
+/// A map from bytes to bytes, whose clones are O(1).
+///
+/// Invariants:
+/// - The keys are strictly ascending, within a block and from each block to the next.
+/// - A write never changes a node that a clone can reach, so a snapshot stays consistent while
+///   later log commands are applied.
+/// - No node is empty, except for the root block of an empty map.
+/// - The shape of the tree depends on the order of the writes, and differs between replicas.
+///   Equality and `bytes` therefore depend only on the rows.
 #[derive(Clone, Debug, Default)]
 pub struct Rows {
     root: Node,
@@ -26,19 +39,20 @@ pub struct Rows {
 
 #[derive(Clone, Debug)]
 enum Node {
-    /// Rows as bytes.
+    /// A leaf, which is a sequence of encoded rows.
     Block(Arc<[u8]>),
     Branch(Arc<Branch>),
 }
 
-/// The children of a node. Only an empty tree has a branch without children.
+/// An inner node, with up to [`CHILDREN_MAX`] children.
 #[derive(Clone, Debug)]
 struct Branch {
     /// One separator row for each child, without a value. A separator is less than or equal to all
     /// keys of its child, and greater than all keys of earlier children. The first separator is
     /// unused.
     ///
-    /// Every write copies the branches above its row, but few writes change their keys.
+    /// Every write copies the branches above its row, but few writes change their keys. So the
+    /// keys are shared separately.
     keys: Arc<[u8]>,
     children: Vec<Node>,
 }
@@ -153,7 +167,7 @@ impl Node {
         Node::Branch(Arc::new(Branch { keys: keys.into(), children }))
     }
 
-    /// Returns a lower bound of the keys of this node, which was just split off.
+    /// Returns the separator for a node that was just built or split off.
     fn first_key(&self) -> &[u8] {
         let keys = match self {
             Node::Block(rows) => rows,
@@ -304,7 +318,8 @@ impl<'a> Position<'a> {
     }
 }
 
-/// Builds a map from rows in the order of their keys.
+/// A builder of a map from rows in the order of their keys. It fills each block once, whereas each
+/// insert would copy a block.
 #[derive(Default)]
 pub struct RowsBuilder {
     blocks: Vec<Node>,
@@ -321,10 +336,12 @@ impl RowsBuilder {
         if self.len > 0 && *key <= self.last_key[..] {
             return false;
         }
+
         if self.rows.len() + row_len(key, value) > BLOCK_LEN_MAX {
             self.end_block();
         }
         append(&mut self.rows, key, value);
+
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
         self.len += 1;
@@ -339,8 +356,10 @@ impl RowsBuilder {
         }
     }
 
+    /// Builds the branches above the blocks, one level at a time.
     pub fn finish(mut self) -> Rows {
         self.end_block();
+
         let mut nodes = self.blocks;
         while nodes.len() > 1 {
             nodes = nodes.chunks(CHILDREN_MAX).map(|nodes| Node::above(nodes.to_vec())).collect();
@@ -359,6 +378,7 @@ impl<'a> Iterator for RowIter<'a> {
     fn next(&mut self) -> Option<Row<'a>> {
         let (head, rest) = self.0.split_first_chunk()?;
         let lengths = u64::from_le_bytes(*head);
+
         let (key, rest) = rest.split_at((lengths >> 32) as usize);
         let (value, rest) = rest.split_at(lengths as u32 as usize);
         self.0 = rest;
@@ -381,6 +401,8 @@ impl<'a> Iterator for RangeIter<'a> {
             if let Some(row) = self.rows.next() {
                 return Some(row);
             }
+
+            // The block is exhausted, so continue depth-first to the next one.
             match self.later.last_mut()?.next() {
                 Some(Node::Branch(branch)) => self.later.push(branch.children.iter()),
                 Some(Node::Block(block)) => self.rows = RowIter(block),
@@ -396,6 +418,7 @@ fn row_len(key: &[u8], value: &[u8]) -> usize {
     HEAD_LEN + key.len() + value.len()
 }
 
+/// Encodes the head of a row: the key's length in the high 32 bits, and the value's in the low.
 fn head(key: &[u8], value: &[u8]) -> [u8; HEAD_LEN] {
     let len = |bytes: &[u8]| u64::from(u32::try_from(bytes.len()).expect("no text has 4 GB"));
     ((len(key) << 32) | len(value)).to_le_bytes()
@@ -411,7 +434,7 @@ fn join(parts: &[&[u8]]) -> Arc<[u8]> {
     parts.concat().into()
 }
 
-/// Returns the end of the row that is nearest to the middle.
+/// Returns the boundary between two rows that is nearest to the middle of a block.
 fn middle(block: &[u8]) -> usize {
     let mut rows = RowIter(block);
     let ends = iter::from_fn(|| rows.next().map(|_| block.len() - rows.0.len()));
