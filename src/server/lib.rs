@@ -98,7 +98,7 @@ pub mod internals {
     pub mod net {
         pub use crate::net::connection::{Connection, encode_frame, to_payload};
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
-        pub use crate::net::handshake::{Hello, HelloReply};
+        pub use crate::net::handshake::hello::{Hello, HelloReply};
         pub use crate::net::link_table::{LinkReport, Measurement};
         pub use crate::net::transport::{
             DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose,

@@ -7,7 +7,7 @@ use quorate_api::committed;
 
 use crate::delivery::RoutedMessage;
 use crate::net::connection::from_payload;
-use crate::net::handshake::{Hello, HelloReply};
+use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::link_table::LinkReport;
 use crate::node::seeds::{SeedQuestion, SeedResponse};
 use crate::raft::log_command::LogCommand;

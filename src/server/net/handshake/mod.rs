@@ -19,8 +19,6 @@
 mod accept;
 mod common;
 pub(super) mod dial;
-mod hello;
+pub mod hello;
 pub(super) mod listener;
 mod succession;
-
-pub use self::hello::{Hello, HelloReply};

@@ -7,7 +7,7 @@ use test_kit::variants;
 
 use crate::Versions;
 use crate::net::connection::encode_frame;
-use crate::net::handshake::{Hello, HelloReply};
+use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::link_table::{LinkReport, Measurement};
 use crate::net::transport::{NodeIdentity, NodeInfo, Purpose};

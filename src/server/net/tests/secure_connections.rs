@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::net::cluster_key::ClusterKeys;
 use crate::net::connection::{encode_frame, from_payload, read_frame, to_payload};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
-use crate::net::handshake::{Hello, HelloReply};
+use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::security::PeerSecurity;
 use crate::net::tls::{PeerTls, certificate_name};
 use crate::net::transport::{DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose};
