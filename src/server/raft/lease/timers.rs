@@ -140,8 +140,11 @@ impl LeaseTimers {
     pub fn resume(&mut self, outage: Duration, now: Instant) {
         for timer in self.leases.values_mut().filter(|timer| !timer.expiring) {
             let full = now + timer.ttl;
-            timer.deadline =
+            let resumed =
                 if timer.was_restarted { full.min(timer.deadline + outage) } else { full };
+
+            // A keep-alive may have taken the lock since the caller read `now`.
+            timer.deadline = timer.deadline.max(resumed);
             timer.was_restarted = true;
         }
     }

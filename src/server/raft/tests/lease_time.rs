@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::raft::lease::timers::{LeaseTimers, TimerState};
 use crate::raft::log_command::LogCommand;
-use crate::raft::table::{Events, LeaseEvent, Table};
+use crate::raft::table::{Events, LeaseEvent, LeaseFacts, Table};
 
 const TTL_MS: u64 = 5_000;
 const TICK_MS: u64 = 100;
@@ -322,6 +322,21 @@ fn an_injected_early_expiry_is_detected() {
 }
 
 /// All clients in a rack lose power (protocol C5). One log entry expires at most a thousand leases.
+#[test]
+fn c5_the_end_of_an_outage_does_not_undo_a_later_renewal() {
+    let ttl = Duration::from_millis(TTL_MS);
+    let lease = LeaseFacts { number: 1, ttl_ms: TTL_MS, entries: 0, digest: Default::default() };
+    let outage_ended = Instant::now();
+    let mut timers = LeaseTimers::begin(1, [lease].into_iter(), outage_ended);
+
+    // The thread that has noticed the end of the outage is descheduled before it takes the lock.
+    let renewed = outage_ended + Duration::from_secs(2);
+    timers.renew(1, renewed);
+    timers.resume(Duration::from_secs(1), outage_ended);
+
+    assert_eq!(timers.time_left(1, renewed), Some(ttl));
+}
+
 #[test]
 fn leases_with_the_same_deadline_all_expire_within_a_second() {
     let mut table = Table::default();
