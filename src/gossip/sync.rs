@@ -118,7 +118,7 @@ impl Pull {
 #[derive(Debug, Default)]
 struct PulledState {
     pages: VecDeque<MapDelta>,
-    /// The size of the pages received, for [`STATE_BYTES_MAX`].
+    /// The size of the pages and operations received, for [`STATE_BYTES_MAX`].
     bytes: u64,
     /// The peer's version vector before it made the first page.
     version: VersionVector,
@@ -173,8 +173,10 @@ impl PulledState {
         has_more: bool,
         now: Now,
     ) -> Option<PullPart> {
-        for id in operations.iter().map(Operation::id) {
+        for operation in &operations {
+            let id = operation.id();
             self.covered.raise(id.incarnation, id.number);
+            self.bytes += operation.cost() as u64;
         }
         self.operations.extend(operations);
         self.fetch_due_ms = now.ms + LAG_MS_MAX;
@@ -433,6 +435,12 @@ impl SyncHandler<'_> {
         {
             return None;
         }
+
+        // A peer that never ends its transfer must not exhaust this node's memory (protocol T7).
+        if pull.state.as_ref().is_some_and(|state| state.bytes >= STATE_BYTES_MAX) {
+            tracing::warn!(peer = from, "dropped a state transfer that is too large");
+            return None;
+        }
         Some(pull)
     }
 
@@ -495,12 +503,10 @@ impl SyncHandler<'_> {
 
         // A page omits the grants that its receiver already has. If it was built for a vector that
         // this node does not cover, some of those grants would never arrive.
-        let is_for_me = self.replica.map.version.covers_all(&delta.receiver);
-        let is_too_large = pull.state.as_ref().is_some_and(|state| state.bytes >= STATE_BYTES_MAX);
-        if !is_for_me || is_too_large {
+        if !self.replica.map.version.covers_all(&delta.receiver) {
             tracing::warn!(
                 peer = from,
-                "dropped a state transfer that was built for another version vector or is too large"
+                "dropped a state transfer that was built for another version vector"
             );
             return PullProgress::Partial;
         }

@@ -386,6 +386,52 @@ fn t2_a_state_built_for_a_newer_version_vector_is_rejected() {
 }
 
 #[test]
+fn t7_the_operations_of_a_state_transfer_count_towards_its_size_limit() {
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
+    granted(cluster.register(1, "x", "o"));
+    cluster.run(100);
+    cluster.restart(2);
+    cluster.pulls.clear();
+    while !cluster.pulls.contains_key(&(2, 1)) {
+        cluster.run(1);
+    }
+
+    let sender = cluster.nodes[&1].incarnation();
+    let version = cluster.nodes[&1].version().clone();
+    let state = cluster.nodes[&1].map().page_for(&VersionVector::default(), None, usize::MAX);
+    let id = cluster.pulls[&(2, 1)];
+    let state = Message::State(StatePage { id, delta: Box::new(state), hlc: 0 });
+    cluster.with(2, |core, now, effects| core.handle(1, None, state, now, effects));
+
+    // Each response has 400 MB. The operations share one list, so that the test needs no memory.
+    let list = (0..20_000).map(|bits| (Incarnation { node: 1, bits }, 1)).collect();
+    let stamp = Stamp { hlc: 0, id: OpId { incarnation: sender, number: 2 } };
+    let operation = Operation::CloseRuns { stamp, incarnations: Arc::new(list) };
+    let mut responses = 0;
+    let mut last_id = id;
+    while cluster.pulls[&(2, 1)] != last_id {
+        responses += 1;
+        assert!(responses <= 12, "the node keeps buffering operations");
+
+        last_id = cluster.pulls[&(2, 1)];
+        let page = Message::Operations(OperationsPage {
+            id: last_id,
+            version: version.clone(),
+            operations: vec![operation.clone(); 1_000],
+            more: true,
+            is_sure: true,
+            hlc: 0,
+        });
+        cluster.with(2, |core, now, effects| core.handle(1, None, page, now, effects));
+    }
+    assert!(responses > 10, "the transfer was dropped after {responses} responses");
+
+    // The next transfer is honest.
+    cluster.run(3_000);
+    assert!(cluster.owner(2, "x").is_some());
+}
+
+#[test]
 fn a8_a_process_that_is_still_starting_ignores_quorum_reads() {
     let mut cluster = TestCluster::new(1, 2, SimConfig::default());
     let ask = || Message::AskApplied { read: Some(1) };
