@@ -93,6 +93,12 @@ impl Proposal {
             return Err("the step has trailing bytes".to_owned());
         }
 
+        // postcard also accepts a tag that is padded to several bytes. `version` reads only one
+        // byte, and would not notice a command of a later version (protocol V2).
+        if self.kind_and_fields().is_none() {
+            return Err("the step has a padded tag".to_owned());
+        }
+
         // Only the leader runs the lease timers, so no other node may expire a lease.
         match log_command {
             LogCommand::Command(_)
@@ -348,6 +354,18 @@ mod tests {
             joined,
             expected.map(|(log_command, count)| (Proposal::encode(&log_command).unwrap(), count))
         );
+    }
+
+    #[test]
+    fn v2_a_padded_tag_cannot_hide_the_version_of_a_forwarded_command() {
+        let action = Action::Unregister { name: "a".parse().unwrap(), token: None };
+        let command = Command { action, node: 1, at: UnixMillis(0) };
+        let plain = Proposal::encode(&LogCommand::Command(command)).unwrap();
+
+        let padded_tag = [LOG_COMMAND_VERSION, 0x80 | LogCommandKind::Command.tag(), 0];
+        let padded = Proposal::from_bytes([&padded_tag, &plain.bytes()[2..]].concat().into());
+        assert_eq!(padded.decode(), plain.decode());
+        assert!(padded.check_forwarded().is_err());
     }
 
     #[test]
