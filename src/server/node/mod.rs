@@ -18,7 +18,7 @@
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`self_check`]: tests whether the node could keep the cluster running
 //! - [`relay`]: carries requests about a member over the peer port
-//! - [`monitor`]: logs changes of the node's status
+//! - [`status_changes`], [`monitor`]: find and log the changes of the node's status
 //! - [`usage`]: who uses the registries
 //! - [`client_limits`]: the limits of connections and streams
 //! - [`memory`]: how freed memory goes back to the system
@@ -47,4 +47,5 @@ pub mod seeds;
 mod self_check;
 mod starts;
 mod startup;
+mod status_changes;
 mod usage;
