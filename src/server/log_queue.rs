@@ -67,9 +67,9 @@ impl LogQueue {
 
     /// Waits until all lines are written, but no longer than the timeout.
     pub fn flush(&self, timeout: Duration) {
-        drop(self.changed.wait_timeout_while(self.state(), timeout, |state| {
-            state.has_thread && state.bytes > 0
-        }));
+        // Without a thread, nobody would ever write the lines.
+        let is_writing = |state: &mut State| state.has_thread && state.bytes > 0;
+        drop(self.changed.wait_timeout_while(self.state(), timeout, is_writing));
     }
 
     /// Returns the number of lines that were dropped since the process began.
@@ -87,41 +87,55 @@ impl LogQueue {
             state.dropped += 1;
             return;
         }
+
         state.bytes += line.len();
         state.lines.push_back(line);
-        // If the thread cannot be spawned, the next line tries again.
-        state.has_thread = state.has_thread
-            || thread::Builder::new().name("log".to_owned()).spawn(|| self.write_lines()).is_ok();
+
+        // The first line starts the thread. If that fails, the next line tries again.
+        if !state.has_thread {
+            let builder = thread::Builder::new().name("log".to_owned());
+            state.has_thread = builder.spawn(|| self.write_lines()).is_ok();
+        }
         self.changed.notify_all();
     }
 
+    /// Writes the queued lines in order, forever. This is the body of the dedicated thread.
     fn write_lines(&self) {
         loop {
-            let waited = self.changed.wait_while(self.state(), |state| state.lines.is_empty());
-            let Some(line) = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front()
-            else {
-                continue;
-            };
+            let Some(line) = self.wait_for_line() else { continue };
+
+            // The write may block for any length of time, so the lock is not held here.
             match (self.write)(&line) {
                 Ok(()) => self.report_dropped(),
                 Err(_) => self.state().dropped += 1,
             }
+
+            // The line has counted as queued until now, so that `flush` waits for its write.
             self.state().bytes -= line.len();
             self.changed.notify_all();
         }
+    }
+
+    /// Waits for a line, and removes it from the queue. A poisoned lock can end the wait early.
+    fn wait_for_line(&self) -> Option<Vec<u8>> {
+        let waited = self.changed.wait_while(self.state(), |state| state.lines.is_empty());
+        waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front()
     }
 
     /// Logs how many lines were dropped, once there is room for that line.
     fn report_dropped(&self) {
         let mut state = self.state();
         let count = state.dropped - state.reported;
-        if count > 0 && state.bytes < QUEUED_BYTES_MAX / 2 {
-            state.reported = state.dropped;
-            drop(state);
-            tracing::warn!(
-                "{count} log lines were dropped: check the program or disk that receives the log"
-            );
+        if count == 0 || state.bytes >= QUEUED_BYTES_MAX / 2 {
+            return;
         }
+        state.reported = state.dropped;
+
+        // The warning itself may go through this queue, which needs the lock.
+        drop(state);
+        tracing::warn!(
+            "{count} log lines were dropped: check the program or disk that receives the log"
+        );
     }
 }
 

@@ -4,9 +4,10 @@
 //! never be restarted. A panic therefore ends the process, unless the work was for a single client
 //! or peer, or the node can continue without its result.
 
+use std::any::Any;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::future::Future;
-use std::panic::{self, AssertUnwindSafe};
+use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
 use std::{process, thread};
 
 use crate::log_queue::{LogQueue, STDERR};
@@ -28,32 +29,49 @@ pub async fn contained<T>(work: impl Future<Output = T>) -> T {
 /// caller must discard any state that the work may have partly changed.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let caught = CONTAINED.sync_scope((), || panic::catch_unwind(AssertUnwindSafe(work)));
-    caught.map_err(|cause| {
-        let text = cause.downcast_ref::<&str>().map(|text| (*text).to_owned());
-        text.or_else(|| cause.downcast_ref::<String>().cloned()).unwrap_or_default()
-    })
+    caught.map_err(|payload| panic_message(payload.as_ref()))
+}
+
+/// Returns the message of a panic. The payload is a `&str` for a literal message, and a `String`
+/// for a formatted one.
+fn panic_message(payload: &(dyn Any + Send)) -> String {
+    if let Some(text) = payload.downcast_ref::<&str>() {
+        return (*text).to_owned();
+    }
+    payload.downcast_ref::<String>().cloned().unwrap_or_default()
 }
 
 /// Installs a panic hook that exits the process with a one-line message, except in [`contained`]
-/// work.
+/// work and in [`catch`].
 pub fn end_process_on_panic() {
-    // The default hook would block if nobody reads standard error.
+    // The default hook is not called, because it would block if nobody reads standard error.
     panic::set_hook(Box::new(|info| {
-        let mut report =
-            format!("thread '{}' {info}", thread::current().name().unwrap_or("<unnamed>"));
-        let backtrace = Backtrace::capture();
-        if backtrace.status() == BacktraceStatus::Captured {
-            report += &format!("\n{backtrace}");
+        let report = describe_panic(info);
+
+        // When the hook returns, the panic unwinds, and ends only the contained work.
+        let is_contained = CONTAINED.try_with(|()| ()).is_ok();
+        if is_contained {
+            STDERR.line(&report);
+            return;
         }
-        if CONTAINED.try_with(|()| ()).is_ok() {
-            return STDERR.line(&report);
-        }
+
         STDERR.last_line(&report);
         end_process(
             "this is a bug, please report the lines above; this server is stopping and needs a \
              restart",
         );
     }));
+}
+
+/// Returns the thread, the location and the message of a panic, and its backtrace if enabled.
+fn describe_panic(info: &PanicHookInfo<'_>) -> String {
+    let mut report = format!("thread '{}' {info}", thread::current().name().unwrap_or("<unnamed>"));
+
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        report += &format!("\n{backtrace}");
+    }
+    report
 }
 
 /// Exits the process with a one-line message, even if nobody reads standard error.

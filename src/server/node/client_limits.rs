@@ -23,13 +23,20 @@ impl Config {
         [self.security.warnings(self.http, self.peer), self.client_limits().warnings].concat()
     }
 
+    /// Derives the limits. For the number of connections, the limit of open files overrides the
+    /// flags, and the flags override the memory budget. Each such conflict causes a warning.
     pub(super) fn client_limits(&self) -> ClientLimits {
         let mut warnings = Vec::new();
+
+        // Each stream occupies a connection, so --max-streams can raise the default.
         let budgeted = Budget::new(self.memory).connections();
-        let for_streams =
-            self.max_streams.map_or(0, |streams| streams + streams / (CONNECTIONS_PER_REQUEST - 1));
+        let for_streams = match self.max_streams {
+            Some(streams) => streams + streams / (CONNECTIONS_PER_REQUEST - 1),
+            None => 0,
+        };
         let wanted = self.security.max_connections.unwrap_or(budgeted.admitted.max(for_streams));
 
+        // Clients must not use up the descriptors that the node needs for its peers and its files.
         let descriptors =
             descriptor_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let reserved = DESCRIPTORS_RESERVED.min(descriptors / 2);
@@ -42,6 +49,7 @@ impl Config {
             ));
         }
 
+        // Connections that the operator has asked for get their memory, even beyond the budget.
         let bytes = budgeted.bytes.max(bytes_for_connections(admitted));
         if bytes > budgeted.bytes {
             let excess = (bytes - budgeted.bytes).div_ceil(1 << 20);

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    BrokenLink, ClusterStatus, ConflictRecord, FailureReason, Faults, LimitedResource, LinkFault,
-    LostTraffic, MemoryShare, MemoryStatus, Mode, NodeId, NodeStatus, PeerFaults, PeerState,
-    RecordId, RegistryUsage, RejectedStatus, RelayedBody, Role, SelfCheckBody, ServerSettings,
-    TableLimit,
+    ApStatus, BrokenLink, ClusterStatus, ConflictRecord, FailureReason, Faults, LimitedResource,
+    LinkFault, LostTraffic, MemoryShare, MemoryStatus, Mode, NodeId, NodeStatus, PeerFaults,
+    PeerState, RecordId, RegistryUsage, RejectedStatus, RelayedBody, Role, SelfCheckBody,
+    ServerSettings, TableLimit,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,7 +31,7 @@ use crate::limits::Budget;
 use crate::metrics::FileGauges;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
-use crate::net::peers::PeerRejection;
+use crate::net::peers::{PeerRejection, Rejections};
 use crate::net::transport::{PeerTransport, Purpose, removed_from_cluster};
 use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::raft::types::Membership;
@@ -63,25 +63,37 @@ pub struct NodeView {
 }
 
 impl NodeView {
+    /// Returns whether this node is still joining its cluster.
     fn is_joining(&self) -> bool {
+        if !self.identity.is_joining() {
+            return false;
+        }
+
+        // The data directory lags behind the log, because the `Follower` updates it from there.
         let me = self.transport.identity().node;
-        self.identity.is_joining()
-            && !self.cp.get().is_some_and(|cp| cp.membership().borrow().has_joined(me))
+        let Some(cp) = self.cp.get() else { return true };
+        !cp.membership().borrow().has_joined(me)
     }
 
-    /// Returns why this node stays a learner, if the reason is a voter that is down.
+    /// Returns why this node stays a learner, if the reason is a voter that is down (protocol T12).
     pub fn promotion_obstacle(&self) -> Option<String> {
         if !self.is_joining() || self.started.elapsed() < FIRST_CONTACT_TIMEOUT {
             return None;
         }
+
         let status = self.status();
         let is_learner =
             status.nodes.iter().any(|node| node.id == status.node && node.role == Role::Learner);
+        if !is_learner || status.leader.is_none() {
+            return None;
+        }
+
+        // The leader waits for all voters only if the promotion would raise the quorum.
+        if !one_more_raises_quorum(status.voters().count()) {
+            return None;
+        }
         let down = status.voters().find(|voter| !voter.is_healthy())?;
-        let is_obstacle = is_learner
-            && status.leader.is_some()
-            && one_more_raises_quorum(status.voters().count());
-        is_obstacle.then(|| promotion_waits(status.node, down.id, &down.name))
+        Some(promotion_waits(status.node, down.id, &down.name))
     }
 
     /// Returns Raft's view of the cluster or, before `cp` has started, the last known members.
@@ -89,55 +101,109 @@ impl NodeView {
         if let Some(raft) = self.cp.get() {
             return raft.status();
         }
-        let members = self.identity.current().members.into_iter().map(|(id, member)| {
+
+        let mut members = BTreeMap::new();
+        for (id, member) in self.identity.current().members {
             // Only the log has the roles, and `stays_learner` is what the member has asked for.
             let role = if member.stays_learner { Role::Learner } else { Role::Voter };
-            (
+            let status = MemberStatus {
+                name: member.name,
+                peer: member.addr,
+                role,
+                behind: None,
+                disk_stall: None,
+                replication_stall: None,
+                is_joining: false,
+            };
+            members.insert(id, status);
+        }
+        RaftStatus { members, ..RaftStatus::default() }
+    }
+
+    /// Describes each member, in the order of their ids. Raft knows a member's role and progress,
+    /// gossip knows whether it responds, and its last handshake has the rest.
+    fn node_statuses(
+        &self,
+        raft: &RaftStatus,
+        ap: &ApStatus,
+        rejections: &Rejections,
+    ) -> Vec<NodeStatus> {
+        let me = self.transport.identity().node;
+        let states = self.gossip.peer_states();
+        let infos = self.transport.node_infos();
+
+        let nodes = raft.members.iter().map(|(&id, member)| {
+            let info = infos.get(&id);
+            let state = states.get(&id).copied().unwrap_or(PeerState::Unknown);
+            NodeStatus {
                 id,
-                MemberStatus {
-                    name: member.name,
-                    peer: member.addr,
-                    role,
-                    behind: None,
-                    disk_stall: None,
-                    replication_stall: None,
-                    is_joining: false,
-                },
-            )
+                name: member.name.clone(),
+                release: info.map(|info| info.release.clone()),
+                version: info.map(|info| info.versions.max),
+                peer: self.transport.address(id).unwrap_or_else(|| member.peer.clone()),
+                http: info.map(|info| info.http.clone()).filter(|url| !url.is_empty()),
+                role: member.role,
+                state: if id == me { PeerState::Me } else { state },
+                sure: if id == me { Some(ap.sure) } else { self.gossip.is_peer_sure(id) },
+                behind: member.behind,
+                disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
+                replication_stalled_ms: member
+                    .replication_stall
+                    .map(|stall| stall.as_millis() as u64),
+                joining: member.is_joining,
+                rejected: rejections.of(id).map(str::to_owned),
+            }
         });
-        RaftStatus { members: members.collect(), ..RaftStatus::default() }
+        nodes.collect()
     }
 
     /// Returns the memory budgets that limit the tables, by node id. A learner's budget does not
     /// count while the learner is down (protocol M2).
     fn member_budgets(&self, raft: &RaftStatus) -> BTreeMap<NodeId, usize> {
+        let me = self.transport.identity().node;
         let states = self.gossip.peer_states();
-        let counts = |id: &NodeId| match (raft.members.get(id), states.get(id)) {
-            _ if *id == self.transport.identity().node => true,
-            (Some(_), Some(PeerState::Alive | PeerState::CatchingUp)) => true,
-            (Some(member), _) => member.role != Role::Learner,
-            (None, _) => false,
-        };
-        let infos = self.transport.node_infos().into_iter().filter(|(id, _)| counts(id));
-        let budget = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
-        infos.filter_map(|(id, info)| Some((id, budget(info.memory?)))).collect()
+
+        let mut budgets = BTreeMap::new();
+        for (id, info) in self.transport.node_infos() {
+            let responds =
+                matches!(states.get(&id), Some(PeerState::Alive | PeerState::CatchingUp));
+            let member = raft.members.get(&id);
+            let counts =
+                id == me || member.is_some_and(|member| responds || member.role != Role::Learner);
+            if counts && let Some(bytes) = info.memory {
+                budgets.insert(id, usize::try_from(bytes).unwrap_or(usize::MAX));
+            }
+        }
+        budgets
     }
 
     /// Returns the lowest limit of each table, and the node that causes it.
     fn table_limits(&self, raft: &RaftStatus) -> Vec<TableLimit> {
-        let me = self.transport.identity().node;
-        let limit = |mode, resource, (node, bytes): (NodeId, u64)| {
-            let name = raft.members.get(&node).map(|member| member.name.clone());
-            TableLimit { mode, bytes, server: name.unwrap_or_else(|| node.to_string()), resource }
+        let name_of = |node: NodeId| match raft.members.get(&node) {
+            Some(member) => member.name.clone(),
+            None => node.to_string(),
         };
+
+        // Every member holds a full copy, so the smallest budget limits both tables.
         let smallest = self.member_budgets(raft).into_iter().min_by_key(|(_, bytes)| *bytes);
-        let memory = (smallest.map_or(me, |(id, _)| id), self.budget.table() as u64);
-        let disk = self.cp.get().map(|cp| cp.registry.limiting_disk());
-        let cp = match disk.filter(|(_, bytes)| *bytes < memory.1) {
-            Some(disk) => limit(Mode::Cp, LimitedResource::Disk, disk),
-            None => limit(Mode::Cp, LimitedResource::Memory, memory),
+        let ap_limit = TableLimit {
+            mode: Mode::Ap,
+            bytes: self.budget.table() as u64,
+            server: name_of(smallest.map_or(self.transport.identity().node, |(id, _)| id)),
+            resource: LimitedResource::Memory,
         };
-        vec![cp, limit(Mode::Ap, LimitedResource::Memory, memory)]
+
+        // Only the `cp` table is also stored on disk.
+        let cp_limit = match self.cp.get().map(|cp| cp.registry.limiting_disk()) {
+            Some((node, bytes)) if bytes < ap_limit.bytes => TableLimit {
+                mode: Mode::Cp,
+                bytes,
+                server: name_of(node),
+                resource: LimitedResource::Disk,
+            },
+            _ => TableLimit { mode: Mode::Cp, ..ap_limit.clone() },
+        };
+        vec![cp_limit, ap_limit]
     }
 
     /// Returns the broken links, without those that only show that a server is down.
@@ -151,15 +217,25 @@ impl NodeView {
         links
     }
 
+    /// Returns the settings that clients notice, or `None` if the members are not known yet.
     fn settings(&self, raft: &RaftStatus) -> Option<ServerSettings> {
-        // All members know each other's disk ids, and no client does.
-        let secret = self.identity.current().members.get(raft.members.keys().next()?)?.disk;
+        // The digest of the credentials is keyed with the first member's disk id, because all
+        // members know each other's disk ids, and no client does.
+        let first_member = raft.members.keys().next()?;
+        let secret = self.identity.current().members.get(first_member)?.disk;
         let credentials = self.credentials.as_ref().map(|current| current.load().digest(secret));
+
         Some(ServerSettings {
             default_mode: self.default_mode,
             credentials,
             open_peer_port: self.has_open_peer_port,
         })
+    }
+
+    /// Returns the flags whose files could not be used at their last reload.
+    fn failed_reloads(&self) -> Vec<String> {
+        let failed = self.reload_failures.all().into_iter().filter(|(_, gauge)| *gauge != 0);
+        failed.map(|(flag, _)| flag.to_owned()).collect()
     }
 
     pub fn memory_status(&self) -> MemoryStatus {
@@ -188,44 +264,23 @@ impl Cluster for NodeView {
     fn status(&self) -> ClusterStatus {
         let cp = self.cp.get();
         let raft = self.raft_status();
-        let states = self.gossip.peer_states();
-        let infos = self.transport.node_infos();
         let rejections = self.transport.rejections();
         let rejections = rejections.borrow();
         let rejected = self.transport.rejected();
-        let me = self.transport.identity().node;
         let ap = self.gossip.status();
-        let nodes = raft.members.iter().map(|(id, member)| NodeStatus {
-            id: *id,
-            name: member.name.clone(),
-            release: infos.get(id).map(|info| info.release.clone()),
-            version: infos.get(id).map(|info| info.versions.max),
-            peer: self.transport.address(*id).unwrap_or_else(|| member.peer.clone()),
-            http: infos.get(id).map(|info| info.http.clone()).filter(|url| !url.is_empty()),
-            role: member.role,
-            state: match states.get(id) {
-                _ if *id == me => PeerState::Me,
-                Some(state) => *state,
-                None => PeerState::Unknown,
-            },
-            sure: if *id == me { Some(ap.sure) } else { self.gossip.is_peer_sure(*id) },
-            behind: member.behind,
-            disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
-            replication_stalled_ms: member.replication_stall.map(|stall| stall.as_millis() as u64),
-            joining: member.is_joining,
-            rejected: rejections.of(*id).map(str::to_owned),
-        });
-        let nodes = nodes.collect::<Vec<_>>();
+
+        let nodes = self.node_statuses(&raft, &ap, &rejections);
         let broken_links = self.broken_links(&nodes);
-        let failed_reloads = self.reload_failures.all().into_iter().filter(|(_, it)| *it != 0);
+        let cluster_version = match &cp {
+            Some(cp) => cp.membership().borrow().version(),
+            None => self.identity.current().version,
+        };
+
         let status = ClusterStatus {
             cluster: self.transport.identity().cluster.clone(),
-            node: me,
+            node: self.transport.identity().node,
             release: RELEASE.to_owned(),
-            cluster_version: cp.as_ref().map_or_else(
-                || self.identity.current().version,
-                |cp| cp.membership().borrow().version(),
-            ),
+            cluster_version,
             leader: raft.leader,
             quorum: raft.quorum,
             failure_tolerance: None,
@@ -242,8 +297,10 @@ impl Cluster for NodeView {
             settings: self.settings(&raft),
             table_limits: self.table_limits(&raft),
             broken_links,
-            failed_reloads: failed_reloads.map(|(flag, _)| flag.to_owned()).collect(),
+            failed_reloads: self.failed_reloads(),
         };
+
+        // The failure tolerance is derived from the other fields.
         ClusterStatus { failure_tolerance: Some(status.spare_voters() as u64), ..status }
     }
 
@@ -257,24 +314,32 @@ impl Cluster for NodeView {
         path: &str,
         deadline: Instant,
     ) -> Result<RelayedBody, FailureReason> {
-        self.relay
-            .request(self.status().nodes, to, path, deadline)
-            .await
-            .ok_or(FailureReason::Timeout)
+        let members = self.status().nodes;
+        self.relay.request(members, to, path, deadline).await.ok_or(FailureReason::Timeout)
     }
 
     fn rejected(&self) -> Option<String> {
-        let joined = self.raft_status().members.into_iter().filter(|(_, it)| !it.is_joining);
-        rejected_by_majority(&self.transport, joined.map(|(id, _)| id))
+        let members = self.raft_status().members.into_iter();
+        let joined = members.filter(|(_, member)| !member.is_joining).map(|(id, _)| id);
+        rejected_by_majority(&self.transport, joined)
     }
 
     fn joining(&self) -> Option<String> {
         const CATCHING_UP: &str = "this server has not joined its cluster yet: it becomes a voter \
             once it has caught up, and `quorate cluster` at a voter shows no broken link";
-        let rejection = || self.status().nodes.into_iter().find_map(|node| node.rejected);
-        self.is_joining().then(|| {
-            self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned())
-        })
+
+        if !self.is_joining() {
+            return None;
+        }
+
+        // Prefer a cause that the operator has to fix, since catching up needs only time.
+        if let Some(obstacle) = self.promotion_obstacle() {
+            return Some(obstacle);
+        }
+        if let Some(rejection) = self.status().nodes.into_iter().find_map(|node| node.rejected) {
+            return Some(rejection);
+        }
+        Some(CATCHING_UP.to_owned())
     }
 
     fn suspension(&self) -> Option<String> {
@@ -286,7 +351,8 @@ impl Cluster for NodeView {
         change: MembershipChange,
         call: &CommandOptions,
     ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure> {
-        self.cp.require().map_err(CommandFailure::NotApplied)?.registry.change(change, call).await
+        let cp = self.cp.require().map_err(CommandFailure::NotApplied)?;
+        cp.registry.change(change, call).await
     }
 
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
@@ -317,6 +383,7 @@ impl Cluster for NodeView {
         if !self.faults_enabled {
             return None;
         }
+
         let mut peers = BTreeMap::<NodeId, PeerFaults>::new();
         for ((peer, direction), fault) in self.transport.faults().all() {
             let InjectedFault { drop, delay, loss } = fault;
@@ -327,47 +394,54 @@ impl Cluster for NodeView {
                 Direction::Incoming => faults.incoming = fault,
             }
         }
-        Some(Faults { peers, disk: self.cp.get().map(|cp| cp.disk_fault()).unwrap_or_default() })
+
+        let disk = self.cp.get().map(|cp| cp.disk_fault()).unwrap_or_default();
+        Some(Faults { peers, disk })
     }
 
     fn set_faults(&self, faults: Faults) -> bool {
         if !self.faults_enabled {
             return false;
         }
-        let injected = |LinkFault { drop, delay_ms, loss }: LinkFault| InjectedFault {
-            drop,
-            delay: Duration::from_millis(delay_ms),
-            loss,
-        };
-        let both = |(peer, faults): (NodeId, PeerFaults)| {
-            [
-                ((peer, Direction::Outgoing), injected(faults.outgoing)),
-                ((peer, Direction::Incoming), injected(faults.incoming)),
-            ]
-        };
+
         if let Some(cp) = self.cp.get() {
             cp.set_disk_fault(faults.disk);
         }
-        self.transport.faults().set(faults.peers.into_iter().flat_map(both));
+
+        let mut links = Vec::new();
+        for (peer, PeerFaults { outgoing, incoming }) in faults.peers {
+            links.push(((peer, Direction::Outgoing), to_injected_fault(outgoing)));
+            links.push(((peer, Direction::Incoming), to_injected_fault(incoming)));
+        }
+        self.transport.faults().set(links);
         true
     }
 
     async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, bool> {
         let me = self.transport.identity().node;
         let peers = self.raft_status().members.into_iter().filter(|(id, _)| *id != me);
-        let probing = peers.map(|(id, member)| {
+
+        // The probes run concurrently, so that a silent peer cannot use up the time of the others.
+        let mut tasks = Vec::new();
+        for (id, member) in peers {
             let transport = self.transport.clone();
-            let addr = transport.address(id).unwrap_or(member.peer);
-            tokio::spawn(async move { (id, transport.probe(id, &addr, deadline).await) })
-        });
-        let mut probes = BTreeMap::new();
-        for probed in probing.collect::<Vec<_>>() {
-            if let Ok((id, probe)) = probed.await {
-                probes.insert(id, probe);
+            let address = transport.address(id).unwrap_or(member.peer);
+            let probe = async move { (id, transport.probe(id, &address, deadline).await) };
+            tasks.push(tokio::spawn(probe));
+        }
+
+        let mut results = BTreeMap::new();
+        for task in tasks {
+            if let Ok((id, responds)) = task.await {
+                results.insert(id, responds);
             }
         }
-        probes
+        results
     }
+}
+
+fn to_injected_fault(LinkFault { drop, delay_ms, loss }: LinkFault) -> InjectedFault {
+    InjectedFault { drop, delay: Duration::from_millis(delay_ms), loss }
 }
 
 /// Returns why a majority of the other members rejects this node, if so.
@@ -379,11 +453,15 @@ fn rejected_by_majority(
     let peers = members.filter(|id| *id != me).collect::<Vec<_>>();
     let rejections = transport.rejections();
     let rejections = rejections.borrow();
-    // A server whose certificate has expired keeps working over its open connections.
+
+    // A peer that is still connected does not count, because a server whose certificate has
+    // expired keeps working over its open connections.
     let unconnected = peers.iter().filter(|peer| !transport.table().is_connected(**peer));
     let mut rejecting = unconnected.filter_map(|peer| rejections.by_peers.get(peer));
-    let reason = rejecting.next()?.reason.clone();
-    ((1 + rejecting.count()) * 2 > peers.len()).then_some(reason)
+    let first = rejecting.next()?;
+    let count = 1 + rejecting.count();
+
+    if count * 2 > peers.len() { Some(first.reason.clone()) } else { None }
 }
 
 /// The interval and the timeout for redialling a member that this node has rejected.
@@ -394,11 +472,14 @@ const REDIAL_PERIOD: Duration = Duration::from_secs(2);
 pub async fn redial_rejected(transport: PeerTransport, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
+
         let rejected = transport.rejections().borrow().by_me.clone();
-        for (peer, address) in
-            identity.current().addresses().into_iter().filter(|(id, _)| rejected.contains_key(id))
-        {
-            let _ = timeout(REDIAL_PERIOD, transport.dial(peer, &address, Purpose::Probe)).await;
+        for (peer, address) in identity.current().addresses() {
+            if rejected.contains_key(&peer) {
+                // The handshake records its own result.
+                let dial = transport.dial(peer, &address, Purpose::Probe);
+                let _ = timeout(REDIAL_PERIOD, dial).await;
+            }
         }
     }
 }
@@ -439,106 +520,127 @@ impl Follower {
         self.removed.send_replace(Some(reason));
     }
 
-    /// Returns the sets of voters in this node's log. A newcomer that is removed before it has
-    /// received any entry knows only the members that the leader listed when it added the node.
+    /// Returns the sets of voters in this node's log. There are two during a membership change.
     fn known_voters(&self) -> Vec<BTreeSet<NodeId>> {
         let in_log = self.cp.get().map(|cp| cp.voters()).unwrap_or_default();
         if !self.identity.is_joining() || in_log.iter().any(|voters| !voters.is_empty()) {
             return in_log;
         }
+
+        // A newcomer that is removed before it has received any entry knows only the members that
+        // the leader listed when it added the node.
         let mut members = self.identity.current().members;
         members.retain(|id, member| *id != self.id && !member.stays_learner);
         vec![members.into_keys().collect()]
     }
 
-    /// Returns when a majority of the known voters rejects this node as removed (protocol T3).
+    /// Waits until a majority of the known voters rejects this node as removed, and returns the
+    /// reason. Reports of fewer peers can only suspend this node (protocol T3).
     async fn rejected_as_removed(&self) -> String {
         let mut rejections = self.transport.rejections();
-        let mut had_leader = None;
+        let mut leader_seen_at = None;
         loop {
-            let by_peers = rejections.borrow_and_update().by_peers.clone();
-            let by = by_peers
-                .into_iter()
-                .filter(|(_, rejection)| rejection.as_removed)
-                .collect::<BTreeMap<_, _>>();
-            let is_majority = |voters: &BTreeSet<NodeId>| {
-                voters.iter().filter(|voter| by.contains_key(voter)).count() * 2 > voters.len()
+            let mut reports = rejections.borrow_and_update().by_peers.clone();
+            reports.retain(|_, rejection| rejection.as_removed);
+
+            // A removal is permanent, so a single faulty peer must not be able to cause it.
+            let has_majority = |voters: &BTreeSet<NodeId>| {
+                voters.iter().filter(|voter| reports.contains_key(voter)).count() * 2 > voters.len()
             };
-            if let Some(rejection) = by.values().next()
-                && self.known_voters().iter().any(is_majority)
+            if let Some(report) = reports.values().next()
+                && self.known_voters().iter().any(has_majority)
             {
-                return rejection.reason.clone();
+                return report.reason.clone();
             }
 
-            // Most of the voters that this node remembers may be gone permanently.
+            // A majority may never report, because most of the voters that this node remembers may
+            // be gone permanently. While it has no leader, one report therefore suspends it.
             if self.cp.get().is_some_and(|cp| cp.registry.working_leader().is_some()) {
-                had_leader = Some(Instant::now());
+                leader_seen_at = Some(Instant::now());
             }
-            let is_cut_off = had_leader.is_none_or(|at| at.elapsed() > LEADER_GRACE);
-            self.suspend_if_reported(if is_cut_off { by.first_key_value() } else { None });
+            let is_leaderless = leader_seen_at.is_none_or(|at| at.elapsed() > LEADER_GRACE);
+            self.suspend_if_reported(if is_leaderless { reports.first_key_value() } else { None });
 
-            // The first rejections may come before the log has the voters.
-            if let Ok(Err(_)) = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await {
+            // Check again even without a new rejection, because the first rejections may come
+            // before the log has the voters.
+            let changed = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await;
+            if let Ok(Err(_closed)) = changed {
                 return pending().await;
             }
         }
     }
 
-    /// Suspends this node while a peer reports its removal. Its `ap` writes would reach nobody.
+    /// Suspends this node while a peer reports its removal, because its `ap` writes would reach
+    /// nobody. `None` lifts the suspension.
     fn suspend_if_reported(&self, report: Option<(&NodeId, &PeerRejection)>) {
-        let reason = report.map(|(peer, rejection)| {
-            format!("it has no leader, and server {peer} reports that {}", rejection.reason)
-        });
-        if self.reported_removal.send_replace(reason.clone()) != reason
-            && let Some(reason) = reason
-        {
+        let Some((peer, rejection)) = report else {
+            self.reported_removal.send_replace(None);
+            return;
+        };
+
+        let reason =
+            format!("it has no leader, and server {peer} reports that {}", rejection.reason);
+        let previous = self.reported_removal.send_replace(Some(reason.clone()));
+        if previous.as_ref() != Some(&reason) {
             tracing::warn!("this server does not serve: {reason}");
         }
     }
 
     /// Follows the log until it says that this node was removed.
     async fn follow_log(&self, memberships: &mut watch::Receiver<Arc<Membership>>) -> String {
+        // The first round handles the membership with which `cp` has started.
         memberships.mark_changed();
         loop {
             if memberships.changed().await.is_err() {
                 // The node is about to stop.
                 return pending().await;
             }
+
             let membership = memberships.borrow_and_update().clone();
-            let members = membership.members();
             if membership.removed.contains(&self.id) {
                 return removed_from_cluster(self.id);
             }
-            // This membership predates this node's join. Other nodes may use these addresses by
-            // now, and their rejections would abort the join.
-            if !members.contains_key(&self.id) {
-                continue;
-            }
-            debug_assert_eq!(
-                membership.records()[&self.id].disk,
-                self.identity.current().disk,
-                "a node id belongs to one data directory (protocol T3)"
-            );
-            self.transport.reject_removed(membership.removed.iter().copied());
-            self.transport.require_version(membership.version());
-            let stored = membership.clone();
-            self.identity
-                .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
-                .await;
-            // This fails if the node was downgraded just as the cluster version was raised.
-            if let Err(error) =
-                check_version(self.identity.dir(), self.identity.current().version, self.speaks)
-            {
-                (self.env.fatal)(&error.to_string());
-            }
-            if self.identity.is_joining() && membership.has_joined(self.id) {
-                self.identity.on_disk(IdentityStore::set_member).await;
-            }
-            self.transport.notify_members_changed();
-            let learners = &BTreeSet::from_iter(members.keys().copied()) - &membership.voters();
-            self.gossip.set_learners(learners, membership.joining());
-            self.gossip.set_members(members, membership.removed.clone());
+            self.propagate(&membership).await;
         }
+    }
+
+    /// Passes a membership on to the transport, the data directory and gossip.
+    async fn propagate(&self, membership: &Arc<Membership>) {
+        // A membership without this node predates its join. Other nodes may use those addresses by
+        // now, and their rejections would abort the join.
+        let members = membership.members();
+        if !members.contains_key(&self.id) {
+            return;
+        }
+        debug_assert_eq!(
+            membership.records()[&self.id].disk,
+            self.identity.current().disk,
+            "a node id belongs to one data directory (protocol T3)"
+        );
+
+        self.transport.reject_removed(membership.removed.iter().copied());
+        self.transport.require_version(membership.version());
+
+        // The data directory has a copy, because `ap` needs the members even if `cp` cannot start.
+        let stored = membership.clone();
+        self.identity
+            .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
+            .await;
+
+        // This fails if the node was downgraded just as the cluster version was raised.
+        let version = self.identity.current().version;
+        if let Err(error) = check_version(self.identity.dir(), version, self.speaks) {
+            (self.env.fatal)(&error.to_string());
+        }
+
+        if self.identity.is_joining() && membership.has_joined(self.id) {
+            self.identity.on_disk(IdentityStore::set_member).await;
+        }
+
+        self.transport.notify_members_changed();
+        let learners = &BTreeSet::from_iter(members.keys().copied()) - &membership.voters();
+        self.gossip.set_learners(learners, membership.joining());
+        self.gossip.set_members(members, membership.removed.clone());
     }
 }
 
@@ -546,12 +648,16 @@ impl Follower {
 /// until the node is dropped.
 pub async fn observe_usage(node: Weak<NodeView>) {
     while let Some(view) = node.upgrade() {
-        view.budget.set_members(view.member_budgets(&view.raft_status()).into_values());
+        let budgets = view.member_budgets(&view.raft_status());
+        view.budget.set_members(budgets.into_values());
+
         let tenants = view.credentials.as_ref().map_or(0, |current| current.load().writers());
         view.gossip.registry.observe_usage(tenants);
         if let Some(cp) = view.cp.get() {
             cp.registry.observe_usage(tenants);
         }
+
+        // A sleeping task must not keep a stopped node alive.
         drop(view);
         sleep(OBSERVE_PERIOD).await;
     }

@@ -276,12 +276,16 @@ impl Config {
     /// Returns the number of empty nodes that bootstrap a cluster, or `None` if this node only
     /// joins.
     pub(super) fn expected_nodes(&self) -> Option<usize> {
-        self.bootstrap_expect.or(match self.seeds.len() {
+        if self.bootstrap_expect.is_some() {
+            return self.bootstrap_expect;
+        }
+
+        match self.seeds.len() {
             0 => Some(1),
             // A single seed may be a DNS name with any number of addresses.
             1 => None,
             listed => Some(listed),
-        })
+        }
     }
 
     /// Returns whether the seeds are a list in which each entry stands for one node.
@@ -313,43 +317,15 @@ pub struct ConfigError(String);
 
 impl TryFrom<ServeArgs> for Config {
     type Error = ConfigError;
+
     fn try_from(args: ServeArgs) -> Result<Self, ConfigError> {
-        let mut seen = BTreeSet::new();
-        if let Some(twice) = args.seeds.iter().find(|seed| !seen.insert(*seed)) {
-            return Err(ConfigError(format!("--seeds has {twice} twice: give each server once")));
-        }
-        match (args.bootstrap_expect, args.seeds.len()) {
-            (Some(expected @ 2..), 0) => {
-                return Err(ConfigError(format!(
-                    "--bootstrap-expect {expected} needs --seeds: give the servers' addresses, or \
-                     a DNS name that has them"
-                )));
-            }
-            (Some(expected), listed) if expected < listed => {
-                return Err(ConfigError(format!(
-                    "--bootstrap-expect is {expected}, but --seeds lists {listed} servers: leave \
-                     --bootstrap-expect out"
-                )));
-            }
-            _ => {}
-        }
-        if args.next_version && !crate::IS_TEST_BUILD {
-            return Err(ConfigError("--next-version: this build has no next version".to_owned()));
-        }
-        let mut versions = Versions::default();
-        versions.max += u16::from(args.next_version);
+        check_seeds(&args.seeds, args.bootstrap_expect)?;
+        let versions = supported_versions(&args)?;
         let security = Security::try_from(args.security).map_err(ConfigError)?;
-        // Behind a proxy that terminates TLS, a node serves http but advertises https.
-        if let Some(url) = &args.advertise_http
-            && !url.starts_with("https://")
-            && (!url.starts_with("http://") || security.http_tls.is_some())
-        {
-            let scheme =
-                if security.http_tls.is_some() { "https://" } else { "http:// or https://" };
-            return Err(ConfigError(format!(
-                "--advertise-http {url}: the URL must begin with {scheme}"
-            )));
+        if let Some(url) = &args.advertise_http {
+            check_advertised_url(url, &security)?;
         }
+
         Ok(Self {
             name: args.name,
             http: args.http,
@@ -390,12 +366,66 @@ impl TryFrom<ServeArgs> for Config {
     }
 }
 
-/// Returns whether other nodes that dial this address can reach a node that listens at `at`. A host
-/// name may lead to any machine.
-pub fn leads_to(dialled: &str, at: SocketAddr) -> bool {
+/// Checks that the seeds are distinct, and that they can stand for `--bootstrap-expect` servers.
+fn check_seeds(seeds: &[String], bootstrap_expect: Option<usize>) -> Result<(), ConfigError> {
+    // By default, the number of seeds is the number of servers that a bootstrap waits for.
+    let mut seen = BTreeSet::new();
+    if let Some(twice) = seeds.iter().find(|seed| !seen.insert(*seed)) {
+        return Err(ConfigError(format!("--seeds has {twice} twice: give each server once")));
+    }
+
+    let Some(expected) = bootstrap_expect else { return Ok(()) };
+    let listed = seeds.len();
+    if expected > 1 && listed == 0 {
+        return Err(ConfigError(format!(
+            "--bootstrap-expect {expected} needs --seeds: give the servers' addresses, or a DNS \
+             name that has them"
+        )));
+    }
+
+    // Fewer seeds than servers are fine, because a DNS name can have many addresses.
+    if expected < listed {
+        return Err(ConfigError(format!(
+            "--bootstrap-expect is {expected}, but --seeds lists {listed} servers: leave \
+             --bootstrap-expect out"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the protocol versions of this build. A test build can add a made-up next version.
+fn supported_versions(args: &ServeArgs) -> Result<Versions, ConfigError> {
+    if args.next_version && !crate::IS_TEST_BUILD {
+        return Err(ConfigError("--next-version: this build has no next version".to_owned()));
+    }
+
+    let mut versions = Versions::default();
+    versions.max += u16::from(args.next_version);
+    Ok(versions)
+}
+
+/// Checks the scheme of `--advertise-http`. A node without TLS may still advertise https, because
+/// a proxy in front of it may terminate TLS.
+fn check_advertised_url(url: &str, security: &Security) -> Result<(), ConfigError> {
+    let has_tls = security.http_tls.is_some();
+    if url.starts_with("https://") || (url.starts_with("http://") && !has_tls) {
+        return Ok(());
+    }
+
+    let scheme = if has_tls { "https://" } else { "http:// or https://" };
+    Err(ConfigError(format!("--advertise-http {url}: the URL must begin with {scheme}")))
+}
+
+/// Returns whether other nodes that dial the address `dialled` may reach a node that listens at
+/// `listener`.
+pub fn leads_to(dialled: &str, listener: SocketAddr) -> bool {
+    if listener.ip().is_unspecified() {
+        return true;
+    }
+
     match dialled.parse::<SocketAddr>() {
-        _ if at.ip().is_unspecified() => true,
-        Ok(dialled) => dialled == at,
-        Err(_) => dialled.ends_with(&format!(":{}", at.port())),
+        Ok(dialled) => dialled == listener,
+        // A host name may lead to any machine, so only the port can be compared.
+        Err(_) => dialled.ends_with(&format!(":{}", listener.port())),
     }
 }

@@ -6,82 +6,97 @@ use bytesize::ByteSize;
 
 use crate::limits::BUDGET_MIN;
 
+/// Maximum length of a node name, which is that of a DNS label.
+const NAME_LEN_MAX: usize = 63;
+/// Maximum length of a peer address, in bytes. A host name has at most 253.
+const ADDRESS_LEN_MAX: usize = 260;
+/// The default port of `--peer`.
+const PEER_PORT: u16 = 7501;
+
 /// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
 /// those of clap's own parser.
 pub fn number<T: TryFrom<u64> + 'static>(
     bounds: RangeInclusive<u64>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
     move |text| {
-        let number = text.parse().ok().filter(|number| bounds.contains(number));
-        number.and_then(|number| T::try_from(number).ok()).ok_or_else(|| match *bounds.end() {
-            u64::MAX => format!("expected a whole number of at least {}", bounds.start()),
-            most => format!("expected a whole number from {} to {most}", bounds.start()),
-        })
+        if let Ok(number) = text.parse::<u64>()
+            && bounds.contains(&number)
+            && let Ok(number) = T::try_from(number)
+        {
+            return Ok(number);
+        }
+
+        let min = bounds.start();
+        match *bounds.end() {
+            u64::MAX => Err(format!("expected a whole number of at least {min}")),
+            max => Err(format!("expected a whole number from {min} to {max}")),
+        }
     }
 }
 
 /// Parses a value of `--memory`, and returns its bytes.
 pub fn memory_size(text: &str) -> Result<usize, String> {
-    let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
+    if let Ok(ByteSize(bytes)) = text.parse()
+        && let Ok(bytes) = usize::try_from(bytes)
+        && bytes >= BUDGET_MIN
+    {
+        return Ok(bytes);
+    }
+
+    // The message has both units, because the same number of MB is less than the minimum in MiB.
     let mebibytes = BUDGET_MIN >> 20;
     let megabytes = BUDGET_MIN.div_ceil(1_000_000);
-    bytes.filter(|bytes| *bytes >= BUDGET_MIN).ok_or_else(|| {
-        format!(
-            "expected a size of at least {mebibytes}MiB ({megabytes}MB), such as 512MiB or 2GiB"
-        )
-    })
+    Err(format!(
+        "expected a size of at least {mebibytes}MiB ({megabytes}MB), such as 512MiB or 2GiB"
+    ))
 }
 
 /// Parses a value of `--allow-host`. `*.example` means the same as `.example`.
 pub fn host_pattern(text: &str) -> Result<String, String> {
+    const EXPECTED: &str =
+        "expected a name without scheme or port, such as registry.example.com or .example.com";
+
     let text = text.trim();
-    let pattern = text.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(text);
-    let is_name = pattern.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-    match pattern == "*" || (is_name && !pattern.trim_matches('.').is_empty()) {
-        true => Ok(pattern.to_owned()),
-        false => Err(
-            "expected a name without scheme or port, such as registry.example.com or .example.com"
-                .to_owned(),
-        ),
+    if text == "*" {
+        return Ok(text.to_owned());
     }
+
+    let pattern = if text.starts_with("*.") { &text[1..] } else { text };
+    let is_plain = pattern.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+    let has_label = pattern.bytes().any(|b| b != b'.');
+    if is_plain && has_label { Ok(pattern.to_owned()) } else { Err(EXPECTED.to_owned()) }
 }
 
-/// Maximum length of a node name, which is that of a DNS label.
-const NAME_LEN_MAX: usize = 63;
-/// The longest peer address, in bytes: a host name has 253 at most.
-const ADDRESS_LEN_MAX: usize = 260;
-/// The default port of `--peer`.
-const PEER_PORT: u16 = 7501;
-
-/// Parses the name of a node. It is a part of a DNS name in the node's certificate, and must not
-/// look like an id.
+/// Parses the name of a node. The name is a label of the DNS name in the node's certificate, and
+/// must not look like a node id.
 pub fn node_name(text: &str) -> Result<String, String> {
+    const EXPECTED: &str =
+        "expected up to 63 lowercase letters, digits and hyphens, not only digits, such as db-1";
+
     let is_plain = text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'));
     let is_label = text.len() <= NAME_LEN_MAX && !text.starts_with('-') && !text.ends_with('-');
-    match is_plain && is_label && text.bytes().any(|b| !b.is_ascii_digit()) {
-        true => Ok(text.to_owned()),
-        false => Err(
-            "expected up to 63 lowercase letters, digits and hyphens, not only digits, such as db-1"
-                .to_owned(),
-        ),
+    let has_non_digit = text.bytes().any(|b| !b.is_ascii_digit());
+    if !is_plain || !is_label || !has_non_digit {
+        return Err(EXPECTED.to_owned());
     }
+    Ok(text.to_owned())
 }
 
-/// Parses the address of a node for its peers.
+/// Parses the `HOST:PORT` at which peers reach a node. The host is not resolved.
 pub fn peer_address(text: &str) -> Result<String, String> {
+    const EXPECTED: &str =
+        "expected HOST:PORT, with the port of a server's --peer, such as 10.0.0.1:7501";
+
+    // The port follows the last colon, because an IPv6 address has colons of its own.
     let text = text.trim();
-    let port = text
-        .rsplit_once(':')
-        .filter(|(host, _)| !host.is_empty())
-        .map(|(_, port)| port.parse::<u16>());
+    let Some((host, port)) = text.rsplit_once(':') else { return Err(EXPECTED.to_owned()) };
+
+    let is_port = matches!(port.parse::<u16>(), Ok(1..));
     let is_plain = text.bytes().all(|b| b.is_ascii_graphic() && !b",=/@".contains(&b));
-    match matches!(port, Some(Ok(1..))) && is_plain && text.len() <= ADDRESS_LEN_MAX {
-        true => Ok(text.to_owned()),
-        false => {
-            Err("expected HOST:PORT, with the port of a server's --peer, such as 10.0.0.1:7501"
-                .to_owned())
-        }
+    if host.is_empty() || !is_port || !is_plain || text.len() > ADDRESS_LEN_MAX {
+        return Err(EXPECTED.to_owned());
     }
+    Ok(text.to_owned())
 }
 
 /// Returns the name of this machine.
@@ -91,16 +106,17 @@ pub fn host_name() -> String {
 
 /// Returns the name of a node without `--name`. Nodes on one machine differ by their ports.
 pub fn default_name(host: &str, peer_port: u16) -> String {
-    let label = host
-        .split('.')
-        .next()
-        .unwrap_or_default()
-        .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let label = host.split('.').next().unwrap_or_default();
+    let label = label.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+
+    // The label is shortened, so that the name still fits with the prefix and the port. The prefix
+    // makes a valid name of a label that has only digits, or that begins with a hyphen.
     let label = format!("{label:.50}");
-    let label = node_name(&label)
-        .or_else(|_| node_name(&format!("node-{label}")))
-        .unwrap_or_else(|_| "node".to_owned());
-    if peer_port == PEER_PORT { label } else { format!("{label}-{peer_port}") }
+    let candidates = [label.as_str(), &format!("node-{label}")];
+    let valid = candidates.into_iter().find(|name| node_name(name).is_ok());
+    let name = valid.unwrap_or("node");
+
+    if peer_port == PEER_PORT { name.to_owned() } else { format!("{name}-{peer_port}") }
 }
 
 #[cfg(test)]

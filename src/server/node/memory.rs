@@ -41,27 +41,40 @@ pub fn purge_in_background() {
 
 /// Returns the bytes beyond which the kernel kills this process, if its cgroup has a limit.
 pub fn cgroup_limit() -> Option<usize> {
-    smallest_limit(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").ok()?)
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    smallest_limit(Path::new("/sys/fs/cgroup"), &groups)
 }
 
-/// Returns the smallest limit of a cgroup and its ancestors. `groups` has lines `ID:KIND:PATH`.
+/// Returns the smallest limit of a cgroup and its ancestors. `root` is the mount point of the
+/// cgroups, and `groups` has lines of the form `ID:CONTROLLER:PATH`.
 fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
-    // Version 1 writes "no limit" as the largest multiple of a page.
+    let mut limits = Vec::new();
+    for line in groups.lines() {
+        let Some((_id, rest)) = line.split_once(':') else { continue };
+        let Some((controller, path)) = rest.split_once(':') else { continue };
+
+        // Version 2 of cgroups has a single tree, and version 1 has a tree for each controller.
+        let (tree, file) = match controller {
+            "" => (root.to_owned(), "memory.max"),
+            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
+            _ => continue,
+        };
+
+        // The search includes the root, because a container may see its own cgroup there.
+        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+            limits.extend(read_limit(&tree.join(group).join(file)));
+        }
+    }
+    limits.into_iter().min()
+}
+
+/// Reads the limit of one cgroup. Returns `None` if the file is missing or says "no limit".
+fn read_limit(file: &Path) -> Option<usize> {
+    // For "no limit", version 2 writes `max`, and version 1 the largest multiple of a page.
     const UNLIMITED: usize = usize::MAX / 4;
-    let files =
-        groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
-            ("", path) => Some((root.to_owned(), path, "memory.max")),
-            ("memory", path) => Some((root.join("memory"), path, "memory.limit_in_bytes")),
-            _ => None,
-        });
-    // A container may see only its own part of the tree, at the root.
-    let files = files.flat_map(|(root, path, file)| {
-        Path::new(path.trim_start_matches('/'))
-            .ancestors()
-            .map(move |group| root.join(group).join(file))
-    });
-    let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
-    limits.filter(|limit| *limit < UNLIMITED).min()
+
+    let limit = fs::read_to_string(file).ok()?.trim().parse().ok()?;
+    if limit < UNLIMITED { Some(limit) } else { None }
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! Logs the events of a node, one line for each. The monitor compares the node's status with the
 //! last one every second.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_api::{ClusterStatus, Mode};
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use tracing::{info, warn};
 
 use super::cluster::NodeView;
 use super::status_changes::{Event, LastCheck, SpaceLevel};
@@ -28,11 +29,13 @@ pub struct Monitor {
     connections: Arc<OpenConnections>,
     data: PathBuf,
     last: LastCheck,
+    /// Why this node stayed a learner at the last check.
+    last_obstacle: Option<String>,
 }
 
 impl Monitor {
     pub fn new(meter: Meter, connections: Arc<OpenConnections>, data: PathBuf) -> Self {
-        Self { meter, connections, data, last: LastCheck::default() }
+        Self { meter, connections, data, last: LastCheck::default(), last_obstacle: None }
     }
 
     /// Runs until the node is dropped.
@@ -40,85 +43,80 @@ impl Monitor {
         // Without `cp` the status looks like the loss of a majority.
         let Some(cp) = node.upgrade().map(|node| node.cp.clone()) else { return };
         cp.started().await;
+
         let mut checks = interval(CHECK_PERIOD);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last_obstacle = None;
         loop {
             checks.tick().await;
             let Some(view) = node.upgrade() else { return };
-            let obstacle = view.promotion_obstacle();
-            if obstacle != last_obstacle
-                && let Some(reason) = &obstacle
-            {
-                tracing::warn!("{reason}");
-            }
-            last_obstacle = obstacle;
-
-            let status = view.status();
-            let overloaded = self.meter.overloaded.get() + self.meter.connections_evicted.get();
-            for event in self.last.compare(&status, overloaded) {
-                match event {
-                    Event::NewLeader { .. } => {
-                        self.meter.leader_changes.inc();
-                        self.meter.leader_changed_at.set(metrics::now());
-                    }
-                    Event::Snapshot { .. } => {
-                        self.meter.snapshot_taken_at.set(metrics::now());
-                    }
-                    Event::NoLeader
-                    | Event::QuorumLost
-                    | Event::QuorumBack { .. }
-                    | Event::Unsure
-                    | Event::Sure { .. }
-                    | Event::Down { .. }
-                    | Event::Up { .. }
-                    | Event::SlowDisk { .. }
-                    | Event::FastDisk
-                    | Event::DiskSpace(_)
-                    | Event::HangingDisk { .. }
-                    | Event::DiskBack { .. }
-                    | Event::LinkBroken(_)
-                    | Event::LinkRepaired { .. }
-                    | Event::Overload { .. }
-                    | Event::Full { .. }
-                    | Event::HasRoom { .. } => {}
-                }
-                let usage = match event.full_mode() {
-                    Some(mode) => view.usage(mode, Instant::now() + USAGE_TIMEOUT).await.ok(),
-                    None => None,
-                };
-                event.log(
-                    &self.data,
-                    &status,
-                    &self.connections,
-                    usage.as_ref().and_then(largest_user).as_deref(),
-                );
-            }
+            self.log_promotion_obstacle(&view);
+            self.log_events(&view).await;
         }
     }
-}
 
-impl Event {
-    /// Returns the registry that this event reports as full.
-    fn full_mode(&self) -> Option<Mode> {
-        match self {
-            Event::Full { mode, .. } => Some(*mode),
-            Event::DiskSpace(SpaceLevel::Low) => Some(Mode::Cp),
-            _ => None,
+    /// Logs why this node stays a learner, whenever that reason changes.
+    fn log_promotion_obstacle(&mut self, view: &NodeView) {
+        let obstacle = view.promotion_obstacle();
+        if obstacle != self.last_obstacle
+            && let Some(reason) = &obstacle
+        {
+            warn!("{reason}");
+        }
+        self.last_obstacle = obstacle;
+    }
+
+    /// Counts and logs everything that has changed since the last check.
+    async fn log_events(&mut self, view: &NodeView) {
+        let status = view.status();
+        let overloaded = self.meter.overloaded.get() + self.meter.connections_evicted.get();
+
+        for event in self.last.compare(&status, overloaded) {
+            self.update_metrics(&event);
+
+            // The operator needs to know who fills a registry. If the scan fails, the line is
+            // logged without that name.
+            let usage = match full_registry(&event) {
+                Some(mode) => view.usage(mode, Instant::now() + USAGE_TIMEOUT).await.ok(),
+                None => None,
+            };
+            let largest_user = usage.as_ref().and_then(largest_user);
+            self.log(&event, &status, largest_user.as_deref());
+        }
+    }
+
+    fn update_metrics(&self, event: &Event) {
+        match event {
+            Event::NewLeader { .. } => {
+                self.meter.leader_changes.inc();
+                self.meter.leader_changed_at.set(metrics::now());
+            }
+            Event::Snapshot { .. } => {
+                self.meter.snapshot_taken_at.set(metrics::now());
+            }
+            Event::NoLeader
+            | Event::QuorumLost
+            | Event::QuorumBack { .. }
+            | Event::Unsure
+            | Event::Sure { .. }
+            | Event::Down { .. }
+            | Event::Up { .. }
+            | Event::SlowDisk { .. }
+            | Event::FastDisk
+            | Event::DiskSpace(_)
+            | Event::HangingDisk { .. }
+            | Event::DiskBack { .. }
+            | Event::LinkBroken(_)
+            | Event::LinkRepaired { .. }
+            | Event::Overload { .. }
+            | Event::Full { .. }
+            | Event::HasRoom { .. } => {}
         }
     }
 
     /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
-    fn log(
-        &self,
-        data: &Path,
-        status: &ClusterStatus,
-        connections: &OpenConnections,
-        largest_user: Option<&str>,
-    ) {
-        use tracing::{info, warn};
-        let data = data.display();
-        match self {
+    fn log(&self, event: &Event, status: &ClusterStatus, largest_user: Option<&str>) {
+        let data = self.data.display();
+        match event {
             Event::NewLeader { node, term } => info!(term, "server {node} is the cp leader"),
             Event::NoLeader => {
                 warn!(
@@ -126,6 +124,7 @@ impl Event {
                      logs of all servers"
                 );
             }
+
             // Gossip finds the silent nodes only later, and each then gets its own line.
             Event::QuorumLost => warn!(
                 "this server cannot reach a majority of the cluster: it rejects cp requests, and \
@@ -134,15 +133,17 @@ impl Event {
             Event::QuorumBack { seconds } => {
                 info!(seconds, "this server reaches a majority of the cluster again")
             }
+
             Event::Unsure => warn!(
                 "this server is unsure in ap: it reaches at most half of the voters, or was \
                  paused. Its responses may be missing live entries, and http_sd returns 503; see \
                  which servers it reaches: quorate cluster"
             ),
             Event::Sure { seconds } => info!(seconds, "this server is sure in ap again"),
+
             Event::Down { node, peer } => {
-                let own =
-                    status.nodes.iter().find(|me| me.id == status.node).map_or("", |me| &me.peer);
+                let me = status.nodes.iter().find(|member| member.id == status.node);
+                let own = me.map_or("", |me| &me.peer);
                 warn!(
                     "server {node} does not respond: check that it is running, that {peer} is \
                      reachable over TCP from here, and that it can reach this server at {own} (set \
@@ -150,6 +151,7 @@ impl Event {
                 );
             }
             Event::Up { node, seconds } => info!(seconds, "server {node} responds again"),
+
             Event::SlowDisk { ms, slowest_ms } => warn!(
                 ms,
                 slowest_ms,
@@ -158,6 +160,7 @@ impl Event {
                  leadership: quorate cluster transfer"
             ),
             Event::FastDisk => info!("the disk of {data} is fast again"),
+
             Event::DiskSpace(SpaceLevel::Enough) => info!("the disk of {data} has room again"),
             Event::DiskSpace(SpaceLevel::Low) => warn!(
                 free_bytes = status.disk.free_bytes,
@@ -172,17 +175,21 @@ impl Event {
                 "the disk of {data} is full: cp has stopped on this server, and ap keeps running; \
                  cp resumes when you make room on that disk"
             ),
+
             Event::HangingDisk { node } => warn!(
                 "the disk of server {node} hangs or is full: that server cannot store cp writes, \
                  and does not count towards a majority; check the disk, or replace the server: \
                  quorate cluster remove {node}"
             ),
             Event::DiskBack { node } => info!("the disk of server {node} responds again"),
+
             Event::LinkBroken(link) => warn!("{link}"),
             Event::LinkRepaired { peer } => info!("the link to server {peer} works again"),
+
             Event::Snapshot { entry, bytes } => {
                 info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
             }
+
             Event::Full { mode, bytes } => warn!(
                 bytes,
                 largest_user,
@@ -191,12 +198,22 @@ impl Event {
                 status.explain_full(*mode).unwrap_or_default()
             ),
             Event::HasRoom { mode } => info!("{mode} has room again"),
+
             Event::Overload { count } => warn!(
                 rejected = count,
-                holders = connections.describe_largest(),
+                holders = self.connections.describe_largest(),
                 "this server has rejected requests with 429 or evicted connections because of \
                  overload; /metrics shows which limit was reached"
             ),
         }
+    }
+}
+
+/// Returns the registry that an event reports as full.
+fn full_registry(event: &Event) -> Option<Mode> {
+    match event {
+        Event::Full { mode, .. } => Some(*mode),
+        Event::DiskSpace(SpaceLevel::Low) => Some(Mode::Cp),
+        _ => None,
     }
 }

@@ -31,10 +31,12 @@ impl Relay {
     pub fn new(transport: PeerTransport) -> Self {
         let late = LateResponse::ClosesSilentConnection;
         let peers = RpcClients::new(transport.clone(), Purpose::Relay, QUEUE_LEN_MAX, late);
+
+        // The self-check needs a caller that may write, and the relaying node has verified that
+        // its client may. This prefix gives no access to data, because no key can begin with it.
         let rights = Rights::none("relayed".parse().expect("the name is valid"));
-        // The self-check needs a writer, which the relaying node has verified. No key can begin
-        // with this prefix.
         let caller = Principal::with(Rights { write: vec!["\0".to_owned()], ..rights });
+
         Self { transport, peers, caller, api: OnceLock::new() }
     }
 
@@ -42,14 +44,17 @@ impl Relay {
     pub fn serve(&self, api: HttpApi) -> impl Future<Output = ()> + use<> {
         let api = Arc::new(api);
         assert!(self.api.set(Arc::downgrade(&api)).is_ok(), "one API, set once");
+
         let caller = self.caller.clone();
-        rpc::serve(self.transport.accept(Purpose::Relay), move |_, path| {
-            let responding = api.respond_to_relayed(str::from_utf8(path).ok()?, &caller)?;
+        rpc::serve(self.transport.accept(Purpose::Relay), move |_, request| {
+            let path = str::from_utf8(request).ok()?;
+            let responding = api.respond_to_relayed(path, &caller)?;
             Some(async { Bytes::from(write::bytes(1_024, &responding.await)) })
         })
     }
 
-    /// Returns the response of one of these members, which must be ordered by id.
+    /// Sends a request to the member `to`. Returns `None` if that node is unknown or down, or gives
+    /// no valid response by the deadline. `members` must be ordered by id.
     pub async fn request(
         &self,
         mut members: Vec<NodeStatus>,
@@ -57,7 +62,8 @@ impl Relay {
         path: &str,
         deadline: Instant,
     ) -> Option<RelayedBody> {
-        // Behind a load balancer, a client cannot choose the node that it asks.
+        // The request may be about this node itself, because a client behind a load balancer cannot
+        // choose the node that it asks.
         if to == self.transport.identity().node {
             let responding = self.api.get()?.upgrade()?.respond_to_relayed(path, &self.caller)?;
             return Some(responding.await);
@@ -65,8 +71,13 @@ impl Relay {
 
         members.retain(|member| member.state != PeerState::Me && member.responds());
         let index = members.iter().position(|member| member.id == to)?;
-        let clients =
-            self.peers.connect(members.into_iter().map(|member| (member.id, member.peer)));
+
+        // `connect` gets all responding members, because it closes the connections to the others.
+        // It returns their clients in the order of their ids.
+        debug_assert!(members.is_sorted_by_key(|member| member.id), "unordered: {members:?}");
+        let addresses = members.into_iter().map(|member| (member.id, member.peer));
+        let clients = self.peers.connect(addresses);
+
         let response = clients[index].ask(path.to_owned().into(), deadline).await.ok()?;
         serde_json::from_slice(&response).ok()
     }

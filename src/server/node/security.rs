@@ -12,12 +12,12 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -111,39 +111,11 @@ pub struct PeerSecurityFiles {
 impl TryFrom<SecurityArgs> for Security {
     /// One line that says how to fix the flags.
     type Error = String;
+
     fn try_from(args: SecurityArgs) -> Result<Self, String> {
-        let http_tls = match (args.tls_cert, args.tls_key, args.tls_client_ca) {
-            (Some(cert), Some(key), client_ca) => Some(HttpTlsFiles { cert, key, client_ca }),
-            (None, None, None) => None,
-            (Some(_), None, _) => return Err("--tls-cert needs --tls-key, too".to_owned()),
-            (None, Some(_), _) => return Err("--tls-key needs --tls-cert, too".to_owned()),
-            (None, None, Some(_)) => {
-                return Err("--tls-client-ca needs --tls-cert and --tls-key, too".to_owned());
-            }
-        };
-        let peers = match (args.peer_cert, args.peer_key, args.peer_ca, args.cluster_key_file) {
-            (Some(cert), Some(key), Some(ca), Some(cluster_key)) => {
-                Some(PeerSecurityFiles { cert, key, ca, cluster_key })
-            }
-            (None, None, None, None) => None,
-            (Some(_), Some(_), Some(_), None) => {
-                return Err(
-                    "TLS between servers also needs --cluster-key-file: write the file with \
-                            `openssl rand -hex 32` and copy it to every server"
-                        .to_owned(),
-                );
-            }
-            (None, None, None, Some(_)) => {
-                return Err("--cluster-key-file needs --peer-cert, --peer-key and --peer-ca, too"
-                    .to_owned());
-            }
-            _ => {
-                return Err(
-                    "TLS between servers needs all three of --peer-cert, --peer-key and --peer-ca"
-                        .to_owned(),
-                );
-            }
-        };
+        let http_tls = args.http_tls_files()?;
+        let peers = args.peer_files()?;
+
         Ok(Self {
             http_tls,
             credentials: args.credentials,
@@ -152,6 +124,42 @@ impl TryFrom<SecurityArgs> for Security {
             max_connections: args.max_connections.map(|max| max as usize),
             fixed_credentials: None,
         })
+    }
+}
+
+impl SecurityArgs {
+    /// Returns the TLS files for clients, or `None` if none of their flags is given.
+    fn http_tls_files(&self) -> Result<Option<HttpTlsFiles>, &'static str> {
+        match (self.tls_cert.clone(), self.tls_key.clone(), self.tls_client_ca.clone()) {
+            (Some(cert), Some(key), client_ca) => Ok(Some(HttpTlsFiles { cert, key, client_ca })),
+            (None, None, None) => Ok(None),
+
+            (Some(_), None, _) => Err("--tls-cert needs --tls-key, too"),
+            (None, Some(_), _) => Err("--tls-key needs --tls-cert, too"),
+            (None, None, Some(_)) => Err("--tls-client-ca needs --tls-cert and --tls-key, too"),
+        }
+    }
+
+    /// Returns the files for peers. Either all four of their flags must be given, or none.
+    fn peer_files(&self) -> Result<Option<PeerSecurityFiles>, &'static str> {
+        let files = [&self.peer_cert, &self.peer_key, &self.peer_ca, &self.cluster_key_file];
+        match files.map(Option::clone) {
+            [Some(cert), Some(key), Some(ca), Some(cluster_key)] => {
+                Ok(Some(PeerSecurityFiles { cert, key, ca, cluster_key }))
+            }
+            [None, None, None, None] => Ok(None),
+
+            [Some(_), Some(_), Some(_), None] => Err(
+                "TLS between servers also needs --cluster-key-file: write the file with `openssl \
+                 rand -hex 32` and copy it to every server",
+            ),
+            [None, None, None, Some(_)] => {
+                Err("--cluster-key-file needs --peer-cert, --peer-key and --peer-ca, too")
+            }
+            _ => {
+                Err("TLS between servers needs all three of --peer-cert, --peer-key and --peer-ca")
+            }
+        }
     }
 }
 
@@ -178,129 +186,164 @@ impl Security {
         Ok(())
     }
 
-    /// Returns a warning for each missing protection of an address that others can reach. A
-    /// loopback address is reachable by this machine's other users, and only credentials keep them
-    /// out.
+    /// Returns a warning for each missing protection of an address that others can reach.
     pub fn warnings(&self, http: SocketAddr, peer: SocketAddr) -> Vec<String> {
         let mut warnings = Vec::new();
-        let mut warn = |missing: bool, at: SocketAddr, what: &str| {
-            if missing && !at.ip().is_loopback() {
-                warnings.push(format!("{at} can be reached from other machines, and {what}"));
+
+        if !http.ip().is_loopback() {
+            if self.http_tls.is_none() {
+                warnings.push(format!(
+                    "{http} can be reached from other machines, and others can read and change \
+                     what clients send: pass --tls-cert and --tls-key"
+                ));
             }
-        };
-        warn(
-            self.http_tls.is_none(),
-            http,
-            "others can read and change what clients send: pass --tls-cert and --tls-key",
-        );
-        warn(
-            self.credentials.is_none(),
-            http,
-            "anyone who reaches it can change everything: pass --credentials",
-        );
-        warn(
-            self.peers.is_none(),
-            peer,
-            &format!(
-                "anyone who reaches it can join the cluster or pose as a server: {PEER_ADVICE}"
-            ),
-        );
-        if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
-            warnings.push(format!(
-                "every user of this machine can join the cluster or pose as a server at {peer}, \
-                 and so bypass --credentials: {PEER_ADVICE}"
-            ));
+            if self.credentials.is_none() {
+                warnings.push(format!(
+                    "{http} can be reached from other machines, and anyone who reaches it can \
+                     change everything: pass --credentials"
+                ));
+            }
         }
+
+        if self.peers.is_none() {
+            if !peer.ip().is_loopback() {
+                warnings.push(format!(
+                    "{peer} can be reached from other machines, and anyone who reaches it can join \
+                     the cluster or pose as a server: {PEER_ADVICE}"
+                ));
+            } else if self.credentials.is_some() {
+                // Credentials suggest that the operator does not trust this machine's other users,
+                // and those can reach a loopback address.
+                warnings.push(format!(
+                    "every user of this machine can join the cluster or pose as a server at \
+                     {peer}, and so bypass --credentials: {PEER_ADVICE}"
+                ));
+            }
+        }
+
         warnings
     }
 
-    /// Reads the files for connections between nodes.
+    /// Reads the files for connections between nodes, and adds them to the reloader.
     pub(super) fn open_peers(
         &self,
-        me: String,
+        node_name: String,
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<Option<PeerSecurity>, String> {
         let Some(PeerSecurityFiles { cert, key, ca, cluster_key }) = self.peers.clone() else {
             return Ok(None);
         };
+
         let files = vec![cert.clone(), key.clone(), ca.clone()];
         let expiries = meter.certificates.clone();
         let tls = reloader.add("peer-cert", files, move |checks| {
-            let read = PeerTls::read(&cert, &key, &ca, &me)?;
+            let tls = PeerTls::read(&cert, &key, &ca, &node_name)?;
             if checks == Checks::All {
-                read.verify(&cert, &ca)?;
+                tls.verify(&cert, &ca)?;
             }
-            note_expiry(&expiries, [("peer-cert", Some(&cert)), ("peer-ca", Some(&ca))]);
-            Ok::<_, TlsError>(read)
+
+            note_expiry(&expiries, "peer-cert", &cert);
+            note_expiry(&expiries, "peer-ca", &ca);
+            Ok::<_, TlsError>(tls)
         });
+
         let keys = reloader.add("cluster-key-file", vec![cluster_key.clone()], move |_| {
-            let text = std::fs::read_to_string(&cluster_key).map_err(|e| e.to_string());
-            let keys = text.and_then(|text| ClusterKeys::parse(&text).map_err(|e| e.to_string()));
-            keys.map_err(|error| format!("--cluster-key-file {}: {error}", cluster_key.display()))
+            read_cluster_keys(&cluster_key)
+                .map_err(|error| format!("--cluster-key-file {}: {error}", cluster_key.display()))
         });
-        let tls = tls.map_err(|e| format!("TLS between servers: {e}"))?;
+
+        let tls = tls.map_err(|error| format!("TLS between servers: {error}"))?;
         Ok(Some(PeerSecurity { tls, keys: keys? }))
     }
 
-    /// Reads the TLS settings and the credentials for client connections.
+    /// Reads the TLS files and the credentials for clients, and adds them to the reloader.
     pub(super) fn open_http(
         &self,
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<(ServeOptions, Option<CurrentCredentials>), String> {
         let mut options = ServeOptions::default();
-        if let Some(HttpTlsFiles { cert, key, client_ca }) = self.http_tls.clone() {
-            let files = [&cert, &key].into_iter().chain(&client_ca).cloned().collect();
-            let expiries = meter.certificates.clone();
-            let read = move |checks| {
-                if checks == Checks::All {
-                    tls::verify_http_certificate(&cert)?;
-                }
-                let read = HttpTls::read(&cert, &key, client_ca.as_deref())?;
-                note_expiry(
-                    &expiries,
-                    [("tls-cert", Some(&cert)), ("tls-client-ca", client_ca.as_ref())],
-                );
-                Ok::<_, TlsError>(read)
-            };
-            options.tls = Some(
-                reloader
-                    .add("tls-cert", files, read)
-                    .map_err(|e| format!("TLS for clients: {e}"))?,
-            );
+        if let Some(files) = self.http_tls.clone() {
+            let tls = open_http_tls(files, reloader, meter);
+            options.tls = Some(tls.map_err(|error| format!("TLS for clients: {error}"))?);
         }
+
+        let credentials = self.open_credentials(reloader)?;
+        Ok((options, credentials))
+    }
+
+    /// Returns the credentials, or `None` if this node accepts clients without an access token.
+    fn open_credentials(
+        &self,
+        reloader: &mut FileReloader,
+    ) -> Result<Option<CurrentCredentials>, String> {
         if let Some(text) = &self.fixed_credentials {
             let credentials = Credentials::parse(text).map_err(|error| error.to_string())?;
-            return Ok((options, Some(Trusted::new(credentials))));
+            return Ok(Some(Trusted::new(credentials)));
         }
-        let credentials = match self.credentials.clone() {
-            None => None,
-            Some(file) => {
-                let from = file.clone();
-                let text = move || {
-                    std::fs::read(&from).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-                };
-                let same_text = text.clone();
-                let name = file.display().to_string();
-                let read = move |_| {
-                    let named = |reason: String| format!("--credentials {name}: {reason}");
-                    Credentials::parse(&text().map_err(|e| named(e.to_string()))?)
-                        .map_err(|e| named(e.to_string()))
-                };
-                let salvage = move || Credentials::salvage(&same_text().ok()?);
-                Some(reloader.add_with_salvage("credentials", vec![file], read, salvage)?)
-            }
+        let Some(file) = &self.credentials else { return Ok(None) };
+
+        let path = file.clone();
+        let read = move |_| {
+            read_credentials(&path)
+                .map_err(|error| format!("--credentials {}: {error}", path.display()))
         };
-        Ok((options, credentials))
+
+        // If an invalid file left the old credentials in effect, a typo in one line would keep a
+        // deleted access token valid.
+        let path = file.clone();
+        let salvage = move || Credentials::salvage(&read_lossy(&path).ok()?);
+
+        let current =
+            reloader.add_with_salvage("credentials", vec![file.clone()], read, salvage)?;
+        Ok(Some(current))
     }
 }
 
-fn note_expiry(certificates: &FileGauges, files: [(&'static str, Option<&PathBuf>); 2]) {
-    for (flag, file) in files {
-        if let Some(expires_at) = file.and_then(|file| tls::expiry(file)) {
-            certificates.note(flag, expires_at);
+fn open_http_tls(
+    HttpTlsFiles { cert, key, client_ca }: HttpTlsFiles,
+    reloader: &mut FileReloader,
+    meter: &Meter,
+) -> Result<Arc<Trusted<HttpTls>>, TlsError> {
+    let mut files = vec![cert.clone(), key.clone()];
+    files.extend(client_ca.clone());
+    let expiries = meter.certificates.clone();
+
+    reloader.add("tls-cert", files, move |checks| {
+        if checks == Checks::All {
+            tls::verify_http_certificate(&cert)?;
         }
+        let tls = HttpTls::read(&cert, &key, client_ca.as_deref())?;
+
+        note_expiry(&expiries, "tls-cert", &cert);
+        if let Some(client_ca) = &client_ca {
+            note_expiry(&expiries, "tls-client-ca", client_ca);
+        }
+        Ok(tls)
+    })
+}
+
+fn read_cluster_keys(file: &Path) -> Result<ClusterKeys, String> {
+    let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
+    ClusterKeys::parse(&text).map_err(|error| error.to_string())
+}
+
+fn read_credentials(file: &Path) -> Result<Credentials, String> {
+    let text = read_lossy(file).map_err(|error| error.to_string())?;
+    Credentials::parse(&text).map_err(|error| error.to_string())
+}
+
+/// Reads a text file in which invalid UTF-8 affects only its own line.
+fn read_lossy(file: &Path) -> std::io::Result<String> {
+    let bytes = std::fs::read(file)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Records in the metrics when the certificate of a flag expires.
+fn note_expiry(expiries: &FileGauges, flag: &'static str, certificate: &Path) {
+    if let Some(expires_at) = tls::expiry(certificate) {
+        expiries.note(flag, expires_at);
     }
 }
 
@@ -331,8 +374,15 @@ enum Checks {
     All,
 }
 
-/// Inode, length and time of a file: a write, a rename or a changed link changes one of them.
-type Stamp = Option<(u64, u64, i64, i64)>;
+/// The metadata by which a change is detected. A write, a rename or a changed symbolic link changes
+/// at least one field.
+#[derive(PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    len: u64,
+    modified_secs: i64,
+    modified_nanos: i64,
+}
 
 impl FileReloader {
     pub(super) fn new(meter: &Meter) -> Self {
@@ -344,7 +394,7 @@ impl FileReloader {
     ///
     /// At startup there is no old content, so well-formed content is used and reported. A node
     /// that exited instead would not recover when its clock is set or its certificate is renewed.
-    fn add<T: Send + Sync + 'static, E: Display>(
+    fn add<T: Send + Sync + 'static, E: Display + 'static>(
         &mut self,
         flag: &'static str,
         files: Vec<PathBuf>,
@@ -355,7 +405,7 @@ impl FileReloader {
 
     /// Like [`FileReloader::add`], but what `salvage` finds in unusable files replaces the old
     /// content.
-    fn add_with_salvage<T: Send + Sync + 'static, E: Display>(
+    fn add_with_salvage<T: Send + Sync + 'static, E: Display + 'static>(
         &mut self,
         flag: &'static str,
         files: Vec<PathBuf>,
@@ -363,110 +413,165 @@ impl FileReloader {
         salvage: impl Fn() -> Option<T> + Send + 'static,
     ) -> Result<Arc<Trusted<T>>, E> {
         // The stamps come first, so that a change during the read is seen at the next check.
-        let mut last_stamps = stamps(&files);
-        let mut last_error = None;
-        let first = read(Checks::All).or_else(|error| {
-            let value = read(Checks::Format)?;
-            tracing::error!("{error}; this server uses it until the files are valid");
-            last_error = Some(error.to_string());
-            Ok::<_, E>(value)
-        })?;
-        let current = Trusted::new(first);
-        let reloaded = current.clone();
-        let failures = self.failures.clone();
-        failures.note(flag, last_error.is_some().into());
-        let mut is_salvaged = false;
-        self.items.push(Box::new(move |trigger| {
-            let stamps = stamps(&files);
-            let has_changed = stamps != last_stamps;
-            // After an error, retry on every check, because a new certificate may be written
-            // shortly before its key, or become valid only later.
-            if !has_changed && last_error.is_none() && trigger == Trigger::Timer {
-                return;
+        let stamps = read_stamps(&files);
+
+        let (value, error) = match read(Checks::All) {
+            Ok(value) => (value, None),
+            Err(error) => {
+                let value = read(Checks::Format)?;
+                tracing::error!("{error}; this server uses it until the files are valid");
+                (value, Some(error.to_string()))
             }
-            last_stamps = stamps;
-            is_salvaged &= !has_changed;
-            let names =
-                files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
-            match read(Checks::All) {
-                Ok(value) => {
-                    reloaded.replace(value);
-                    last_error = None;
-                    tracing::info!("reloaded {names}");
-                }
-                Err(e) => {
-                    let reason = e.to_string();
-                    // A file that has just changed may be half written.
-                    if !has_changed
-                        && !is_salvaged
-                        && let Some(value) = salvage()
-                    {
-                        reloaded.replace(value);
-                        is_salvaged = true;
-                        tracing::error!(
-                            "{reason}; only the valid lines of that file are in effect now"
-                        );
-                    } else if last_error.as_ref() != Some(&reason) {
-                        tracing::error!("{reason}; the previous content stays in effect for now");
-                    }
-                    last_error = Some(reason);
-                }
-            }
-            failures.note(flag, last_error.is_some().into());
-        }));
+        };
+        let current = Trusted::new(value);
+        self.failures.note(flag, error.is_some().into());
+
+        let mut watched = WatchedFiles {
+            flag,
+            files,
+            read: Box::new(read),
+            salvage: Box::new(salvage),
+            current: current.clone(),
+            failures: self.failures.clone(),
+            stamps,
+            error,
+            is_salvaged: false,
+        };
+        self.items.push(Box::new(move |trigger| watched.check(trigger)));
         Ok(current)
     }
 
     /// Checks the files until the returned task is aborted. Returns `None` if there are no files.
-    pub(super) fn start(mut self) -> Option<JoinHandle<()>> {
+    pub(super) fn start(self) -> Option<JoinHandle<()>> {
         if self.items.is_empty() {
             return None;
         }
-        let mut hangups = match signal(SignalKind::hangup()) {
+
+        // Without the signal, the timer still finds the changes.
+        let hangups = match signal(SignalKind::hangup()) {
             Ok(hangups) => Some(hangups),
-            Err(e) => {
-                tracing::error!("cannot listen for SIGHUP: {e}");
+            Err(error) => {
+                tracing::error!("cannot listen for SIGHUP: {error}");
                 None
             }
         };
-        Some(tokio::spawn(async move {
-            let mut checks = interval(CHECK_PERIOD);
-            checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                let hangup = async {
-                    match &mut hangups {
-                        Some(hangups) => hangups.recv().await,
-                        None => std::future::pending().await,
-                    }
-                };
-                let trigger = tokio::select! {
-                    _ = checks.tick() => Trigger::Timer,
-                    _ = hangup => Trigger::Signal,
-                };
-                let checked = spawn_blocking(move || {
-                    for item in &mut self.items {
-                        item(trigger);
-                    }
-                    self
-                });
-                self = match checked.await {
-                    Ok(reloader) => reloader,
-                    Err(e) => {
-                        tracing::error!("files will no longer be reloaded: {e}");
-                        return;
-                    }
-                };
-            }
-        }))
+        Some(tokio::spawn(self.run(hangups)))
+    }
+
+    async fn run(mut self, mut hangups: Option<Signal>) {
+        let mut checks = interval(CHECK_PERIOD);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let trigger = tokio::select! {
+                _ = checks.tick() => Trigger::Timer,
+                () = next_signal(&mut hangups) => Trigger::Signal,
+            };
+
+            // File I/O blocks, so the reloader moves to another thread for the check, and back.
+            let checking = spawn_blocking(move || {
+                for check in &mut self.items {
+                    check(trigger);
+                }
+                self
+            });
+            self = match checking.await {
+                Ok(reloader) => reloader,
+                Err(error) => {
+                    tracing::error!("files will no longer be reloaded: {error}");
+                    return;
+                }
+            };
+        }
     }
 }
 
-fn stamps(files: &[PathBuf]) -> Vec<Stamp> {
-    let stamp = |file: &PathBuf| {
-        let data = std::fs::metadata(file).ok()?;
-        Some((data.ino(), data.len(), data.mtime(), data.mtime_nsec()))
-    };
-    files.iter().map(stamp).collect()
+/// Waits for the next signal, or forever if there is no listener.
+async fn next_signal(signals: &mut Option<Signal>) {
+    let Some(signals) = signals else { return std::future::pending().await };
+    signals.recv().await;
+}
+
+/// The files of one flag, and the value that was last read from them. Invariants:
+///
+/// - There is always a value in effect, so a bad edit cannot switch a protection off.
+/// - `stamps` are taken before the files are read, so a change during a read is not missed.
+/// - An invalid file is salvaged only after it has stayed unchanged between two checks. Salvaging a
+///   half-written file would lock out the clients in its second half.
+struct WatchedFiles<T, E> {
+    flag: &'static str,
+    files: Vec<PathBuf>,
+    read: Box<dyn Fn(Checks) -> Result<T, E> + Send>,
+    salvage: Box<dyn Fn() -> Option<T> + Send>,
+    current: Arc<Trusted<T>>,
+    failures: FileGauges,
+
+    stamps: Vec<Option<Stamp>>,
+    /// Why the last read failed, if it did.
+    error: Option<String>,
+    /// Whether the files have been salvaged since they last changed.
+    is_salvaged: bool,
+}
+
+impl<T, E: Display> WatchedFiles<T, E> {
+    /// Reloads the files if they have changed, if their last read has failed, or on a signal.
+    fn check(&mut self, trigger: Trigger) {
+        let stamps = read_stamps(&self.files);
+        let has_changed = stamps != self.stamps;
+        if has_changed {
+            self.stamps = stamps;
+            self.is_salvaged = false;
+        }
+
+        // After an error, retry on every check, because a new certificate may be written shortly
+        // before its key, or become valid only later.
+        if !has_changed && self.error.is_none() && trigger == Trigger::Timer {
+            return;
+        }
+
+        match (self.read)(Checks::All) {
+            Ok(value) => self.on_valid(value),
+            Err(error) => self.on_invalid(error.to_string(), has_changed),
+        }
+        self.failures.note(self.flag, self.error.is_some().into());
+    }
+
+    fn on_valid(&mut self, value: T) {
+        self.current.replace(value);
+        self.error = None;
+
+        let names = Vec::from_iter(self.files.iter().map(|file| file.display().to_string()));
+        tracing::info!("reloaded {}", names.join(", "));
+    }
+
+    /// Puts the valid part of the files into effect if it can, and otherwise keeps the old value.
+    fn on_invalid(&mut self, reason: String, has_changed: bool) {
+        // A file that has just changed may be half written.
+        let may_salvage = !has_changed && !self.is_salvaged;
+        if may_salvage && let Some(value) = (self.salvage)() {
+            self.current.replace(value);
+            self.is_salvaged = true;
+            tracing::error!("{reason}; only the valid lines of that file are in effect now");
+        } else if self.error.as_ref() != Some(&reason) {
+            // The read is retried every second, so only a new reason is logged.
+            tracing::error!("{reason}; the previous content stays in effect for now");
+        }
+
+        self.error = Some(reason);
+    }
+}
+
+/// Returns the stamp of each file, or `None` for a file that is missing or inaccessible.
+fn read_stamps(files: &[PathBuf]) -> Vec<Option<Stamp>> {
+    let stamps = files.iter().map(|file| {
+        let metadata = std::fs::metadata(file).ok()?;
+        Some(Stamp {
+            inode: metadata.ino(),
+            len: metadata.len(),
+            modified_secs: metadata.mtime(),
+            modified_nanos: metadata.mtime_nsec(),
+        })
+    });
+    stamps.collect()
 }
 
 #[cfg(test)]

@@ -22,12 +22,22 @@ const TIMEOUT_FACTOR: u32 = 10;
 
 type CheckResult = Result<SelfCheckBody, FailureReason>;
 
-/// Runs one check at a time, because any writer may ask for one.
+/// The self-check of one node. Invariants:
+///
+/// - At most one check runs at a time, because any writer may ask for one, and each check costs a
+///   log entry and a new connection to every peer.
+/// - A caller never gets the result of a check that began before its call, because that check may
+///   have missed a failure.
 pub struct SelfCheck {
     env: Env,
     timeout: Duration,
-    /// The last result, and the time at which its check began.
-    last: Mutex<Option<(Instant, CheckResult)>>,
+    /// The last check. The lock is held while a check runs.
+    last: Mutex<Option<FinishedCheck>>,
+}
+
+struct FinishedCheck {
+    began: Instant,
+    result: CheckResult,
 }
 
 impl SelfCheck {
@@ -44,23 +54,38 @@ impl SelfCheck {
     ) -> CheckResult {
         let arrived = Instant::now();
         let mut last = self.last.lock().await;
-        if let Some((_, result)) = last.as_ref().filter(|(began, _)| *began > arrived) {
-            return result.clone();
+
+        // A check that began while this call waited for the lock is recent enough to be shared.
+        if let Some(check) = last.as_ref()
+            && check.began > arrived
+        {
+            return check.result.clone();
         }
 
         let began = Instant::now();
-        let deadline = began + self.timeout;
+        let result = self.check(transport, cp, &members, began + self.timeout).await;
+        *last = Some(FinishedCheck { began, result: result.clone() });
+        result
+    }
+
+    /// Tries the write and all links concurrently. Only a failed write is an error, whereas the
+    /// peers that cannot be reached are listed in the result.
+    async fn check(
+        &self,
+        transport: &PeerTransport,
+        cp: &CpSlot,
+        members: &[NodeStatus],
+        deadline: Instant,
+    ) -> CheckResult {
         let peers = members.iter().filter(|member| member.state != PeerState::Me);
         let exchanges = peers.map(async |peer| {
-            exchange_message(transport, peer, deadline).await.err().map(|reason| (peer.id, reason))
+            exchange_message(transport, peer, deadline).await.map_err(|reason| (peer.id, reason))
         });
-        let (written, failures) = join(self.write(cp, deadline), join_all(exchanges)).await;
-        let result = written.map(|()| SelfCheckBody {
-            node: transport.identity().node,
-            unreachable: failures.into_iter().flatten().collect(),
-        });
-        *last = Some((began, result.clone()));
-        result
+        let (written, exchanged) = join(self.write(cp, deadline), join_all(exchanges)).await;
+        written?;
+
+        let unreachable = exchanged.into_iter().filter_map(Result::err).collect();
+        Ok(SelfCheckBody { node: transport.identity().node, unreachable })
     }
 
     /// Commits a command that changes nothing, and waits until this node's disk has it.

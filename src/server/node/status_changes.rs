@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_api::{
-    BrokenLink, ClusterStatus, LostTraffic, MemoryShare, Mode, NodeId, NodeStatus, PeerState,
-    without_reserve,
+    BrokenLink, ClusterStatus, CpStatus, DiskStatus, LostTraffic, MemoryShare, Mode, NodeId,
+    NodeStatus, PeerState, without_reserve,
 };
 
 use crate::raft::election::leadership::DISK_TIMEOUT;
@@ -22,27 +22,44 @@ const CHECKS_UNTIL_UNSURE: u32 = 30;
 /// Checks between two log lines about rejected requests.
 const OVERLOAD_PERIOD: u32 = 60;
 
-/// The state at the last check. It needs no clock, because checks are one second apart.
+/// What the previous checks have seen and reported. It needs no clock, because checks are one
+/// second apart, so that a number of checks is a number of seconds. Invariants:
+///
+/// - A problem is reported when it begins, and not again while it lasts, because nothing else
+///   limits the repetition of these log lines. Only overload is repeated, once a minute.
+/// - The end of a problem is reported only if its beginning was.
+/// - The threshold at which a problem with space or latency ends is lower than the one at which it
+///   begins. A value that hovers around one threshold would otherwise cause a line each second.
 #[derive(Default)]
 pub(super) struct LastCheck {
+    /// The last leader that was reported, and its term.
     leader: Option<(NodeId, u64)>,
+    /// The number of checks with a majority but without a leader, since the last leader was seen.
     leaderless: u32,
-    /// The number of checks without a majority.
+    /// The number of consecutive checks without a majority.
     without_quorum: u32,
+
+    /// The peers that do not respond.
     silent: BTreeMap<NodeId, Trouble>,
+    /// The broken links of this node that have been reported.
+    broken_links: Vec<BrokenLink>,
+
     has_been_sure: bool,
     unsure: Trouble,
+
     disk_is_slow: bool,
     disk_space: SpaceLevel,
     /// The nodes whose disk hangs.
     hanging: BTreeSet<NodeId>,
-    broken_links: Vec<BrokenLink>,
-    /// None before the first check.
+    /// The last log entry of the snapshot, if there is one. `None` before the first check.
     snapshot: Option<Option<u64>>,
-    /// For `cp` and `ap`: whether the table was last logged as full.
+
+    /// For `cp` and `ap`: whether the table was last reported as full.
     is_full: [bool; 2],
+    /// The number of rejected requests and evicted connections that have been reported.
     overloaded: u64,
-    overload_logged: Option<u32>,
+    /// The number of checks since overload was reported, until it reaches [`OVERLOAD_PERIOD`].
+    checks_since_overload: Option<u32>,
 }
 
 /// The space on this node's disk, compared with what `cp` needs.
@@ -89,78 +106,40 @@ impl LastCheck {
     /// and evicted connections so far.
     pub(super) fn compare(&mut self, status: &ClusterStatus, overloaded: u64) -> Vec<Event> {
         let mut events = Vec::new();
+
         self.compare_peers(&status.nodes, &mut events);
         self.compare_leader(status, &mut events);
-        self.compare_certainty(status.ap.sure, &mut events);
+        events.extend(self.compare_certainty(status.ap.sure));
         events.extend(self.compare_disk_space(status));
-        self.compare_disks(status, &mut events);
+        self.compare_disk_stalls(status, &mut events);
         self.compare_links(status, &mut events);
         events.extend(self.compare_table(Mode::Cp, status.memory.cp_table));
         events.extend(self.compare_table(Mode::Ap, status.memory.ap_table));
-        if let (Some(ms), Some(slowest_ms)) = (status.disk.sync_ms, status.disk.sync_ms_max) {
-            match self.disk_is_slow {
-                false if ms >= SLOW_MS => events.push(Event::SlowDisk { ms, slowest_ms }),
-                true if ms < SLOW_MS / 2.0 => events.push(Event::FastDisk),
-                _ => {}
-            }
-            self.disk_is_slow = ms >= SLOW_MS || (self.disk_is_slow && ms >= SLOW_MS / 2.0);
-        }
-        let snapshot = status.cp.snapshot;
-        if let (Some(former), Some(entry)) = (self.snapshot.replace(snapshot), snapshot)
-            && former != snapshot
-        {
-            events.push(Event::Snapshot { entry, bytes: status.cp.snapshot_bytes });
-        }
-        self.overload_logged = self
-            .overload_logged
-            .map(|checks| checks + 1)
-            .filter(|checks| *checks < OVERLOAD_PERIOD);
-        if overloaded > self.overloaded && self.overload_logged.is_none() {
-            events.push(Event::Overload { count: overloaded - self.overloaded });
-            self.overloaded = overloaded;
-            self.overload_logged = Some(0);
-        }
+        events.extend(self.compare_disk_latency(&status.disk));
+        events.extend(self.compare_snapshot(&status.cp));
+        events.extend(self.compare_overload(overloaded));
+
         events
     }
 
-    fn compare_table(&mut self, mode: Mode, table: MemoryShare) -> Option<Event> {
-        let was_full = &mut self.is_full[mode as usize];
-        // A table that stays near its limit would otherwise get a line each second.
-        let is_full = table.has_only_reserve()
-            || (*was_full && table.used_bytes > table.limit_bytes / 10 * 7);
-        let event = if is_full {
-            Event::Full { mode, bytes: table.used_bytes }
-        } else {
-            Event::HasRoom { mode }
-        };
-        (std::mem::replace(was_full, is_full) != is_full).then_some(event)
-    }
-
-    fn compare_disk_space(&mut self, status: &ClusterStatus) -> Option<Event> {
-        let limit = status.disk.table_limit_bytes.map_or(u64::MAX, without_reserve);
-        // Use hysteresis, as in `compare_table`.
-        let limit = if self.disk_space == SpaceLevel::Enough { limit } else { limit / 10 * 9 };
-        let level = match status.memory.cp_table.used_bytes >= limit {
-            _ if status.disk.full => SpaceLevel::Full,
-            true => SpaceLevel::Low,
-            false => SpaceLevel::Enough,
-        };
-        (std::mem::replace(&mut self.disk_space, level) != level).then_some(Event::DiskSpace(level))
-    }
-
+    /// Reports the peers that have stopped responding, and those that respond again.
     fn compare_peers(&mut self, nodes: &[NodeStatus], events: &mut Vec<Event>) {
         for NodeStatus { id, peer, state, rejected, .. } in nodes {
             match state {
                 PeerState::Me | PeerState::CatchingUp => {}
+
                 PeerState::Alive => {
                     if let Some(Trouble { checks, is_logged: true }) = self.silent.remove(id) {
                         events.push(Event::Up { node: *id, seconds: checks });
                     }
                 }
+
                 PeerState::Down | PeerState::Unknown => {
+                    // A peer that has never responded may still be starting, so it gets some time.
                     let silence = self.silent.entry(*id).or_default();
                     silence.checks += 1;
                     let is_down = *state == PeerState::Down || silence.checks >= CHECKS_UNTIL_DOWN;
+
                     // A rejected peer is logged separately, with the real cause.
                     if is_down && !silence.is_logged && rejected.is_none() {
                         silence.is_logged = true;
@@ -169,67 +148,15 @@ impl LastCheck {
                 }
             }
         }
-        let known = nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>();
-        self.silent.retain(|id, _| known.contains(id));
+
+        // A peer that was removed will never respond again.
+        let members = nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>();
+        self.silent.retain(|id, _| members.contains(id));
     }
 
-    fn compare_certainty(&mut self, is_sure: bool, events: &mut Vec<Event>) {
-        if is_sure {
-            self.has_been_sure = true;
-            if let Trouble { checks, is_logged: true } = std::mem::take(&mut self.unsure) {
-                events.push(Event::Sure { seconds: checks });
-            }
-            return;
-        }
-        self.unsure.checks += 1;
-        if !self.unsure.is_logged
-            && (self.has_been_sure || self.unsure.checks >= CHECKS_UNTIL_UNSURE)
-        {
-            self.unsure.is_logged = true;
-            events.push(Event::Unsure);
-        }
-    }
-
-    fn compare_disks(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
-        for NodeStatus { id, state, disk_stalled_ms, .. } in &status.nodes {
-            // Only the leader reports the disks of other nodes, and only while they respond.
-            let is_known =
-                *state == PeerState::Me || (*state == PeerState::Alive && status.leader.is_some());
-            match disk_stalled_ms.map(Duration::from_millis) {
-                // A full disk is logged separately.
-                Some(_) if *state == PeerState::Me && status.disk.full => {}
-                Some(stall) if stall >= DISK_TIMEOUT && self.hanging.insert(*id) => {
-                    events.push(Event::HangingDisk { node: *id });
-                }
-                None if is_known && self.hanging.remove(id) => {
-                    events.push(Event::DiskBack { node: *id })
-                }
-                Some(_) | None => {}
-            }
-        }
-    }
-
-    fn compare_links(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
-        // A link also loses everything for a moment whenever a peer comes or goes.
-        let mut broken = status.broken_links.clone();
-        broken.retain(|it| {
-            it.lost != LostTraffic::Everything && [it.from, it.to].contains(&status.node)
-        });
-        let new = broken.iter().filter(|link| !self.broken_links.contains(link));
-        events.extend(new.copied().map(Event::LinkBroken));
-
-        for peer in status.nodes.iter().filter(|it| it.id != status.node && it.responds()) {
-            let connects = |link: &BrokenLink| {
-                [(link.from, link.to), (link.to, link.from)].contains(&(status.node, peer.id))
-            };
-            if self.broken_links.iter().any(connects) && !status.broken_links.iter().any(connects) {
-                events.push(Event::LinkRepaired { peer: peer.id });
-            }
-        }
-        self.broken_links = broken;
-    }
-
+    /// Reports the loss and the return of the majority, a long election, and each new leader.
     fn compare_leader(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
+        // Without a majority, a missing leader is no news.
         if !status.quorum {
             self.without_quorum += 1;
             if self.without_quorum == 1 {
@@ -238,8 +165,11 @@ impl LastCheck {
             return;
         }
         if self.without_quorum > 0 {
-            events.push(Event::QuorumBack { seconds: std::mem::take(&mut self.without_quorum) });
+            events.push(Event::QuorumBack { seconds: self.without_quorum });
+            self.without_quorum = 0;
         }
+
+        // Every election leaves the cluster without a leader for a moment.
         let Some(node) = status.leader else {
             self.leaderless += 1;
             if self.leaderless == CHECKS_UNTIL_DOWN {
@@ -248,16 +178,173 @@ impl LastCheck {
             return;
         };
         self.leaderless = 0;
+
+        // The term is compared too, so that the re-election of the same node is reported.
         let leader = Some((node, status.term));
-        if std::mem::replace(&mut self.leader, leader) != leader {
+        if leader != self.leader {
+            self.leader = leader;
             events.push(Event::NewLeader { node, term: status.term });
         }
+    }
+
+    /// Reports when this node becomes unsure in `ap`, and when it is sure again.
+    fn compare_certainty(&mut self, is_sure: bool) -> Option<Event> {
+        if is_sure {
+            self.has_been_sure = true;
+            let Trouble { checks, is_logged } = std::mem::take(&mut self.unsure);
+            return if is_logged { Some(Event::Sure { seconds: checks }) } else { None };
+        }
+
+        // A node is unsure after its start, which is a problem only if it lasts.
+        self.unsure.checks += 1;
+        let is_starting = !self.has_been_sure && self.unsure.checks < CHECKS_UNTIL_UNSURE;
+        if is_starting || self.unsure.is_logged {
+            return None;
+        }
+
+        self.unsure.is_logged = true;
+        Some(Event::Unsure)
+    }
+
+    /// Reports each change of this node's [`SpaceLevel`].
+    fn compare_disk_space(&mut self, status: &ClusterStatus) -> Option<Event> {
+        // After a shortage, the table must fall a tenth below the limit to count as fitting again.
+        let limit = status.disk.table_limit_bytes.map_or(u64::MAX, without_reserve);
+        let threshold = if self.disk_space == SpaceLevel::Enough { limit } else { limit / 10 * 9 };
+
+        let level = if status.disk.full {
+            SpaceLevel::Full
+        } else if status.memory.cp_table.used_bytes >= threshold {
+            SpaceLevel::Low
+        } else {
+            SpaceLevel::Enough
+        };
+        if level == self.disk_space {
+            return None;
+        }
+
+        self.disk_space = level;
+        Some(Event::DiskSpace(level))
+    }
+
+    /// Reports the nodes whose disk has begun to hang, and those whose disk responds again.
+    fn compare_disk_stalls(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
+        for NodeStatus { id, state, disk_stalled_ms, .. } in &status.nodes {
+            let is_me = *state == PeerState::Me;
+
+            if let Some(stall) = disk_stalled_ms.map(Duration::from_millis) {
+                // This node's own full disk is reported by `compare_disk_space`.
+                let is_hanging = stall >= DISK_TIMEOUT && !(is_me && status.disk.full);
+                if is_hanging && self.hanging.insert(*id) {
+                    events.push(Event::HangingDisk { node: *id });
+                }
+                continue;
+            }
+
+            // The absence of a stall may only mean that nobody knows. Only the leader reports the
+            // disks of other nodes, and only while they respond.
+            let is_known = is_me || (*state == PeerState::Alive && status.leader.is_some());
+            if is_known && self.hanging.remove(id) {
+                events.push(Event::DiskBack { node: *id });
+            }
+        }
+    }
+
+    /// Reports the links of this node that have broken, and those that work again.
+    fn compare_links(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
+        let me = status.node;
+
+        // Links that lose everything are left out, because every link does so for a moment when a
+        // peer comes or goes.
+        let mut broken = status.broken_links.clone();
+        broken.retain(|link| {
+            link.lost != LostTraffic::Everything && (link.from == me || link.to == me)
+        });
+        let newly_broken = broken.iter().filter(|link| !self.broken_links.contains(link));
+        events.extend(newly_broken.copied().map(Event::LinkBroken));
+
+        // A link can also leave the list when its peer goes down, which is not a repair.
+        for peer in status.nodes.iter().filter(|node| node.id != me && node.responds()) {
+            let is_with_peer = |link: &BrokenLink| {
+                (link.from == me && link.to == peer.id) || (link.from == peer.id && link.to == me)
+            };
+            let was_broken = self.broken_links.iter().any(is_with_peer);
+            if was_broken && !status.broken_links.iter().any(is_with_peer) {
+                events.push(Event::LinkRepaired { peer: peer.id });
+            }
+        }
+
+        self.broken_links = broken;
+    }
+
+    /// Reports when a table reaches its reserve, and when it has shrunk to 70 % of its limit.
+    fn compare_table(&mut self, mode: Mode, table: MemoryShare) -> Option<Event> {
+        let was_full = self.is_full[mode as usize];
+        let is_nearly_full = table.used_bytes > table.limit_bytes / 10 * 7;
+        let is_full = table.has_only_reserve() || (was_full && is_nearly_full);
+        self.is_full[mode as usize] = is_full;
+
+        match (was_full, is_full) {
+            (false, true) => Some(Event::Full { mode, bytes: table.used_bytes }),
+            (true, false) => Some(Event::HasRoom { mode }),
+            (false, false) | (true, true) => None,
+        }
+    }
+
+    /// Reports when this node's disk becomes slow, and when it is clearly fast again.
+    fn compare_disk_latency(&mut self, disk: &DiskStatus) -> Option<Event> {
+        let ms = disk.sync_ms?;
+        let slowest_ms = disk.sync_ms_max?;
+
+        let threshold = if self.disk_is_slow { SLOW_MS / 2.0 } else { SLOW_MS };
+        let is_slow = ms >= threshold;
+        if is_slow == self.disk_is_slow {
+            return None;
+        }
+
+        self.disk_is_slow = is_slow;
+        Some(if is_slow { Event::SlowDisk { ms, slowest_ms } } else { Event::FastDisk })
+    }
+
+    /// Reports a new snapshot.
+    fn compare_snapshot(&mut self, cp: &CpStatus) -> Option<Event> {
+        // A snapshot that the first check finds is usually from before the start.
+        let previous = self.snapshot.replace(cp.snapshot)?;
+        if previous == cp.snapshot {
+            return None;
+        }
+        Some(Event::Snapshot { entry: cp.snapshot?, bytes: cp.snapshot_bytes })
+    }
+
+    /// Reports how much overload there has been since the last report, at most once a minute.
+    fn compare_overload(&mut self, overloaded: u64) -> Option<Event> {
+        debug_assert!(
+            overloaded >= self.overloaded,
+            "the overload counters fell from {} to {overloaded}",
+            self.overloaded
+        );
+
+        if let Some(checks) = &mut self.checks_since_overload {
+            *checks += 1;
+            if *checks < OVERLOAD_PERIOD {
+                return None;
+            }
+            self.checks_since_overload = None;
+        }
+
+        if overloaded <= self.overloaded {
+            return None;
+        }
+        let count = overloaded - self.overloaded;
+        self.overloaded = overloaded;
+        self.checks_since_overload = Some(0);
+        Some(Event::Overload { count })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_api::{ApStatus, CpStatus, DiskStatus, MemoryStatus, Role};
+    use quorate_api::{ApStatus, MemoryStatus, Role};
 
     use super::*;
 

@@ -15,7 +15,7 @@ use super::cp_slot::CpSlot;
 use crate::gossip::GossipNode;
 use crate::limits::SizedTable;
 use crate::raft::table::Table;
-use crate::registry::{QueryOptions, Registry};
+use crate::registry::{QueryFailure, QueryOptions, Registry};
 
 const PREFIXES_SHOWN: usize = 20;
 /// Maximum number of prefixes that a scan keeps. Each name may have a prefix of its own.
@@ -29,14 +29,12 @@ pub async fn registry_usage(
     mode: Mode,
     deadline: Instant,
 ) -> Result<RegistryUsage, FailureReason> {
-    let (registry, consistency, (usage, limits)): (&dyn Registry, _, _) = match mode {
-        Mode::Cp => (
-            cp,
-            Consistency::Stale,
-            cp.get().ok_or(FailureReason::Starting)?.registry.table_usage(),
-        ),
-        Mode::Ap => (&*ap.registry, Consistency::Local, ap.registry.table_usage()),
+    let (usage, limits) = match mode {
+        Mode::Cp => cp.require()?.registry.table_usage(),
+        Mode::Ap => ap.registry.table_usage(),
     };
+
+    // The table keeps a running total for each credential.
     let credentials = usage.leases.iter().map(|(credential, used)| CredentialUsage {
         credential: credential.clone().map(String::from),
         leases: used.leases as u64,
@@ -45,11 +43,14 @@ pub async fn registry_usage(
     let mut credentials = Vec::from_iter(credentials);
     credentials.sort_by_key(|used| Reverse(used.bytes));
 
-    let scan = PrefixScan {
-        registry,
-        options: QueryOptions::new(deadline, consistency),
-        prefixes: BTreeMap::new(),
+    // There are no such totals for prefixes, so their entries have to be read.
+    let (registry, consistency): (&dyn Registry, _) = match mode {
+        Mode::Cp => (cp, Consistency::Stale),
+        Mode::Ap => (&*ap.registry, Consistency::Local),
     };
+    let options = QueryOptions::new(deadline, consistency);
+    let scan = PrefixScan { registry, options, prefixes: BTreeMap::new() };
+
     Ok(RegistryUsage {
         used_bytes: (usage.bytes - usage.garbage) as u64,
         limit_bytes: limits.shared as u64,
@@ -60,7 +61,10 @@ pub async fn registry_usage(
     })
 }
 
-/// Adds up the entries of a registry by their top-level prefixes.
+/// A scan that adds up the entries of a registry by their top-level prefixes.
+///
+/// It keeps at most [`PREFIXES_MAX`] prefixes, because clients choose the keys, and could otherwise
+/// make the scan as large as the table.
 struct PrefixScan<'a> {
     registry: &'a dyn Registry,
     options: QueryOptions,
@@ -72,33 +76,43 @@ fn page_after(after: Option<String>) -> Page {
 }
 
 impl PrefixScan<'_> {
+    /// Counts all names and then all groups, and returns the largest prefixes.
     async fn run(mut self) -> Result<Vec<PrefixUsage>, FailureReason> {
         self.add_list(|page| Query::Names { page }).await?;
+        self.add_groups().await?;
+        Ok(self.take_largest(PREFIXES_SHOWN))
+    }
+
+    async fn add_groups(&mut self) -> Result<(), FailureReason> {
         let mut page = page_after(None);
         while let QueryResult::Groups { groups, next } = self.read(Query::Groups { page }).await? {
             for listed in groups {
-                self.add_list(|page| Query::Members {
-                    group: listed.group.clone(),
-                    page,
-                    node: None,
-                })
-                .await?;
+                let group = &listed.group;
+                let members = |page| Query::Members { group: group.clone(), page, node: None };
+                self.add_list(members).await?;
+
+                // `ap` charges for a group once, and `cp` with each member (protocol M2).
                 if self.registry.mode() == Mode::Ap {
-                    self.usage_of(listed.group.as_str()).bytes += GROUP_BYTES as u64;
+                    self.usage_of(group.as_str()).bytes += GROUP_BYTES as u64;
                 }
             }
+
             if next.is_none() {
                 break;
             }
             page = page_after(next);
         }
-        Ok(self.take_largest(PREFIXES_SHOWN))
+        Ok(())
     }
 
+    /// Counts the entries on all pages of a list. `query` returns the query for one page.
     async fn add_list(&mut self, query: impl Fn(Page) -> Query) -> Result<(), FailureReason> {
         let mut page = page_after(None);
         while let QueryResult::Entries { entries, next } = self.read(query(page)).await? {
-            entries.iter().for_each(|entry| self.add(entry));
+            for entry in &entries {
+                self.add_entry(entry);
+            }
+
             if next.is_none() {
                 break;
             }
@@ -113,39 +127,53 @@ impl PrefixScan<'_> {
         if Instant::now() >= self.options.deadline {
             return Err(FailureReason::Timeout);
         }
-        self.registry
-            .query(query, &self.options)
-            .await
-            .map(|reply| reply.value)
-            .map_err(|failure| failure.0)
+
+        match self.registry.query(query, &self.options).await {
+            Ok(reply) => Ok(reply.value),
+            Err(QueryFailure(reason)) => Err(reason),
+        }
     }
 
-    fn add(&mut self, Entry { holder, meta, lease, .. }: &Entry) {
+    fn add_entry(&mut self, Entry { holder, meta, lease, .. }: &Entry) {
         let bytes = match self.registry.mode() {
             Mode::Cp => Table::entry_bytes(holder, meta, lease.as_ref()),
             Mode::Ap => ReplicatedMap::entry_bytes(holder, meta, lease.as_ref()),
         };
-        let (used, names, members) = match holder {
-            Holder::Owner(name, _) => (self.usage_of(name.as_str()), 1, 0),
-            Holder::Member(group, _) => (self.usage_of(group.as_str()), 0, 1),
-        };
-        used.names += names;
-        used.members += members;
-        used.bytes += bytes as u64;
+
+        match holder {
+            Holder::Owner(name, _) => {
+                let used = self.usage_of(name.as_str());
+                used.names += 1;
+                used.bytes += bytes as u64;
+            }
+            Holder::Member(group, _) => {
+                let used = self.usage_of(group.as_str());
+                used.members += 1;
+                used.bytes += bytes as u64;
+            }
+        }
     }
 
+    /// Returns the totals for a key's prefix, which ends with the first slash. Keys without a slash
+    /// share the empty prefix.
     fn usage_of(&mut self, key: &str) -> &mut PrefixUsage {
-        let prefix = key.find('/').map_or("", |at| &key[..=at]);
-        // Keys come in order, so the prefixes that are dropped here have been counted to their end.
-        if self.prefixes.len() >= PREFIXES_MAX && !self.prefixes.contains_key(prefix) {
+        let prefix = key.find('/').map_or("", |slash| &key[..=slash]);
+        let count = self.prefixes.len();
+        debug_assert!(count <= PREFIXES_MAX, "the scan keeps {count} prefixes");
+
+        // Make room by dropping the smaller half. Names come in order, and so do groups, so a
+        // dropped prefix has usually been counted to its end. One that returns starts from zero.
+        if count >= PREFIXES_MAX && !self.prefixes.contains_key(prefix) {
             let largest = self.take_largest(PREFIXES_MAX / 2);
             self.prefixes = largest.into_iter().map(|used| (used.prefix.clone(), used)).collect();
         }
 
-        let new = || PrefixUsage { prefix: prefix.to_owned(), ..PrefixUsage::default() };
-        self.prefixes.entry(prefix.to_owned()).or_insert_with(new)
+        self.prefixes
+            .entry(prefix.to_owned())
+            .or_insert_with(|| PrefixUsage { prefix: prefix.to_owned(), ..PrefixUsage::default() })
     }
 
+    /// Empties the scan, and returns its `count` largest prefixes, the largest first.
     fn take_largest(&mut self, count: usize) -> Vec<PrefixUsage> {
         let mut prefixes = Vec::from_iter(std::mem::take(&mut self.prefixes).into_values());
         prefixes.sort_by_key(|used| Reverse(used.bytes));
@@ -156,18 +184,23 @@ impl PrefixScan<'_> {
 
 /// Names the largest user of a registry, for a log line.
 pub fn largest_user(usage: &RegistryUsage) -> Option<String> {
+    // The first credential is to blame if its leases hold at least as much as the largest prefix,
+    // or as all entries without a lease.
     let prefix_bytes = usage.prefixes.first().map_or(0, |largest| largest.bytes);
     if let Some(CredentialUsage { credential, leases, bytes }) = usage.credentials.first()
         && *bytes >= prefix_bytes.min(usage.unleased_bytes)
     {
-        match credential {
-            Some(name) => return Some(format!("the credential {name}, with {leases} leases")),
-            None if *bytes > 2 * prefix_bytes => {
-                return Some(format!("a total of {leases} leases"));
-            }
-            None => {}
+        if let Some(name) = credential {
+            return Some(format!("the credential {name}, with {leases} leases"));
+        }
+
+        // Leases without a credential identify nobody, so a prefix is the better hint, unless it
+        // explains less than half of their bytes.
+        if *bytes > 2 * prefix_bytes {
+            return Some(format!("a total of {leases} leases"));
         }
     }
+
     let PrefixUsage { prefix, names, members, .. } = usage.prefixes.first()?;
     let place =
         if prefix.is_empty() { "the top level".to_owned() } else { format!("the prefix {prefix}") };

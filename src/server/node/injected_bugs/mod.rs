@@ -24,16 +24,16 @@ use crate::service::Backends;
 
 /// Returns the environment as a node with these injected bugs sees it.
 pub fn wrap_env(config: &Config, env: Env) -> Env {
+    // `LostFsync` includes `RangeSyncs`, because sled's own syncs could make the log durable.
     if injected!(config.bugs, RangeSyncs) || injected!(config.bugs, LostFsync) {
         KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
     }
-    if !injected!(config.bugs, LostFsync) {
-        return env;
+
+    if injected!(config.bugs, LostFsync) {
+        let disk = UnsyncedLog { disk: env.disk, directory: config.data.join("raft") };
+        return Env { disk: Arc::new(disk), ..env };
     }
-    Env {
-        disk: Arc::new(UnsyncedLog { disk: env.disk, directory: config.data.join("raft") }),
-        ..env
-    }
+    env
 }
 
 /// Returns `cp` and `ap` as the clients of a node with these injected bugs see them.
@@ -47,9 +47,11 @@ pub fn wrap_registries(
         Some(cp) if !bugs.is_empty() => cp.registry.clone(),
         _ => return backends,
     };
+
     if injected!(bugs, WallClockLeases) {
         tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), env.clock.clone()));
     }
+
     Backends {
         cp: Arc::new(BuggyRegistry::cp(cp, bugs)),
         ap: Arc::new(BuggyRegistry::ap(backends.ap, bugs)),

@@ -40,75 +40,66 @@ impl BuggyRegistry {
 
     /// Wraps `ap`, and injects only the bugs that apply to both modes.
     pub fn ap(inner: Arc<dyn Registry>, bugs: InjectedBugs) -> Self {
-        Self {
-            inner,
-            raft: None,
-            bugs: injected!(bugs, DropOnResume)
-                .then_some(InjectedBug::DropOnResume)
-                .into_iter()
-                .collect(),
+        let mut ap_bugs = InjectedBugs::default();
+        if injected!(bugs, DropOnResume) {
+            ap_bugs = InjectedBug::DropOnResume.into();
         }
+        Self { inner, raft: None, bugs: ap_bugs }
     }
 
     /// Returns the fraction of its TTL that a lease really lasts, as numerator and denominator.
-    fn lease_share(&self) -> (u64, u64) {
-        match (injected!(self.bugs, EarlyExpiry), injected!(self.bugs, LateExpiry)) {
-            (true, _) => (1, 2),
-            (false, true) => (3, 1),
-            (false, false) => (1, 1),
+    fn ttl_fraction(&self) -> (u64, u64) {
+        if injected!(self.bugs, EarlyExpiry) {
+            return (1, 2);
         }
+        if injected!(self.bugs, LateExpiry) {
+            return (3, 1);
+        }
+        (1, 1)
     }
 
-    /// Converts a lease's real duration back to the duration that its holder requested.
+    /// Converts a lease's real duration back to the duration that its holder requested, so that
+    /// responses do not give the bug away.
     fn disguise(&self, time_ms: &mut u64) {
-        let (numerator, denominator) = self.lease_share();
+        let (numerator, denominator) = self.ttl_fraction();
         *time_ms = *time_ms * denominator / numerator;
     }
 
-    fn damage_action(&self, action: Action) -> Action {
-        match action {
-            Action::CreateLease { lease, ttl_ms, credential } => {
-                let (numerator, denominator) = self.lease_share();
-                Action::CreateLease {
-                    lease,
-                    ttl_ms: (ttl_ms * numerator / denominator).min(TTL_MS_MAX),
-                    credential,
-                }
-            }
-            _ if !injected!(self.bugs, NoFencing) => action,
-            Action::Unregister { name, .. } => Action::Unregister { name, token: None },
-            Action::Leave { group, member, .. } => Action::Leave { group, member, token: None },
-            Action::Register { condition: Condition::Token(_), .. } => {
-                action.with_condition(Condition::Free)
-            }
-            _ => action,
+    /// Changes the TTL of a new lease, or removes the fencing token from a command.
+    fn corrupt_action(&self, mut action: Action) -> Action {
+        if let Action::CreateLease { ttl_ms, .. } = &mut action {
+            let (numerator, denominator) = self.ttl_fraction();
+            *ttl_ms = (*ttl_ms * numerator / denominator).min(TTL_MS_MAX);
         }
+
+        if injected!(self.bugs, NoFencing) {
+            return without_fencing_token(action);
+        }
+        action
     }
 
-    fn damage_outcome(&self, outcome: &mut Outcome) {
+    /// Hides the real TTL or the real fencing token in the outcome of a command.
+    fn corrupt_outcome(&self, outcome: &mut Outcome) {
         match outcome {
             Outcome::LeaseCreated { ttl_ms, .. } | Outcome::LeaseHeld { ttl_ms, .. } => {
                 self.disguise(ttl_ms)
             }
-            _ if !injected!(self.bugs, NoFencing) => {}
-            Outcome::Granted { entry, .. } | Outcome::Held { entry } => entry.token = ONLY_TOKEN,
-            Outcome::Rejected(Rejection::NameTaken { current }) => current.token = ONLY_TOKEN,
+            Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
+                self.corrupt_token(&mut entry.token)
+            }
+            Outcome::Rejected(Rejection::NameTaken { current }) => {
+                self.corrupt_token(&mut current.token)
+            }
             _ => {}
         }
     }
 
-    fn damage_result(&self, response: &mut QueryResult, lists_members: bool) {
-        match response {
-            QueryResult::Entry(entry) if injected!(self.bugs, NoFencing) => {
-                entry.token = ONLY_TOKEN
-            }
+    /// Hides the real TTLs or the real fencing tokens in the result of a query.
+    fn corrupt_result(&self, result: &mut QueryResult) {
+        match result {
+            QueryResult::Entry(entry) => self.corrupt_token(&mut entry.token),
             QueryResult::Entries { entries, .. } => {
-                if injected!(self.bugs, NoFencing) {
-                    entries.iter_mut().for_each(|entry| entry.token = ONLY_TOKEN);
-                }
-                if injected!(self.bugs, DuplicateMember) && lists_members {
-                    entries.extend(entries.first().cloned());
-                }
+                entries.iter_mut().for_each(|entry| self.corrupt_token(&mut entry.token))
             }
             QueryResult::Lease(status) => {
                 self.disguise(&mut status.info.ttl_ms);
@@ -120,6 +111,24 @@ impl BuggyRegistry {
             _ => {}
         }
     }
+
+    fn corrupt_token(&self, token: &mut Token) {
+        if injected!(self.bugs, NoFencing) {
+            *token = ONLY_TOKEN;
+        }
+    }
+}
+
+/// Returns a command that no longer checks the fencing token of its caller.
+fn without_fencing_token(action: Action) -> Action {
+    match action {
+        Action::Unregister { name, .. } => Action::Unregister { name, token: None },
+        Action::Leave { group, member, .. } => Action::Leave { group, member, token: None },
+        Action::Register { condition: Condition::Token(_), .. } => {
+            action.with_condition(Condition::Free)
+        }
+        _ => action,
+    }
 }
 
 /// Executes a command. If the followers are slow, the leader does not wait for them, and responds
@@ -130,16 +139,21 @@ async fn acknowledge_early(
     call: &CommandOptions,
 ) -> Result<Reply<Outcome>, CommandFailure> {
     // The copy would choose a different id for a new lease than the node does.
-    let table =
-        if let Action::CreateLease { .. } = action { None } else { raft.table_if_leading() };
-    let Some(mut table) = table else { return raft.execute(action, call).await };
+    if let Action::CreateLease { .. } = action {
+        return raft.execute(action, call).await;
+    }
+    let Some(mut table) = raft.table_if_leading() else { return raft.execute(action, call).await };
     let command = raft.command(action.clone());
+
+    // The real command runs in its own task, so that it can still commit after the timeout.
     let raft = raft.clone();
     let call = call.clone();
     let executing = tokio::spawn(async move { raft.execute(action, &call).await });
     if let Ok(Ok(Ok(reply))) = timeout(REPLICATION_TIMEOUT, executing).await {
         return Ok(reply);
     }
+
+    // This is the bug: the client sees an outcome that the next leader may know nothing about.
     let value = table.apply(&command, &mut Events::default());
     Ok(Reply { value, revision: Revision::Cp(table.revision()), provenance: Provenance::default() })
 }
@@ -151,14 +165,15 @@ impl Registry for BuggyRegistry {
         action: Action,
         call: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
-        let action = self.damage_action(action);
+        let action = self.corrupt_action(action);
         let mut reply = match &self.raft {
             Some(raft) if injected!(self.bugs, AckEarly) => {
                 acknowledge_early(raft, action, call).await?
             }
             _ => self.inner.execute(action, call).await?,
         };
-        self.damage_outcome(&mut reply.value);
+
+        self.corrupt_outcome(&mut reply.value);
         Ok(reply)
     }
 
@@ -172,17 +187,25 @@ impl Registry for BuggyRegistry {
         call: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
-        let is_local = injected!(self.bugs, LocalReads)
-            && call.consistency == Consistency::Linearizable
-            // Only the leader knows the time of a lease.
-            && !matches!(query, Query::Lease { .. });
-        let mut reply = if is_local {
+
+        // The status of a lease is never read locally, because only the leader knows its time.
+        let can_be_stale =
+            call.consistency == Consistency::Linearizable && !matches!(query, Query::Lease { .. });
+        let mut reply = if injected!(self.bugs, LocalReads) && can_be_stale {
+            // The provenance is cleared, because it would give the stale read away.
             let stale = QueryOptions { consistency: Consistency::Stale, ..call.clone() };
             Reply { provenance: Provenance::default(), ..self.inner.query(query, &stale).await? }
         } else {
             self.inner.query(query, call).await?
         };
-        self.damage_result(&mut reply.value, lists_members);
+
+        self.corrupt_result(&mut reply.value);
+        if injected!(self.bugs, DuplicateMember)
+            && lists_members
+            && let QueryResult::Entries { entries, .. } = &mut reply.value
+        {
+            entries.extend(entries.first().cloned());
+        }
         Ok(reply)
     }
 

@@ -21,34 +21,35 @@ pub async fn end_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
     loop {
         sleep(CHECK_PERIOD).await;
         let Some(registry) = registry.upgrade() else { return };
-        let ahead = Duration::from_millis(clock.wall_ms().saturating_sub(began_ms))
-            .saturating_sub(began.elapsed());
-        if ahead >= CHECK_PERIOD && registry.table_if_leading().is_some() {
-            end_within(&registry, ahead).await;
+
+        // The jump is the time by which the wall clock has outrun the monotonic clock.
+        let wall_elapsed = Duration::from_millis(clock.wall_ms().saturating_sub(began_ms));
+        let jump = wall_elapsed.saturating_sub(began.elapsed());
+        if jump >= CHECK_PERIOD && registry.table_if_leading().is_some() {
+            revoke_expiring(&registry, jump).await;
         }
     }
 }
 
-/// Revokes the leases that expire within this time. Stops at the first failure.
-async fn end_within(registry: &RaftRegistry, time: Duration) -> Option<()> {
+/// Revokes the leases that expire `within` this time. Stops at the first failure, and returns
+/// `None`.
+async fn revoke_expiring(registry: &RaftRegistry, within: Duration) -> Option<()> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let options = QueryOptions::new(deadline, Consistency::Linearizable);
-    let listed =
-        registry.query(Query::Leases { page: Page::default(), of: None }, &options).await.ok()?;
+
+    let list = Query::Leases { page: Page::default(), of: None };
+    let listed = registry.query(list, &options).await.ok()?;
     let QueryResult::Leases { leases, .. } = listed.value else { return None };
+
     for lease in leases.into_iter().map(|info| info.lease) {
-        let found = registry
-            .query(Query::Lease { lease: lease.clone(), page: Page::default() }, &options)
-            .await
-            .ok()?;
-        if matches!(
-            found.value,
-            QueryResult::Lease(status) if Duration::from_millis(status.expires_in_ms) <= time
-        ) {
-            registry
-                .execute(Action::RevokeLease { lease, by: None }, &CommandOptions::new(deadline))
-                .await
-                .ok()?;
+        // The list does not say how much time a lease has left.
+        let lookup = Query::Lease { lease: lease.clone(), page: Page::default() };
+        let found = registry.query(lookup, &options).await.ok()?;
+        let QueryResult::Lease(status) = found.value else { continue };
+
+        if Duration::from_millis(status.expires_in_ms) <= within {
+            let revoke = Action::RevokeLease { lease, by: None };
+            registry.execute(revoke, &CommandOptions::new(deadline)).await.ok()?;
         }
     }
     Some(())
