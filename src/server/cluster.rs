@@ -17,6 +17,7 @@ use crate::registry::{CommandFailure, CommandOptions};
 /// The operations of a node that do not belong to either registry.
 #[async_trait]
 pub trait Cluster: Send + Sync + 'static {
+    /// Returns what this node currently knows about the cluster, without asking other nodes.
     fn status(&self) -> ClusterStatus;
 
     /// Returns the reason if a majority of the peers rejects this node, in which case its writes
@@ -62,10 +63,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// Writes a snapshot of the `cp` table to disk. Returns the index of its last log entry.
     async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason>;
 
-    /// Begins a backup of the `cp` table, at least as new as this call.
+    /// Begins a backup of the `cp` table, which has every command that completed before this call.
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason>;
 
-    /// Returns the conflict records after this one, oldest first. Fails until the node serves `ap`.
+    /// Returns up to `limit` conflict records that follow the record `after`, oldest first. Fails
+    /// until the node serves `ap`.
     fn conflicts(
         &self,
         after: Option<&RecordId>,
@@ -75,7 +77,7 @@ pub trait Cluster: Send + Sync + 'static {
     /// Acknowledges a conflict record for its loser. Returns false if there is no such record.
     fn acknowledge_conflict(&self, id: &RecordId) -> Result<bool, FailureReason>;
 
-    /// Returns the injected faults. None if the node was started without fault injection.
+    /// Returns the injected faults, or `None` if the node was started without fault injection.
     fn faults(&self) -> Option<Faults>;
 
     /// Replaces the injected faults. Returns false if the node was started without fault injection.
@@ -101,8 +103,8 @@ pub struct ClusterMember {
     pub name: String,
     /// The address for its peers, HOST:PORT.
     pub addr: String,
-    /// The id of the member's data directory. A node with a different id has lost its vote and the
-    /// entries that it acknowledged.
+    /// The id of the member's data directory. A node with another directory is not this member,
+    /// because it has lost the member's vote and the entries that the member acknowledged.
     pub disk: u64,
     /// If true, the leader does not promote this member automatically.
     pub stays_learner: bool,
@@ -151,7 +153,7 @@ pub enum MembershipOutcome {
     },
 }
 
-/// Why a change was rejected. Nothing has changed.
+/// The reason why a change was rejected. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipRejection {
     /// There was never a node with that id.
@@ -171,7 +173,8 @@ pub enum MembershipRejection {
     UnderWay,
 }
 
-/// Returns whether one more voter raises the quorum of a cluster with this many voters.
+/// Returns whether one more voter raises the quorum of a cluster with this many voters. That is so
+/// for an odd number: a fourth voter raises the quorum from two to three, and a fifth leaves it.
 pub fn one_more_raises_quorum(voters: usize) -> bool {
     quorum_of(voters + 1) > quorum_of(voters)
 }

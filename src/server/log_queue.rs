@@ -29,6 +29,8 @@ pub static STDOUT: LogQueue = LogQueue::new(|text| write_all(io::stdout(), text)
 ///   would otherwise stop every thread that logs, and with them the heartbeats.
 /// - A line that does not fit, or cannot be written, is dropped and counted. A warning gives the
 ///   number once the output works again.
+/// - The queue holds at most [`QUEUED_BYTES_MAX`] bytes, apart from the last lines of a process, so
+///   a stuck reader cannot exhaust the memory.
 pub struct LogQueue {
     write: fn(&[u8]) -> io::Result<()>,
     state: Mutex<State>,
@@ -37,8 +39,9 @@ pub struct LogQueue {
 
 struct State {
     lines: VecDeque<Vec<u8>>,
-    /// Includes the line that is being written.
+    /// The size of `lines`, plus that of the line that is being written.
     bytes: usize,
+    /// The number of lines that did not fit or could not be written.
     dropped: u64,
     /// The number of dropped lines that a warning has reported.
     reported: u64,
@@ -77,10 +80,12 @@ impl LogQueue {
         self.state().dropped
     }
 
+    /// Locks the state. Poisoning is ignored, because the report of a panic goes through the queue.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Queues a line, or drops it if the queue would then exceed `bytes_max`.
     fn push(&'static self, line: Vec<u8>, bytes_max: usize) {
         let mut state = self.state();
         if state.bytes + line.len() > bytes_max {
@@ -139,7 +144,7 @@ impl LogQueue {
     }
 }
 
-/// Each write must be one complete line.
+/// Each write must be one complete line, because it is queued or dropped as a whole.
 impl io::Write for &'static LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line.to_vec(), QUEUED_BYTES_MAX);
@@ -151,7 +156,8 @@ impl io::Write for &'static LogQueue {
     }
 }
 
-/// Writes without the lock of the standard library, which a blocked write would keep.
+/// Writes directly to a descriptor. A blocked write through the standard library would keep the
+/// stream's lock, and so block every other thread that uses the stream.
 fn write_all(to: impl AsFd, mut text: &[u8]) -> io::Result<()> {
     while !text.is_empty() {
         match rustix::io::write(&to, text) {

@@ -16,6 +16,7 @@ use crate::log_queue::{LogQueue, STDERR};
 const EXIT_FAILED: i32 = 3;
 
 tokio::task_local! {
+    /// Set during work whose panic must not end the process. The panic hook looks for it.
     static CONTAINED: ();
 }
 

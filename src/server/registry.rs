@@ -61,7 +61,7 @@ pub trait Registry: Send + Sync + 'static {
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure>;
 
-    /// Releases the room of a finished request once the commands so far have been replicated
+    /// Releases the permit of a finished request once the commands so far have been replicated
     /// (protocol M7). A registry that replicates before it responds releases it immediately.
     fn release_when_replicated(&self, _room: OwnedSemaphorePermit) {}
 
@@ -145,7 +145,7 @@ pub type WatchLag = Box<dyn Fn() -> Duration + Send>;
 /// The messages of a watch.
 #[async_trait]
 pub trait WatchStream: Send {
-    /// Returns the next message. None after an `Overflow` event, or when the node stops. This
+    /// Returns the next message, or `None` after an `Overflow` event or when the node stops. This
     /// method is cancel-safe.
     async fn next_item(&mut self) -> Option<WatchItem>;
 
@@ -168,7 +168,7 @@ pub trait WatchStream: Send {
     }
 }
 
-/// Why a watch did not begin.
+/// The reason why a watch did not begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFailure {
     /// The history no longer has the position.
@@ -205,7 +205,7 @@ impl CommandOptions {
 pub struct QueryOptions {
     pub deadline: Instant,
     pub consistency: Consistency,
-    /// As in [`CommandOptions`].
+    /// `cp`: whether to forward the query to the leader, as in [`CommandOptions::forward`].
     pub forward: bool,
     /// The revision that this node must have applied. Otherwise the query fails with
     /// [`FailureReason::Behind`].
@@ -224,9 +224,9 @@ impl QueryOptions {
 /// A command that failed without returning an outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandFailure {
-    /// Not applied, and never will be.
+    /// The command was not applied and never will be, so it is safe to retry.
     NotApplied(FailureReason),
-    /// May have been applied, or may be applied later.
+    /// The command may have been applied, or may be applied later.
     Unknown(FailureReason),
 }
 
@@ -263,6 +263,7 @@ pub fn limit_rejected_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outco
         else {
             continue;
         };
+
         len += current.meta.size();
         if len > REJECTED_META_LEN_MAX {
             current.meta = Meta::empty();

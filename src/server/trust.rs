@@ -5,8 +5,11 @@ use std::sync::Arc;
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::Notify;
 
-/// A value that a server currently trusts. Whatever has relied on it, such as a connection, waits
-/// for [`Trusted::withdrawn`], and then ends.
+/// A value that a server currently trusts.
+///
+/// A connection or a stream is authenticated only when it opens, and could therefore outlive the
+/// key or the access token that admitted it. To prevent that, it waits for [`Trusted::withdrawn`],
+/// and then ends.
 pub struct Trusted<T> {
     current: ArcSwap<T>,
     replaced: Notify,
@@ -17,19 +20,21 @@ impl<T> Trusted<T> {
         Arc::new(Self { current: ArcSwap::from_pointee(value), replaced: Notify::new() })
     }
 
+    /// Returns the current value. It never waits for a replacement.
     pub fn load(&self) -> Guard<Arc<T>> {
         self.current.load()
     }
 
+    /// Replaces the value, and makes all callers of [`Trusted::withdrawn`] check the new one.
     pub fn replace(&self, value: T) {
         self.current.store(Arc::new(value));
         self.replaced.notify_waiters();
     }
 
-    /// Waits until the current value no longer `accepts` what has relied on it.
+    /// Waits until `accepts` returns false for the current value.
     pub async fn withdrawn(&self, accepts: impl Fn(&T) -> bool) {
         loop {
-            // This comes first, so that a replacement during the check is noticed.
+            // Subscribe before the check, so that a replacement during the check is not missed.
             let replaced = self.replaced.notified();
             if !accepts(&self.load()) {
                 return;

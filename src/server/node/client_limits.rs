@@ -7,12 +7,14 @@ use crate::metrics::descriptor_limit;
 /// The file descriptors that authenticated connections may not use, capped at half of the limit. A
 /// quarter of them is for unauthenticated clients, and the rest for handshakes, peers and files.
 const DESCRIPTORS_RESERVED: usize = 1_024;
-/// One connection in this many carries no stream, so that watchers can still make requests.
+/// One connection in this many is kept free of streams, so that clients can still make requests
+/// when the limit of streams is reached.
 const CONNECTIONS_PER_REQUEST: usize = 8;
 
 /// The limits for the clients of one node.
 pub(super) struct ClientLimits {
     pub connections: ConnectionLimits,
+    /// Maximum number of open watches and inboxes.
     pub streams: usize,
     warnings: Vec<String>,
 }

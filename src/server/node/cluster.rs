@@ -40,9 +40,11 @@ use crate::service::CurrentCredentials;
 
 /// The time after its start in which a node may not have heard from healthy peers yet.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval at which admission control learns the budgets and the usage of the tables.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 
-/// The [`Cluster`] of one node.
+/// The [`Cluster`] of one node. It caches no status, but asks `cp`, gossip and the transport on
+/// each call. `cp` may be missing at any time, because it does not start on a full disk.
 pub struct NodeView {
     pub transport: PeerTransport,
     pub cp: Arc<CpSlot>,
@@ -50,6 +52,8 @@ pub struct NodeView {
     pub identity: Arc<IdentityStore>,
     pub faults_enabled: bool,
     pub budget: Budget,
+    /// The reason to stop serving because this node may have formed a second cluster (protocol
+    /// T11).
     pub suspension: watch::Receiver<Option<String>>,
     /// The reason to stop serving because this node has probably been removed (protocol T3).
     pub reported_removal: watch::Sender<Option<String>>,
@@ -59,6 +63,7 @@ pub struct NodeView {
     pub has_open_peer_port: bool,
     pub self_check: SelfCheck,
     pub relay: Relay,
+    /// For each flag that names files: 1 if their last reload has failed, and otherwise 0.
     pub reload_failures: FileGauges,
 }
 
@@ -206,10 +211,13 @@ impl NodeView {
         vec![cp_limit, ap_limit]
     }
 
-    /// Returns the broken links, without those that only show that a server is down.
+    /// Returns the broken links among these nodes.
     fn broken_links(&self, nodes: &[NodeStatus]) -> Vec<BrokenLink> {
         let ids = Vec::from_iter(nodes.iter().map(|node| node.id));
         let responds = |id| nodes.iter().any(|node| node.id == id && node.responds());
+
+        // A node that is down loses everything on all its links, which says nothing about the
+        // network.
         let mut links = self.transport.table().broken_links(&ids);
         links.retain(|link| {
             link.lost != LostTraffic::Everything || (responds(link.from) && responds(link.to))
@@ -238,6 +246,7 @@ impl NodeView {
         failed.map(|(flag, _)| flag.to_owned()).collect()
     }
 
+    /// Returns how much of its share of the memory budget each part of the node uses.
     pub fn memory_status(&self) -> MemoryStatus {
         let cp = self.cp.get().map(|raft| raft.memory_used()).unwrap_or_default();
         let ap = self.gossip.memory_used();
@@ -246,6 +255,7 @@ impl NodeView {
             used_bytes: used as u64,
             limit_bytes: limit as u64,
         };
+
         MemoryStatus {
             budget_bytes: budget.bytes() as u64,
             cp_table: share(cp.table, budget.table()),
@@ -467,8 +477,9 @@ fn rejected_by_majority(
 /// The interval and the timeout for redialling a member that this node has rejected.
 const REDIAL_PERIOD: Duration = Duration::from_secs(2);
 
-/// Dials the members that this node has rejected, until the task is aborted. A second process with
-/// a member's id may have caused the rejection, which is shown until a dial succeeds.
+/// Dials the members that this node has rejected, until the task is aborted. The status shows a
+/// rejection until a handshake succeeds, and the rejected process may not have been the member, but
+/// a second process with the member's id.
 pub async fn redial_rejected(transport: PeerTransport, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
@@ -490,9 +501,16 @@ const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// an ordinary election.
 const LEADER_GRACE: Duration = Duration::from_secs(10);
 
-/// Propagates membership changes from the Raft log to gossip, the transport and the data directory.
+/// The task that propagates membership changes from the Raft log to gossip, the transport and the
+/// data directory. It follows the log on every node, including the leader. Invariants:
+///
+/// - The node accepts its removal only from its own log, or from a majority of the voters that it
+///   knows, so that no single peer can retire it (protocol T3).
+/// - The removal is written to the data directory before `removed` announces it. Otherwise the
+///   process could exit first, and a supervisor would restart it as a member.
 pub struct Follower {
     pub id: NodeId,
+    /// The protocol versions that this node supports.
     pub speaks: Versions,
     pub env: Env,
     pub transport: PeerTransport,
@@ -511,11 +529,13 @@ impl Follower {
         let Some(mut memberships) = self.cp.started().await.map(|cp| cp.membership()) else {
             return;
         };
+
         let reason = tokio::select! {
             // A node that was unreachable during its removal never sees the removal in its log.
             reason = self.rejected_as_removed() => reason,
             reason = self.follow_log(&mut memberships) => reason,
         };
+
         self.identity.on_disk(IdentityStore::set_removed).await;
         self.removed.send_replace(Some(reason));
     }

@@ -16,8 +16,8 @@ use super::security::{Security, SecurityArgs};
 use crate::limits::BUDGET_DEFAULT;
 use crate::net::identity::Versions;
 
-/// Long enough for a running cluster to find a lost node again, since its members dial every
-/// second.
+/// The default of [`Config::found_after`]. It is long enough for a running cluster to find a node
+/// that has lost its disk, because the members dial their peers every second.
 pub const FOUND_AFTER: Duration = Duration::from_secs(2);
 
 /// The flags of `quorate serve`.
@@ -218,12 +218,14 @@ impl ConflictPolicy {
 /// The checked configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Defaults to the name in the data directory, or else to a name derived from the host name.
+    /// The node name. It defaults to the name in the data directory, or else to a name derived from
+    /// the host name.
     pub name: Option<String>,
     pub http: SocketAddr,
     pub peer: SocketAddr,
     pub advertise_http: Option<String>,
     pub data: PathBuf,
+
     /// The peer addresses at which this node looks for its cluster. Empty for a single-node
     /// cluster.
     pub seeds: Vec<String>,
@@ -237,10 +239,11 @@ pub struct Config {
     pub advertise_peer: Option<String>,
     /// The only cluster that this node may belong to. If set, the node never bootstraps a cluster.
     pub cluster_id: Option<String>,
-    /// If its disk is empty, this node asks to replace the member with the same name.
+    /// Whether this node, if its disk is empty, asks to replace the member with the same name.
     pub replaces: bool,
-    /// This node joins without a vote.
+    /// Whether this node joins without a vote.
     pub is_learner: bool,
+
     /// The protocol versions that this node supports.
     pub versions: Versions,
     pub mode: Mode,
@@ -251,17 +254,22 @@ pub struct Config {
     /// How long a node with an empty disk waits to be contacted by an existing cluster before it
     /// bootstraps a new one.
     pub found_after: Duration,
+
     /// The memory budget, in bytes.
     pub memory: usize,
     pub max_in_flight: usize,
     pub max_streams: Option<usize>,
+
     pub allowed_origins: Vec<String>,
     pub allowed_hosts: Vec<String>,
     pub security: Security,
+
     pub faults_enabled: bool,
     /// The address at which `quorate dev` kills and starts this node.
     pub control: Option<SocketAddr>,
     pub exit_with_stdin: bool,
+
+    /// The injected bugs. Only test builds have any.
     #[doc(hidden)]
     pub bugs: InjectedBugs,
     /// Tiny thresholds in place of the usual ones. No flag sets them.
@@ -305,7 +313,7 @@ pub struct Thresholds {
     pub log_bytes: u64,
     pub cache_bytes: usize,
     pub wal_bytes: usize,
-    /// `ap`: operations that are kept for peers that lag, and bytes of a page.
+    /// `ap`: the number of operations that are kept for peers that lag, and the size of a page.
     pub kept_operations: usize,
     pub page_bytes: usize,
 }

@@ -99,12 +99,13 @@ pub fn peer_address(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Returns the name of this machine.
+/// Returns the host name, in lowercase.
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase()
 }
 
-/// Returns the name of a node without `--name`. Nodes on one machine differ by their ports.
+/// Derives a valid node name from a host name, for a node without `--name`. A peer port other than
+/// the default is appended, so that several nodes on one machine get different names.
 pub fn default_name(host: &str, peer_port: u16) -> String {
     let label = host.split('.').next().unwrap_or_default();
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric(), "-");

@@ -18,17 +18,22 @@ const PURGE_DELAY: mi_option_t = 15;
 /// `mi_option_page_max_reclaim` of mimalloc.h, in pages for each thread and size class.
 const PAGE_MAX_RECLAIM: mi_option_t = 41;
 
-/// Starts a thread that returns freed memory to the system once a second. By default, mimalloc does
-/// that in whichever thread allocates next. It can take 100 ms, and that thread may hold `ap`'s
-/// lock.
+/// Starts a thread that returns freed memory to the system once a second. Must be called before any
+/// other thread starts.
+///
+/// By default, mimalloc returns memory in whichever thread allocates next. That can take 100 ms,
+/// and the thread may hold `ap`'s lock.
 pub fn purge_in_background() {
+    // With a delay of an hour, the other threads leave the work to the new thread.
     // SAFETY: the call changes one number, which is not atomic. No other thread runs yet.
     unsafe { mi_option_set_default(PURGE_DELAY, 3_600_000) };
+
     // By default, a thread takes back any number of its full pages as it frees blocks in them, and
     // then only that thread can release them. If another thread frees a page's last block and the
-    // server falls idle, the page stays forever. This is mimalloc's own limit for thread pools.
+    // server falls idle, the page stays forever. 32 is mimalloc's own limit for thread pools.
     // SAFETY: as above.
     unsafe { mi_option_set_default(PAGE_MAX_RECLAIM, 32) };
+
     std::thread::spawn(|| {
         // SAFETY: any thread may call these functions. Only an initialised thread collects.
         unsafe { mi_thread_init() };

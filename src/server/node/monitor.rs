@@ -16,17 +16,19 @@ use crate::cluster::Cluster;
 use crate::limits::OpenConnections;
 use crate::metrics::{self, Meter};
 
+/// The time between two checks. [`LastCheck`] reports its numbers of checks as seconds.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The time that a log line waits for the name of a registry's largest user.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The log target for snapshots. A busy node takes many, so repeated lines are suppressed. Lines
-/// with this module's own target are never suppressed.
+/// The log target for snapshots. A busy node takes many, so their repeated lines are suppressed,
+/// whereas lines with this module's own target never are.
 const SNAPSHOTS: &str = concat!(module_path!(), "::snapshots");
 
-/// Logs the events of one node, and counts them in its metrics.
+/// The task that logs the events of one node, and counts them in its metrics.
 pub struct Monitor {
     meter: Meter,
     connections: Arc<OpenConnections>,
+    /// The data directory, by which log lines name the disk.
     data: PathBuf,
     last: LastCheck,
     /// Why this node stayed a learner at the last check.
@@ -40,7 +42,7 @@ impl Monitor {
 
     /// Runs until the node is dropped.
     pub async fn run(mut self, node: Weak<NodeView>) {
-        // Without `cp` the status looks like the loss of a majority.
+        // Wait for `cp`, because the status without it looks like the loss of a majority.
         let Some(cp) = node.upgrade().map(|node| node.cp.clone()) else { return };
         cp.started().await;
 

@@ -17,13 +17,13 @@ use crate::service::{Principal, Rights};
 /// Maximum number of requests that wait for the connection to one member.
 const QUEUE_LEN_MAX: usize = 256;
 
-/// Sends and serves the relayed requests of one node.
+/// Both ends of the relay on one node: it sends requests to members, and serves theirs.
 pub struct Relay {
     transport: PeerTransport,
     peers: RpcClients,
     /// All relayed requests share the limits of one credential, which may access no key.
     caller: Principal,
-    /// The reference is weak, because the API owns this value.
+    /// Set by [`Relay::serve`]. The reference is weak, because the API owns this relay.
     api: OnceLock<Weak<HttpApi>>,
 }
 

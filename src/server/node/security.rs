@@ -173,8 +173,8 @@ impl Security {
         self.credentials.is_some() && self.peers.is_none() && !peer.ip().is_loopback()
     }
 
-    /// Rejects a new node that would only look protected. A member is not checked, because its
-    /// upgrade would fail.
+    /// Rejects a new node whose credentials could be bypassed through its peer port. An existing
+    /// member is not checked, because it would then fail to start after an upgrade.
     pub(super) fn check_new_node(&self, peer: SocketAddr) -> Result<(), String> {
         if self.has_open_peer_port(peer) && !self.allows_open_peer_port {
             return Err(format!(
@@ -350,16 +350,18 @@ fn note_expiry(expiries: &FileGauges, flag: &'static str, certificate: &Path) {
 /// The period of the check for changes, which is a `stat` of each file.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// Reloads files when they change.
+/// The task that reloads the files of all flags when they change.
 pub(super) struct FileReloader {
-    /// 1 for files that cannot be used as they are now.
+    /// For each flag: 1 if its files cannot be used as they are now, and otherwise 0.
     failures: FileGauges,
+    /// For each flag: a function that calls [`WatchedFiles::check`], and hides the value's type.
     items: Vec<Box<dyn FnMut(Trigger) + Send>>,
 }
 
+/// The cause of a check for changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Trigger {
-    /// Only files that have changed are read.
+    /// Only files that have changed, or whose last read has failed, are read.
     Timer,
     /// All files are read.
     Signal,
@@ -392,8 +394,9 @@ impl FileReloader {
     /// Loads the files of a flag, and reloads them whenever they change. If the new content is
     /// invalid, the error is logged and the old content stays in effect.
     ///
-    /// At startup there is no old content, so well-formed content is used and reported. A node
-    /// that exited instead would not recover when its clock is set or its certificate is renewed.
+    /// At startup there is no old content, so content that is at least well formed is used, and the
+    /// error is logged. A node that exited instead would not recover when its clock is set or its
+    /// certificate is renewed.
     fn add<T: Send + Sync + 'static, E: Display + 'static>(
         &mut self,
         flag: &'static str,
@@ -403,8 +406,8 @@ impl FileReloader {
         self.add_with_salvage(flag, files, read, || None)
     }
 
-    /// Like [`FileReloader::add`], but what `salvage` finds in unusable files replaces the old
-    /// content.
+    /// Loads files like [`FileReloader::add`]. If they become invalid and stay so, the value that
+    /// `salvage` recovers from them replaces the old content.
     fn add_with_salvage<T: Send + Sync + 'static, E: Display + 'static>(
         &mut self,
         flag: &'static str,

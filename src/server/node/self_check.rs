@@ -17,7 +17,7 @@ use crate::net::link_table::Measurement;
 use crate::net::transport::{DialError, PeerTransport};
 use crate::registry::{CommandOptions, Registry};
 
-/// The time limit of a check, in election timeouts. Each of those is at least one round trip.
+/// The time limit of a check, in election timeouts. One timeout is at least one round trip.
 const TIMEOUT_FACTOR: u32 = 10;
 
 type CheckResult = Result<SelfCheckBody, FailureReason>;
@@ -90,9 +90,13 @@ impl SelfCheck {
 
     /// Commits a command that changes nothing, and waits until this node's disk has it.
     async fn write(&self, cp: &CpSlot, deadline: Instant) -> Result<(), FailureReason> {
+        // No lease has this random id, so its revocation passes through the log without effect.
         let lease = format!("check-{:016x}", self.env.random()).parse().expect("the id is valid");
         let revoke = Action::RevokeLease { lease, by: None };
         cp.execute(revoke, &CommandOptions::new(deadline)).await?;
+
+        // The other voters can commit the command without this node. A linearizable read makes
+        // this node apply the command too.
         cp.ready(deadline).await
     }
 }
@@ -107,9 +111,12 @@ async fn exchange_message(
     if !peer.responds() {
         return Err("it is down".to_owned());
     }
-    // A leader that stops after this check chooses its successor by the table.
+
+    // Have the link measured again, because a leader that stops after this check chooses its
+    // successor by the table of links.
     transport.suspect(peer.id);
 
+    // After a failure, the stage that the attempt has reached decides the advice.
     let address = &peer.peer;
     let mut reached = Measurement::NoConnection;
     match timeout_at(deadline, transport.try_link(peer.id, address, &mut reached)).await {

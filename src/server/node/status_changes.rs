@@ -16,10 +16,10 @@ const SLOW_MS: f64 = 100.0;
 /// The number of checks before logging a peer that has never responded, or a cluster without a
 /// leader.
 const CHECKS_UNTIL_DOWN: u32 = 10;
-/// Checks after which a node that has not been sure since its start is logged. A healthy start
-/// takes 10 s.
+/// The number of checks before logging a node that has not been sure since its start. A healthy
+/// start takes 10 s.
 const CHECKS_UNTIL_UNSURE: u32 = 30;
-/// Checks between two log lines about rejected requests.
+/// The number of checks between two log lines about rejected requests.
 const OVERLOAD_PERIOD: u32 = 60;
 
 /// What the previous checks have seen and reported. It needs no clock, because checks are one
@@ -67,7 +67,9 @@ pub(super) struct LastCheck {
 pub(super) enum SpaceLevel {
     #[default]
     Enough,
+    /// The table has reached the limit that the disk sets, except for the reserve.
     Low,
+    /// `cp` has stopped on this node.
     Full,
 }
 
@@ -78,6 +80,7 @@ struct Trouble {
     is_logged: bool,
 }
 
+/// A change that gets one log line. `seconds` is the duration of a problem that has ended.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Event {
     NewLeader { node: NodeId, term: u64 },

@@ -17,6 +17,7 @@ use crate::limits::SizedTable;
 use crate::raft::table::Table;
 use crate::registry::{QueryFailure, QueryOptions, Registry};
 
+/// The number of prefixes in the result.
 const PREFIXES_SHOWN: usize = 20;
 /// Maximum number of prefixes that a scan keeps. Each name may have a prefix of its own.
 const PREFIXES_MAX: usize = 4_000;
@@ -182,9 +183,10 @@ impl PrefixScan<'_> {
     }
 }
 
-/// Names the largest user of a registry, for a log line.
+/// Names the largest user of a registry, for a log line: either a credential or a prefix. Both
+/// lists in `usage` are ordered by size, the largest first.
 pub fn largest_user(usage: &RegistryUsage) -> Option<String> {
-    // The first credential is to blame if its leases hold at least as much as the largest prefix,
+    // The largest credential is named if its leases hold at least as much as the largest prefix,
     // or as all entries without a lease.
     let prefix_bytes = usage.prefixes.first().map_or(0, |largest| largest.bytes);
     if let Some(CredentialUsage { credential, leases, bytes }) = usage.credentials.first()

@@ -69,6 +69,7 @@ impl Disk for UnsyncedLog {
     }
 }
 
+/// A file whose syncs report success without doing anything, so a power failure loses its writes.
 struct UnsyncedFile(Box<dyn DiskFile>);
 
 impl DiskFile for UnsyncedFile {

@@ -25,7 +25,7 @@ const ONLY_TOKEN: Token = Token::Cp(1);
 /// The time after which a leader that acknowledges early stops waiting for its followers.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Wraps a correct registry, and injects bugs that clients can observe.
+/// A wrapper around a correct registry, which injects bugs that clients can observe.
 pub struct BuggyRegistry {
     inner: Arc<dyn Registry>,
     /// The same registry, if it is `cp`.
@@ -224,6 +224,7 @@ impl Registry for BuggyRegistry {
         mut watch: WatchRequest,
         deadline: Instant,
     ) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        // A resumed watch silently skips the events that happened while its client was away.
         if injected!(self.bugs, DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
             watch.from = WatchFrom::Now;
             watch.initial = false;
