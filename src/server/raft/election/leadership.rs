@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, MutexGuard, RwLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -14,23 +14,20 @@ use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+pub use super::contacts::Contacts;
+use super::contacts::ElectedLeader;
 use super::disk_lag::DiskLag;
 use crate::raft::replication::message::LeaderReport;
 use crate::raft::replication::progress::ReplicationProgress;
-use crate::raft::replication::staleness::Freshness;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::disk_budget::DiskCapacity;
-use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::raft::types::TypeConfig;
 
 type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
 /// The time after which a disk that has not finished a write counts as hanging.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The time after which a leader considers a follower's disk to be hanging. It is shorter than
-/// [`DISK_TIMEOUT`], so that a leader does not resign when all disks begin to hang together.
-const FOLLOWER_DISK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The heartbeat interval and the election timeouts. A wider `election_min..election_max` makes
 /// split votes rarer. Shorter timeouts speed up failover, but more often replace a leader that is
@@ -55,13 +52,6 @@ impl Timing {
     pub fn election_limit(&self) -> Duration {
         DISK_TIMEOUT.max(self.election_max * 2)
     }
-}
-
-/// A node that has won an election, and its term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ElectedLeader {
-    pub term: u64,
-    pub node: NodeId,
 }
 
 /// The leader, as far as this node knows.
@@ -208,7 +198,7 @@ impl Leadership {
 
     /// Returns once this node knows a leader of a later term.
     pub async fn replaced(&self, term: u64) {
-        let mut leaders = self.contacts.leader.subscribe();
+        let mut leaders = self.contacts.watch_leader();
         if leaders.wait_for(|leader| leader.is_some_and(|leader| leader.term > term)).await.is_err()
         {
             pending().await
@@ -338,7 +328,7 @@ impl Leadership {
             let age = self.majority_silence(|peer| self.contacts.follower_silence(peer));
             self.contacts.heard_commit(term, committed, age);
         }
-        let fresh_at = self.contacts.state().freshness.fresh_at(self.view.now().next_index())?;
+        let fresh_at = self.contacts.fresh_at(self.view.now().next_index())?;
         Some(fresh_at.elapsed())
     }
 
@@ -367,7 +357,7 @@ impl Leadership {
         let look = async {
             let _looking = self.looking.lock().await;
             let mut role_changes = self.role_changes();
-            let mut leaders = self.contacts.leader.subscribe();
+            let mut leaders = self.contacts.watch_leader();
             while (self.leader(), self.has_quorum()) == before {
                 tokio::select! {
                     Ok(()) = role_changes.changed() => {}
@@ -382,186 +372,5 @@ impl Leadership {
             () = look => {}
             () = sleep_until(until) => {}
         }
-    }
-}
-
-/// Tracks when this node last heard from each peer over the `cp` connections. For a peer that has
-/// never sent anything, silence is measured from the creation of this value.
-pub struct Contacts {
-    began: Instant,
-    peers: RwLock<BTreeMap<NodeId, AtomicU64>>,
-    /// The leader with the highest term so far, perhaps this node.
-    leader: watch::Sender<Option<ElectedLeader>>,
-    leader_heard_ms: AtomicU64,
-    state: std::sync::Mutex<ContactState>,
-}
-
-#[derive(Default)]
-struct ContactState {
-    /// When each peer last accepted this node as its leader.
-    followed_ms: BTreeMap<NodeId, u64>,
-    /// How long each follower's disk had been busy when it last responded to a heartbeat.
-    stalls: BTreeMap<NodeId, Duration>,
-    /// The disk capacity that each follower has reported.
-    capacities: BTreeMap<NodeId, DiskCapacity>,
-    /// The report that this node sends as the leader, or else the last one that it has received.
-    report: LeaderReport,
-    freshness: Freshness,
-    /// How often this node has yielded, by granting a pre-vote to a candidate with higher priority.
-    yield_count: u64,
-}
-
-impl Default for Contacts {
-    fn default() -> Self {
-        Self {
-            began: Instant::now(),
-            peers: Default::default(),
-            leader: Default::default(),
-            leader_heard_ms: Default::default(),
-            state: Default::default(),
-        }
-    }
-}
-
-impl Contacts {
-    fn state(&self) -> MutexGuard<'_, ContactState> {
-        self.state.lock().expect("no panic while held")
-    }
-
-    /// Records a frame from this peer.
-    pub fn heard(&self, peer: NodeId) {
-        let now = self.now_ms();
-        if let Some(last) = self.peers.read().expect("no panic while held").get(&peer) {
-            last.store(now, Ordering::Relaxed);
-            return;
-        }
-        self.peers.write().expect("no panic while held").insert(peer, AtomicU64::new(now));
-    }
-
-    /// Records a message from the leader with this vote. Returns false if a later leader is known.
-    pub fn heard_leader(&self, vote: &Vote) -> bool {
-        let leader =
-            ElectedLeader { term: vote.leader_id().term, node: vote.leader_id().voted_for };
-        let is_latest = self.leader().is_none_or(|known| known.term <= leader.term);
-        if is_latest {
-            // Store the time first, so that waiters do not wake up to a leader that appears silent.
-            self.leader_heard_ms.store(self.now_ms(), Ordering::Relaxed);
-            self.note_leader(leader);
-        }
-        is_latest
-    }
-
-    fn note_leader(&self, leader: ElectedLeader) {
-        self.leader.send_if_modified(|known| {
-            known.is_none_or(|known| known.term <= leader.term)
-                && known.replace(leader) != Some(leader)
-        });
-    }
-
-    /// Returns the leader with the highest term so far.
-    pub fn leader(&self) -> Option<ElectedLeader> {
-        *self.leader.borrow()
-    }
-
-    /// Records the commit index that the leader of this term had `age` ago.
-    pub fn heard_commit(&self, term: u64, committed: Option<LogId>, age: Duration) {
-        // A leader does not know the commit index until it has committed an entry of its own term.
-        if let Some(committed) =
-            committed.filter(|committed| committed.committed_leader_id().term == term)
-            && let Some(at) = Instant::now().checked_sub(age)
-        {
-            self.state().freshness.note(committed.index(), at);
-        }
-    }
-
-    /// Records that a peer has acknowledged this node as its leader, with a vote or a response.
-    pub fn heard_follower(&self, peer: NodeId) {
-        let now = self.now_ms();
-        self.state().followed_ms.insert(peer, now);
-    }
-
-    /// Records how long a follower's disk has been busy with one write.
-    pub fn heard_stall(&self, peer: NodeId, stall: Duration) {
-        self.state().stalls.insert(peer, stall);
-    }
-
-    /// Records the capacity of a follower's disk.
-    pub fn heard_capacity(&self, peer: NodeId, capacity: DiskCapacity) {
-        self.state().capacities.insert(peer, capacity);
-    }
-
-    /// Returns the capacity that a follower has last reported.
-    pub fn capacity(&self, peer: NodeId) -> DiskCapacity {
-        self.state().capacities.get(&peer).copied().unwrap_or(DiskCapacity::UNLIMITED)
-    }
-
-    pub fn forget_capacities(&self) {
-        self.state().capacities.clear();
-    }
-
-    fn disk_stall(&self, follower: NodeId) -> Duration {
-        self.state().stalls.get(&follower).copied().unwrap_or_default()
-    }
-
-    pub fn has_hanging_disk(&self, follower: NodeId) -> bool {
-        self.disk_stall(follower) >= FOLLOWER_DISK_TIMEOUT
-    }
-
-    fn follower_silence(&self, peer: NodeId) -> Duration {
-        let followed_ms = self.state().followed_ms.get(&peer).copied();
-        followed_ms.map_or(Duration::MAX, |then_ms| self.since(then_ms))
-    }
-
-    /// Returns the disk stalls of the followers that have responded within this time.
-    fn follower_stalls(&self, within: Duration) -> Vec<(NodeId, Duration)> {
-        // A node that is restarted on a full disk runs without `cp`, and would look healthy.
-        let was_full = |peer| self.state().capacities.get(peer) == Some(&DiskCapacity::Full);
-        let stalls = self.state().stalls.clone();
-        let current = stalls
-            .iter()
-            .filter(|(peer, _)| self.follower_silence(**peer) < within || was_full(*peer));
-        current.map(|(peer, stall)| (*peer, *stall)).collect()
-    }
-
-    /// Makes this node's pending pre-votes fail. With high latency, the requests of two candidates
-    /// cross, so both would campaign and split the vote.
-    pub fn yield_to_candidate(&self) {
-        self.state().yield_count += 1;
-    }
-
-    pub fn yield_count(&self) -> u64 {
-        self.state().yield_count
-    }
-
-    pub fn report(&self) -> LeaderReport {
-        self.state().report.clone()
-    }
-
-    pub fn set_report(&self, report: LeaderReport) {
-        self.state().report = report;
-    }
-
-    /// Returns how long this peer has been silent.
-    pub fn silence(&self, peer: NodeId) -> Duration {
-        let peers = self.peers.read().expect("no panic while held");
-        self.since(peers.get(&peer).map_or(0, |last| last.load(Ordering::Relaxed)))
-    }
-
-    /// Returns whether this node has ever heard from this peer.
-    pub fn was_heard(&self, peer: NodeId) -> bool {
-        self.peers.read().expect("no panic while held").contains_key(&peer)
-    }
-
-    /// Returns the time since this node last heard from any leader.
-    pub fn leader_silence(&self) -> Duration {
-        self.since(self.leader_heard_ms.load(Ordering::Relaxed))
-    }
-
-    fn since(&self, then_ms: u64) -> Duration {
-        Duration::from_millis(self.now_ms().saturating_sub(then_ms))
-    }
-
-    fn now_ms(&self) -> u64 {
-        Instant::now().saturating_duration_since(self.began).as_millis() as u64
     }
 }

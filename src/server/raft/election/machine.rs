@@ -38,7 +38,8 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::Instant;
 
-use super::leadership::{ElectedLeader, Timing};
+use super::contacts::ElectedLeader;
+use super::leadership::Timing;
 use super::ranking::{Advantage, BetterLeader};
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};

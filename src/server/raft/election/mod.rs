@@ -6,11 +6,13 @@
 //! - [`fitness`]: which members work, and the other facts for that ranking
 //! - [`disk_lag`]: how far one voter's disk is behind those of the others
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
+//! - [`contacts`]: what this node has last heard from each peer
 //! - [`leadership`]: who leads, and whether this node is in contact with a majority
 //! - [`status`]: the same, as watchers see it
 //! - `tests/system/simulation/openraft_assumptions.rs`, at the root of the repository: the
 //!   undocumented behaviour that the driver relies on
 
+pub mod contacts;
 mod disk_lag;
 pub mod driver;
 mod fitness;

@@ -15,7 +15,7 @@ use super::message::{self, RaftResponse};
 use super::validate;
 use crate::net::connection::Connection;
 use crate::net::transport::{DIAL_TIMEOUT, PeerTransport, Purpose};
-use crate::raft::election::leadership::Contacts;
+use crate::raft::election::contacts::Contacts;
 use crate::raft::types::{TypeConfig, Vote};
 
 /// Maximum number of abandoned requests that still await a response. Beyond that, the connection is

@@ -12,7 +12,7 @@ use super::connection::{CallError, PeerConnection, timed_out};
 use super::message::RaftResponse;
 use super::window::RoundTrip;
 use crate::net::transport::{PeerTransport, Purpose};
-use crate::raft::election::leadership::Contacts;
+use crate::raft::election::contacts::Contacts;
 use crate::raft::types::Vote;
 
 /// An election connection that has had no response for this long may have been dropped silently.

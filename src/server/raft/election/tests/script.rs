@@ -9,7 +9,8 @@ use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::NodeId;
 use tokio::time::Instant;
 
-use crate::raft::election::leadership::{ElectedLeader, Timing};
+use crate::raft::election::contacts::ElectedLeader;
+use crate::raft::election::leadership::Timing;
 use crate::raft::election::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     ProbeResult,
