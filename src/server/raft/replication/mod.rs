@@ -8,6 +8,7 @@
 //! - [`progress`]: how long the leader's entries have been pending
 //! - [`staleness`]: how old this node's state may be
 //! - [`standby`]: keeps the connections open that the next leader will need
+//! - [`plan`]: which changes of the membership are allowed
 //! - [`members`]: adds and removes nodes
 //! - [`autopilot`]: promotes new nodes and removes dead ones, without an operator
 
@@ -17,6 +18,7 @@ pub mod inbox;
 pub mod members;
 pub mod message;
 pub mod network;
+mod plan;
 pub mod pool;
 pub mod progress;
 pub mod rpc;
