@@ -82,19 +82,24 @@ impl Contacts {
     pub fn heard_leader(&self, vote: &Vote) -> bool {
         let leader =
             ElectedLeader { term: vote.leader_id().term, node: vote.leader_id().voted_for };
-        let is_latest = self.leader().is_none_or(|known| known.term <= leader.term);
-        if is_latest {
-            // Store the time first, so that waiters do not wake up to a leader that appears silent.
-            self.leader_heard_ms.store(self.now_ms(), Ordering::Relaxed);
-            self.note_leader(leader);
+        if self.leader().is_some_and(|known| known.term > leader.term) {
+            return false;
         }
-        is_latest
+
+        // Store the time first, so that waiters do not wake up to a leader that appears silent.
+        self.leader_heard_ms.store(self.now_ms(), Ordering::Relaxed);
+        self.note_leader(leader);
+        true
     }
 
+    /// Records a leader, unless a later one is known. Wakes the watchers only if the leader is new.
     pub(super) fn note_leader(&self, leader: ElectedLeader) {
         self.leader.send_if_modified(|known| {
-            known.is_none_or(|known| known.term <= leader.term)
-                && known.replace(leader) != Some(leader)
+            // Another task may have recorded a later leader since the caller's check.
+            if known.is_some_and(|known| known.term > leader.term) {
+                return false;
+            }
+            known.replace(leader) != Some(leader)
         });
     }
 
@@ -111,12 +116,14 @@ impl Contacts {
     /// Records the commit index that the leader of this term had `age` ago.
     pub fn heard_commit(&self, term: u64, committed: Option<LogId>, age: Duration) {
         // A leader does not know the commit index until it has committed an entry of its own term.
-        if let Some(committed) =
-            committed.filter(|committed| committed.committed_leader_id().term == term)
-            && let Some(at) = Instant::now().checked_sub(age)
-        {
-            self.state().freshness.note(committed.index(), at);
+        let Some(committed) = committed else { return };
+        if committed.committed_leader_id().term != term {
+            return;
         }
+
+        // The age is `Duration::MAX` until a majority has responded to the leader.
+        let Some(at) = Instant::now().checked_sub(age) else { return };
+        self.state().freshness.note(committed.index(), at);
     }
 
     /// Returns the last time at which a state with all entries before `next` was current.
@@ -162,15 +169,16 @@ impl Contacts {
         followed_ms.map_or(Duration::MAX, |then_ms| self.since(then_ms))
     }
 
-    /// Returns the disk stalls of the followers that have responded within this time.
-    pub(super) fn follower_stalls(&self, within: Duration) -> Vec<(NodeId, Duration)> {
+    /// Returns the disk stalls of the followers that have responded within this time, and of those
+    /// whose disk was full when they last responded.
+    pub(super) fn follower_stalls(&self, within: Duration) -> BTreeMap<NodeId, Duration> {
+        let mut stalls = self.state().stalls.clone();
+
         // A node that is restarted on a full disk runs without `cp`, and would look healthy.
-        let was_full = |peer| self.state().capacities.get(peer) == Some(&DiskCapacity::Full);
-        let stalls = self.state().stalls.clone();
-        let current = stalls
-            .iter()
-            .filter(|(peer, _)| self.follower_silence(**peer) < within || was_full(*peer));
-        current.map(|(peer, stall)| (*peer, *stall)).collect()
+        stalls.retain(|peer, _| {
+            self.follower_silence(*peer) < within || self.capacity(*peer) == DiskCapacity::Full
+        });
+        stalls
     }
 
     /// Makes this node's pending pre-votes fail. With high latency, the requests of two candidates

@@ -45,8 +45,12 @@ impl DiskLag {
         stored_end: u64,
         now: Instant,
     ) {
+        // Of the entries appended since the last call, only the newest is timed.
         let wants_sample = last > self.last_sampled && self.pending.len() < SAMPLES_MAX;
         if wants_sample && let Some(index) = last {
+            let newest = self.pending.back().map(|sample| sample.index);
+            debug_assert!(newest < last, "entry {index} is sampled after entry {newest:?}");
+
             let sample = EntrySample { index, appended: now, committed: None, lag: Duration::ZERO };
             self.pending.push_back(sample);
             self.last_sampled = last;

@@ -89,15 +89,16 @@ impl Elector {
             leadership_transfer_from: Some(view.stored_vote),
         };
         let mut response = raft.vote(request).await?;
-        if injected!(bugs, FixedElectionTime) && view.now.elapsed() > timing.election_min {
-            response.vote_granted = false;
+
+        if injected!(bugs, FixedElectionTime) {
+            response.vote_granted &= view.now.elapsed() <= timing.election_min;
         }
         Ok(response)
     }
 
     /// Steps the state machine and executes its effects, until openraft stops.
     pub async fn run(self: Arc<Self>) -> Result<(), Fatal<TypeConfig>> {
-        let RaftRegistry { node, raft, leadership, env, bugs, .. } = &*self.registry;
+        let RaftRegistry { node, raft, leadership, env, .. } = &*self.registry;
         let mut role_changes = leadership.role_changes();
         let mut disconnected = self.disconnected.subscribe();
         let mut probes = FuturesUnordered::new();
@@ -126,10 +127,7 @@ impl Elector {
                         leadership.prepare_heartbeat(view.disk_stall);
                         raft.trigger().heartbeat().await?;
                     }
-                    ElectionEffect::ResignTo(_) if injected!(bugs, NeverResign) => {}
-                    ElectionEffect::ResignTo(successor) => {
-                        self.registry.begin_handover(successor).await?
-                    }
+                    ElectionEffect::ResignTo(successor) => self.resign_to(successor).await?,
                 }
             }
 
@@ -146,6 +144,13 @@ impl Elector {
                 () = sleep_until(next_tick) => ElectionInput::Tick,
             };
         }
+    }
+
+    async fn resign_to(&self, successor: NodeId) -> Result<(), Fatal<TypeConfig>> {
+        if injected!(self.registry.bugs, NeverResign) {
+            return Ok(());
+        }
+        self.registry.begin_handover(successor).await
     }
 
     /// Takes the measurements that a leader needs for its ranking of the voters.
@@ -202,25 +207,34 @@ pub async fn campaign(
 
 /// Collects the facts about a node. None of them waits for the disk or for openraft's task.
 fn observe(registry: &RaftRegistry) -> ElectionView {
-    let RaftRegistry { node, log, leadership, contacts, bugs, .. } = registry;
+    let RaftRegistry { node, log, leadership, contacts, .. } = registry;
     let leads = leadership.leader() == KnownLeader::ThisNode;
     let voters = registry.latest_voters();
+    let leading = if leads { Some(observe_leader(registry, &voters)) } else { None };
+
+    // `now` is read last, so that it is not earlier than the time in `vote_progress`.
     ElectionView {
-        leading: leads.then(|| observe_leader(registry, &voters)),
+        leading,
         voters,
         last_leader: contacts.leader(),
         leader_silence: contacts.leader_silence(),
         stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
-        vote_progress: match log.vote_progress() {
-            VoteProgress::Saving(_) if injected!(bugs, ForgetUnsavedVote) => {
-                VoteProgress::Unchanged
-            }
-            progress => progress,
-        },
+        vote_progress: observe_vote(registry),
         last_log_id: log.last(),
         disk_stall: log.stall(),
         now: Instant::now(),
     }
+}
+
+fn observe_vote(registry: &RaftRegistry) -> VoteProgress {
+    let progress = registry.log.vote_progress();
+    if injected!(registry.bugs, ForgetUnsavedVote) {
+        return match progress {
+            VoteProgress::Saving(_) => VoteProgress::Unchanged,
+            VoteProgress::Unchanged | VoteProgress::Saved { .. } => progress,
+        };
+    }
+    progress
 }
 
 fn observe_leader(registry: &RaftRegistry, voters: &BTreeSet<NodeId>) -> LeaderView {

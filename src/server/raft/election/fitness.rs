@@ -21,8 +21,8 @@ impl RaftRegistry {
         changes.mark_changed();
         while changes.changed().await.is_ok() {
             let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-            monitor
-                .set_members(membership.nodes().map(|(id, it)| (*id, it.addr.clone())).collect());
+            let addresses = membership.nodes().map(|(id, member)| (*id, member.addr.clone()));
+            monitor.set_members(addresses.collect());
         }
     }
 
@@ -35,7 +35,9 @@ impl RaftRegistry {
     /// Returns whether this leader can count on a member: it responds, its disk does not hang, and
     /// no link between the two is broken.
     pub(crate) fn is_working(&self, node: NodeId) -> bool {
-        self.responds(node) && self.disk_stall(node) < Some(DISK_TIMEOUT) && !self.is_cut_off(node)
+        self.responds(node)
+            && self.disk_stall(node).is_none_or(|stall| stall < DISK_TIMEOUT)
+            && !self.is_cut_off(node)
     }
 
     fn responds(&self, node: NodeId) -> bool {
@@ -79,8 +81,15 @@ impl RaftRegistry {
     ) -> Voter {
         let table = self.transport.table();
         let peers = running.intersection(voters).copied();
-        let proven_peers = peers.clone().filter(|peer| table.is_proven(id, *peer)).collect();
-        let possible_peers = peers.filter(|peer| !table.is_broken(id, *peer)).collect();
+        let proven_peers =
+            BTreeSet::from_iter(peers.clone().filter(|peer| table.is_proven(id, *peer)));
+        let possible_peers = BTreeSet::from_iter(peers.filter(|peer| !table.is_broken(id, *peer)));
+        debug_assert!(
+            proven_peers.len() <= possible_peers.len(),
+            "voter {id} is proven to reach {proven_peers:?}, but can reach only {possible_peers:?}"
+        );
+
+        // `is_caught_up` borrows the table again.
         drop(table);
 
         Voter {

@@ -29,6 +29,9 @@ type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetric
 /// The time after which a disk that has not finished a write counts as hanging.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How often a waiter checks for changes that no channel reports, such as a leader's silence.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+
 /// The heartbeat interval and the election timeouts. A wider `election_min..election_max` makes
 /// split votes rarer. Shorter timeouts speed up failover, but more often replace a leader that is
 /// merely slow.
@@ -67,16 +70,14 @@ pub enum KnownLeader {
 /// last contact with the leader. That time would wake every receiver at each of a leader's
 /// requests.
 pub fn watch_role(raft: &Raft) -> watch::Receiver<()> {
-    let role = |metrics: &mut ServerMetrics| RaftServerMetrics {
-        last_leader_contact: None,
-        ..metrics.borrow_and_update().clone()
-    };
     let mut metrics = raft.server_metrics();
-    let mut known = role(&mut metrics);
+    let mut known = take_role(&mut metrics);
     let (sender, changes) = watch::channel(());
+
+    // The task ends when openraft stops, which closes the returned channel.
     tokio::spawn(async move {
         while metrics.changed().await.is_ok() {
-            let latest = role(&mut metrics);
+            let latest = take_role(&mut metrics);
             if latest != known {
                 known = latest;
                 sender.send_replace(());
@@ -86,25 +87,38 @@ pub fn watch_role(raft: &Raft) -> watch::Receiver<()> {
     changes
 }
 
-/// One node's knowledge of the leader.
+/// Returns the latest metrics without the time of the last contact, and marks them as seen.
+fn take_role(metrics: &mut ServerMetrics) -> RaftServerMetrics<TypeConfig> {
+    RaftServerMetrics { last_leader_contact: None, ..metrics.borrow_and_update().clone() }
+}
+
+/// One node's knowledge of the leader, and of its own contact with a majority.
 ///
-/// A follower identifies the leader by its messages instead of asking openraft. openraft blocks
-/// while it saves a vote, so a node whose disk hangs would never learn who leads.
+/// - A follower identifies the leader by its messages instead of asking openraft. openraft blocks
+///   while it saves a vote, so a node whose disk hangs would never learn who leads.
+/// - This node counts as the leader only while openraft says so, and no other leader of the same
+///   or a later term has been heard.
+/// - After [`stop`](Self::stop), there is no leader and no quorum, whatever openraft's last metrics
+///   say.
+/// - During joint consensus, a quorum needs a majority of both sets of voters.
 pub struct Leadership {
     node: NodeId,
-    metrics: ServerMetrics,
-    progress: Metrics,
+    /// openraft's role, vote and membership.
+    server_metrics: ServerMetrics,
+    /// openraft's log indexes.
+    metrics: Metrics,
     role_changes: watch::Receiver<()>,
     view: StateView,
     contacts: Arc<Contacts>,
     timing: Timing,
-    /// True if Raft has stopped while the node keeps running. Raft's last metrics do not show that.
+    /// True if Raft has stopped while the node keeps running.
     has_stopped: AtomicBool,
     replication: std::sync::Mutex<ReplicationProgress>,
     /// The lags of the voters' disks in the present leadership of this node.
     disk_lags: std::sync::Mutex<BTreeMap<NodeId, DiskLag>>,
     /// Held by the one waiter that polls for changes on behalf of all others.
-    looking: Mutex<()>,
+    polling: Mutex<()>,
+    /// Wakes the other waiters when the polling one has seen a change.
     changed: Notify,
 }
 
@@ -116,25 +130,19 @@ impl Leadership {
         contacts: Arc<Contacts>,
         timing: Timing,
     ) -> Self {
-        let has_stopped = AtomicBool::new(false);
-        let looking = Mutex::default();
-        let changed = Notify::new();
-        let metrics = raft.server_metrics();
-        let progress = raft.metrics();
-        let role_changes = watch_role(raft);
         Self {
             node,
-            metrics,
-            progress,
-            role_changes,
+            server_metrics: raft.server_metrics(),
+            metrics: raft.metrics(),
+            role_changes: watch_role(raft),
             view,
             contacts,
             timing,
-            has_stopped,
+            has_stopped: AtomicBool::new(false),
             replication: Default::default(),
             disk_lags: Default::default(),
-            looking,
-            changed,
+            polling: Mutex::default(),
+            changed: Notify::new(),
         }
     }
 
@@ -148,7 +156,7 @@ impl Leadership {
 
     /// Returns the current term if openraft considers this node to be the leader.
     pub fn leading_term(&self) -> Option<u64> {
-        let metrics = self.metrics.borrow_watched();
+        let metrics = self.server_metrics.borrow_watched();
         (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)
     }
 
@@ -163,16 +171,25 @@ impl Leadership {
 
     /// Returns the last leader that this node knows, unless an election has begun since.
     pub fn latest(&self) -> Option<ElectedLeader> {
-        let metrics = self.metrics.borrow_watched();
+        let metrics = self.server_metrics.borrow_watched();
         let term = metrics.vote.leader_id().term;
         let heard = self.contacts.leader();
+        if self.has_stopped() {
+            return None;
+        }
+
+        // Another leader's message counts even if openraft has not processed it yet, and still
+        // considers this node to be the leader.
+        if let Some(leader) = heard
+            && leader.node != self.node
+            && leader.term >= term
+        {
+            return Some(leader);
+        }
+
         let leads =
             metrics.state == ServerState::Leader && metrics.current_leader == Some(self.node);
-        match heard {
-            _ if self.has_stopped() => None,
-            Some(leader) if leader.node != self.node && leader.term >= term => Some(leader),
-            Some(_) | None => leads.then_some(ElectedLeader { term, node: self.node }),
-        }
+        leads.then_some(ElectedLeader { term, node: self.node })
     }
 
     pub fn leader(&self) -> KnownLeader {
@@ -181,39 +198,47 @@ impl Leadership {
 
     /// Returns the leader and the term. If both are the same later, nobody else has led meanwhile.
     pub fn current(&self) -> (KnownLeader, u64) {
-        match self.latest() {
-            Some(ElectedLeader { term, node }) if node == self.node => {
-                (KnownLeader::ThisNode, term)
-            }
-            // The network could buffer requests to an unreachable leader, and deliver them long
-            // after they timed out. It is better to wait for another leader.
-            Some(ElectedLeader { term, node })
-                if self.contacts.leader_silence() < self.timing.election_max =>
-            {
-                (KnownLeader::Other(node), term)
-            }
-            Some(_) | None => (KnownLeader::Nobody, 0),
+        let Some(ElectedLeader { term, node }) = self.latest() else {
+            return (KnownLeader::Nobody, 0);
+        };
+        if node == self.node {
+            return (KnownLeader::ThisNode, term);
         }
+
+        // The network could buffer requests to an unreachable leader, and deliver them long after
+        // they timed out. It is better to wait for another leader.
+        if self.contacts.leader_silence() >= self.timing.election_max {
+            return (KnownLeader::Nobody, 0);
+        }
+        (KnownLeader::Other(node), term)
     }
 
     /// Returns once this node knows a leader of a later term.
     pub async fn replaced(&self, term: u64) {
         let mut leaders = self.contacts.watch_leader();
-        if leaders.wait_for(|leader| leader.is_some_and(|leader| leader.term > term)).await.is_err()
-        {
+        let is_later = |leader: &Option<ElectedLeader>| leader.is_some_and(|new| new.term > term);
+        if leaders.wait_for(is_later).await.is_err() {
             pending().await
         }
     }
+}
 
+/// Contact with a quorum.
+impl Leadership {
     /// Returns whether this node, directly or through a leader, has reached a majority within two
     /// election timeouts.
     pub fn has_quorum(&self) -> bool {
         if self.has_stopped() {
             return false;
         }
+
+        // Followers do not talk to each other, so a follower relies on its leader's majority.
         let window = self.timing.election_max * 2;
-        (self.contacts.leader_silence() < window && self.leader() != KnownLeader::ThisNode)
-            || self.majority_silence(|peer| self.contacts.silence(peer)) < window
+        if self.contacts.leader_silence() < window && self.leader() != KnownLeader::ThisNode {
+            return true;
+        }
+
+        self.majority_silence(|peer| self.contacts.silence(peer)) < window
     }
 
     /// Returns whether a majority has recently acknowledged this node as its leader. Other traffic
@@ -225,19 +250,27 @@ impl Leadership {
 
     /// Returns the time since this node last heard from a majority, counting itself.
     fn majority_silence(&self, silence: impl Fn(NodeId) -> Duration) -> Duration {
-        self.quorum_value(|id| Reverse(if id == self.node { Duration::ZERO } else { silence(id) }))
-            .map_or(Duration::ZERO, |silence| silence.0)
+        // A shorter silence is better, so the order is reversed.
+        let recency = |id| Reverse(if id == self.node { Duration::ZERO } else { silence(id) });
+        match self.quorum_value(recency) {
+            Some(Reverse(silence)) => silence,
+            None => Duration::ZERO,
+        }
     }
 
     /// Returns the time since a quorum with working disks last acknowledged this node as its
     /// leader. `own_stall` is the time for which this node's disk has been busy with one write.
     pub fn working_quorum_silence(&self, own_stall: Duration) -> Duration {
+        // A leader applies only the entries on its own disk, so no quorum can do without that disk.
         if own_stall >= DISK_TIMEOUT {
             return Duration::MAX;
         }
-        self.majority_silence(|peer| match self.contacts.has_hanging_disk(peer) {
-            true => Duration::MAX,
-            false => self.contacts.follower_silence(peer),
+
+        self.majority_silence(|peer| {
+            if self.contacts.has_hanging_disk(peer) {
+                return Duration::MAX;
+            }
+            self.contacts.follower_silence(peer)
         })
     }
 
@@ -245,9 +278,15 @@ impl Leadership {
     /// its disk hangs although it is not full.
     pub fn follower_capacity(&self, peer: NodeId) -> Option<DiskCapacity> {
         let capacity = self.contacts.capacity(peer);
-        let responds = self.contacts.follower_silence(peer) < self.timing.election_max;
-        (responds && (capacity == DiskCapacity::Full || !self.contacts.has_hanging_disk(peer)))
-            .then_some(capacity)
+        if self.contacts.follower_silence(peer) >= self.timing.election_max {
+            return None;
+        }
+
+        // A full disk reports a stall too, but there the capacity is the explanation.
+        if capacity != DiskCapacity::Full && self.contacts.has_hanging_disk(peer) {
+            return None;
+        }
+        Some(capacity)
     }
 
     /// Returns the disk capacity that a quorum of voters has, given this node's capacity `own`.
@@ -259,18 +298,24 @@ impl Leadership {
 
     /// Returns the greatest value that a quorum of the voters reaches, or none without voters.
     fn quorum_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
-        let membership = self.metrics.borrow_watched().membership_config.clone();
-        let of = |voters: &BTreeSet<NodeId>| {
+        // In descending order, the middle value and those before it form the smallest majority.
+        let majority_value = |voters: &BTreeSet<NodeId>| {
             let mut values = voters.iter().map(|id| value(*id)).collect::<Vec<_>>();
             values.sort_unstable_by_key(|value| Reverse(*value));
             values.get(voters.len() / 2).copied()
         };
-        membership.membership().get_joint_config().iter().filter_map(of).min()
-    }
 
+        // Joint consensus has two sets of voters, and needs a majority of each.
+        let membership = self.server_metrics.borrow_watched().membership_config.clone();
+        membership.membership().get_joint_config().iter().filter_map(majority_value).min()
+    }
+}
+
+/// A leader's measurements of its followers.
+impl Leadership {
     /// Samples the progress of replication. Call this at short intervals.
     pub fn observe_replication(&self) {
-        let metrics = self.progress.borrow_watched().clone();
+        let metrics = self.metrics.borrow_watched().clone();
         let indexes = metrics.replication.into_iter().flatten().map(|(node, matched)| {
             let reached = if node == self.node { metrics.cluster_committed } else { matched };
             (node, reached.map(|id| id.index()))
@@ -290,7 +335,7 @@ impl Leadership {
     /// Samples the disks of exactly these voters, given the last log index and the first index that
     /// each disk lacks. The lags of all other nodes are forgotten.
     pub(super) fn observe_disks(&self, last: Option<u64>, stored_ends: &BTreeMap<NodeId, u64>) {
-        let committed = self.progress.borrow_watched().cluster_committed.map(|id| id.index());
+        let committed = self.metrics.borrow_watched().cluster_committed.map(|id| id.index());
         let mut lags = self.disk_lags.lock().expect("no panic while held");
         lags.retain(|node, _| stored_ends.contains_key(node));
         for (node, stored_end) in stored_ends {
@@ -310,20 +355,29 @@ impl Leadership {
     /// Writes the report for the next heartbeats, if this node leads.
     pub fn prepare_heartbeat(&self, own_stall: Duration) {
         let (KnownLeader::ThisNode, term) = self.current() else { return };
+
+        // A leader receives no heartbeats, so it records itself as the latest leader.
         self.contacts.note_leader(ElectedLeader { term, node: self.node });
-        let mut stalls = self.contacts.follower_stalls(self.timing.election_max * 2);
-        stalls.push((self.node, own_stall));
-        stalls.retain(|(_, stall)| *stall >= self.timing.election_max);
-        let stalls_ms =
-            stalls.into_iter().map(|(node, stall)| (node, stall.as_millis() as u64)).collect();
+
+        // Followers learn about each other's disks only from this report (protocol C14).
+        let follower_stalls = self.contacts.follower_stalls(self.timing.election_max * 2);
+        let stalls_ms = follower_stalls
+            .into_iter()
+            .chain([(self.node, own_stall)])
+            .filter(|(_, stall)| *stall >= self.timing.election_max)
+            .map(|(node, stall)| (node, stall.as_millis() as u64))
+            .collect();
         self.contacts.set_report(LeaderReport { has_majority: self.has_majority(), stalls_ms });
     }
+}
 
+/// What requests need to know, and to wait for.
+impl Leadership {
     /// Returns how old this node's state may be. None means that it has not caught up with a leader
     /// since it started.
     pub fn staleness(&self) -> Option<Duration> {
         if let (KnownLeader::ThisNode, term) = self.current() {
-            let committed = self.progress.borrow_watched().cluster_committed;
+            let committed = self.metrics.borrow_watched().cluster_committed;
             // A leader's commit index is known to be current as of a majority's last response.
             let age = self.majority_silence(|peer| self.contacts.follower_silence(peer));
             self.contacts.heard_commit(term, committed, age);
@@ -334,7 +388,7 @@ impl Leadership {
 
     /// Returns the address of a member, or none for other nodes.
     pub fn address(&self, node: NodeId) -> Option<String> {
-        let membership = self.metrics.borrow_watched().membership_config.clone();
+        let membership = self.server_metrics.borrow_watched().membership_config.clone();
         membership.membership().get_node(&node).map(|node| node.addr.clone())
     }
 
@@ -342,10 +396,11 @@ impl Leadership {
     /// passed. One waiter polls on behalf of all, because there may be thousands of them just when
     /// an election needs the CPU.
     pub async fn wait(&self, tried: KnownLeader, until: Instant) {
-        const POLL_PERIOD: Duration = Duration::from_millis(20);
         // Subscribe before the first check, so that no change is missed.
         let changed = self.changed.notified();
-        let before = (tried, self.has_quorum());
+        let had_quorum = self.has_quorum();
+
+        // A leader that has failed a request may accept it soon, without any visible change.
         let until = match tried {
             KnownLeader::Nobody => until,
             // A new leader may write as soon as a majority has responded to it once.
@@ -354,23 +409,29 @@ impl Leadership {
                 until.min(Instant::now() + self.timing.heartbeat)
             }
         };
-        let look = async {
-            let _looking = self.looking.lock().await;
-            let mut role_changes = self.role_changes();
-            let mut leaders = self.contacts.watch_leader();
-            while (self.leader(), self.has_quorum()) == before {
-                tokio::select! {
-                    Ok(()) = role_changes.changed() => {}
-                    Ok(()) = leaders.changed() => {}
-                    () = sleep(POLL_PERIOD) => {}
-                }
-            }
-            self.changed.notify_waiters();
-        };
+
         tokio::select! {
             () = changed => {}
-            () = look => {}
+            () = self.poll_for_change(tried, had_quorum) => {}
             () = sleep_until(until) => {}
         }
+    }
+
+    /// Takes its turn as the polling waiter, and wakes all others once the leader or the contact
+    /// with a quorum has changed. If this future is dropped, the next waiter takes over.
+    async fn poll_for_change(&self, leader: KnownLeader, had_quorum: bool) {
+        let _turn = self.polling.lock().await;
+
+        let mut role_changes = self.role_changes();
+        let mut leaders = self.contacts.watch_leader();
+        while (self.leader(), self.has_quorum()) == (leader, had_quorum) {
+            tokio::select! {
+                Ok(()) = role_changes.changed() => {}
+                Ok(()) = leaders.changed() => {}
+                () = sleep(POLL_PERIOD) => {}
+            }
+        }
+
+        self.changed.notify_waiters();
     }
 }

@@ -253,6 +253,7 @@ impl ElectionMachine {
             ElectionInput::Probed(result) => self.finish_probe(result, view),
         }
 
+        // A leader neither probes nor campaigns.
         if let Some(leading) = &view.leading {
             self.disconnected = None;
             return self.lead(input, view, leading);
@@ -263,10 +264,13 @@ impl ElectionMachine {
         // a connection during each probe.
         let mut effects = Vec::new();
         if self.time_until_campaign(view) == Some(Duration::ZERO) {
+            debug_assert!(self.probe.is_none(), "a campaign during {:?}", self.probe);
             self.schedule_retry(view, random());
             effects.push(ElectionEffect::Campaign);
         }
-        effects.extend(self.start_probe(input, view).map(ElectionEffect::Probe));
+        if let Some(leader) = self.start_probe(input, view) {
+            effects.push(ElectionEffect::Probe(leader));
+        }
         effects
     }
 
@@ -275,9 +279,16 @@ impl ElectionMachine {
         if let Some(timers) = &self.leader_timers {
             return timers.heartbeat_due;
         }
-        let until_probe = self.probe_after().checked_sub(view.leader_silence);
-        let timers = [until_probe.filter(|left| !left.is_zero()), self.time_until_campaign(view)];
-        let wait = timers.into_iter().flatten().fold(self.timing.heartbeat, Duration::min);
+
+        // The view changes without inputs, so it is polled even if no timer is about to fire.
+        let mut wait = self.timing.heartbeat;
+        if view.leader_silence < self.probe_after() {
+            wait = wait.min(self.probe_after() - view.leader_silence);
+        }
+        if let Some(until_campaign) = self.time_until_campaign(view) {
+            wait = wait.min(until_campaign);
+        }
+
         assert!(!wait.is_zero(), "the step has started a campaign that was due");
         view.now + wait
     }
@@ -286,19 +297,26 @@ impl ElectionMachine {
         if let Some(leading) = &view.leading {
             return Phase::Leading { has_quorum: leading.has_quorum };
         }
-        // A node follows the winner as soon as it hears it, even if its own disk hangs.
-        let winner =
-            |vote: Vote| view.last_leader.filter(|leader| leader.term >= vote.leader_id().term);
+
+        // A node follows the winner of an election as soon as it hears it, even if its own disk
+        // hangs. A leader of a term before the node's latest vote is not that winner.
+        let voted_term = match view.vote_progress {
+            VoteProgress::Unchanged => 0,
+            VoteProgress::Saving(vote) | VoteProgress::Saved { vote, .. } => vote.leader_id().term,
+        };
+        if let Some(leader) = view.last_leader
+            && leader.term >= voted_term
+        {
+            return Phase::Following(leader);
+        }
+
         match view.vote_progress {
-            VoteProgress::Unchanged => view.last_leader.map_or(Phase::Starting, Phase::Following),
-            VoteProgress::Saving(vote) => winner(vote).map_or(Phase::Saving, Phase::Following),
-            VoteProgress::Saved { vote, at, took } => match winner(vote) {
-                Some(leader) => Phase::Following(leader),
-                None => Phase::Voted {
-                    is_candidate: vote.leader_id().voted_for == self.node,
-                    elapsed: view.now - at,
-                    timeout: self.election_timeout(vote, took, view),
-                },
+            VoteProgress::Unchanged => Phase::Starting,
+            VoteProgress::Saving(_) => Phase::Saving,
+            VoteProgress::Saved { vote, at, took } => Phase::Voted {
+                is_candidate: vote.leader_id().voted_for == self.node,
+                elapsed: view.now - at,
+                timeout: self.election_timeout(vote, took, view),
             },
         }
     }
@@ -315,8 +333,10 @@ impl ElectionMachine {
         // Each term since the last leader is a failed election, perhaps because disks are slow.
         let last_term = view.last_leader.map_or(0, |leader| leader.term).max(self.first_term);
         let failures = vote.leader_id().term.saturating_sub(last_term + 1);
+        let backed_off = first_timeout.saturating_mul(1 << failures.min(16));
+
         // The limit is halved because the jitter can double the timeout.
-        first_timeout.saturating_mul(1 << failures.min(16)).min(self.timing.election_limit() / 2)
+        backed_off.min(self.timing.election_limit() / 2)
     }
 }
 
@@ -326,32 +346,44 @@ impl ElectionMachine {
         self.timing.election_min * 3 / 2
     }
 
-    /// Returns the leader if it has to be probed now.
+    /// Returns the leader if it has to be probed now, and records that probe as pending.
     fn start_probe(&mut self, input: ElectionInput, view: &ElectionView) -> Option<NodeId> {
         if self.probe.is_some() {
             return None;
         }
+
+        // A closed connection matters only if it was one of the present leader's.
         let disconnected = self.disconnected.take();
         let Phase::Following(leader) = self.phase(view) else { return None };
-        let disconnected =
-            disconnected.filter(|peer| peer.node == leader.node).map(|peer| peer.incarnation);
+        let disconnected = match disconnected {
+            Some(peer) if peer.node == leader.node => Some(peer.incarnation),
+            Some(_) | None => None,
+        };
 
         // A probe after this window would delay the ordinary campaign. Within the window, a busy
         // leader is probed once for each tick, rather than in a tight loop.
         let window = self.probe_after()..self.probe_after() + self.timing.election_min;
-        let is_silent =
-            window.contains(&view.leader_silence) && !matches!(input, ElectionInput::Probed(_));
-        let is_due = disconnected.is_some() || is_silent;
-        if !is_due || self.suspects(leader, view) {
+        let has_just_probed = matches!(input, ElectionInput::Probed(_));
+        let is_silent = window.contains(&view.leader_silence) && !has_just_probed;
+        if disconnected.is_none() && !is_silent {
             return None;
         }
+
+        // The last probe has already failed, and another one would only block the campaign.
+        if self.suspects(leader, view) {
+            return None;
+        }
+
         self.probe = Some(PendingProbe { leader, disconnected });
         Some(leader.node)
     }
 
+    /// Decides from the result of the pending probe whether the leader has failed.
     fn finish_probe(&mut self, result: ProbeResult, view: &ElectionView) {
         let PendingProbe { leader, disconnected } =
             self.probe.take().expect("each probe has one result");
+
+        // The leader's process is gone if nothing listens on its port, or another incarnation does.
         let has_exited = match result {
             ProbeResult::PortClosed => true,
             ProbeResult::Accepted { incarnation } => {
@@ -359,20 +391,29 @@ impl ElectionMachine {
             }
             ProbeResult::TimedOut | ProbeResult::Inconclusive => false,
         };
-        // An unreachable leader may be alive, so its next message refutes the suspicion.
-        let is_unreachable = matches!(result, ProbeResult::TimedOut)
-            && view.leader_silence >= self.timing.election_max;
         if has_exited {
             self.dead_leader = Some(leader);
-        } else if !is_unreachable {
+            self.suspect(leader, view);
             return;
         }
+
+        // An unreachable leader may be alive, so its next message refutes the suspicion.
+        let has_timed_out = matches!(result, ProbeResult::TimedOut);
+        if has_timed_out && view.leader_silence >= self.timing.election_max {
+            self.suspect(leader, view);
+        }
+    }
+
+    /// Schedules an early campaign against a leader that has failed a probe.
+    fn suspect(&mut self, leader: ElectedLeader, view: &ElectionView) {
         tracing::info!(leader = leader.node, "the leader does not respond: an election begins");
+
         // No transfer matters any more: this leader was its successor, or cannot complete it.
         self.last_transfer = None;
         self.succession = None;
 
-        // All followers notice a crash at the same time, and would split the vote.
+        // All followers notice a crash at the same time, and would split the vote. They therefore
+        // take turns, in the order of their ids.
         let earlier_voters =
             view.voters.range(..self.node).filter(|id| **id != leader.node).count();
         let turn = view.now + self.timing.heartbeat / 4 * earlier_voters as u32;
@@ -383,9 +424,8 @@ impl ElectionMachine {
 
     /// Returns whether a recent probe has failed, and the leader has not refuted that.
     fn suspects(&self, leader: ElectedLeader, view: &ElectionView) -> bool {
-        let applies =
-            |suspicion: Suspicion| suspicion.term == leader.term && view.now < suspicion.expires;
-        self.suspicion.is_some_and(applies) && !self.has_live_leader(view)
+        let Some(Suspicion { term, expires }) = self.suspicion else { return false };
+        term == leader.term && view.now < expires && !self.has_live_leader(view)
     }
 
     /// Returns whether this node leads or follows, and has no reason to want another leader.
@@ -405,8 +445,14 @@ impl ElectionMachine {
     /// Returns the time until this node campaigns, or none if it must not campaign at present.
     fn time_until_campaign(&self, view: &ElectionView) -> Option<Duration> {
         let Timing { election_min, election_max, .. } = self.timing;
+
+        // The probe may yet show that the leader is only busy.
+        if self.probe.is_some() {
+            return None;
+        }
+
         // With a stalled disk, the voters would wait for a candidate that cannot store its vote.
-        if self.probe.is_some() || view.disk_stall >= election_max {
+        if view.disk_stall >= election_max {
             return None;
         }
 
@@ -426,13 +472,17 @@ impl ElectionMachine {
                 timeout.mul_f64(factor).saturating_sub(elapsed)
             }
         };
-        Some(wait.max(self.campaign_not_before.saturating_duration_since(view.now)))
+
+        let until_allowed = self.campaign_not_before.saturating_duration_since(view.now);
+        Some(wait.max(until_allowed))
     }
 
     /// Sets the earliest time of the next campaign. The first retries are quick, because a rejected
     /// pre-vote changes nothing, and the other voters may be about to miss the leader too. Later
     /// retries are slower, because a node in a minority may try for hours.
     fn schedule_retry(&mut self, view: &ElectionView, jitter: f64) {
+        debug_assert!((0.0..=1.0).contains(&jitter), "jitter {jitter} is not between 0 and 1");
+
         let Timing { heartbeat, election_min, election_max } = self.timing;
         let pause = if view.leader_silence < election_max * 4 { heartbeat } else { election_min };
         self.jitter = jitter;
@@ -447,26 +497,38 @@ impl ElectionMachine {
         last_log_id: Option<LogId>,
         view: &ElectionView,
     ) -> PreVoteDecision {
-        // Another candidate would depose the one that this node has just helped to win.
-        let awaits_result = match self.phase(view) {
+        // A candidate with an outdated log or term would not get this node's real vote.
+        let could_win = last_log_id >= view.last_log_id && vote >= view.stored_vote;
+        if !could_win {
+            return PreVoteDecision::Reject;
+        }
+
+        // A new term would depose the present leader, or the candidate that is about to win.
+        if self.awaits_winner(view) || self.has_live_leader(view) {
+            return PreVoteDecision::Reject;
+        }
+
+        // If the requests of two candidates cross, one must yield, or they would split the vote.
+        // The longer log goes first, and the lower id breaks a tie.
+        let goes_first = last_log_id > view.last_log_id || vote.leader_id().voted_for < self.node;
+        if goes_first { PreVoteDecision::GrantAndYield } else { PreVoteDecision::Grant }
+    }
+
+    /// Returns whether this node takes part in an election or a transfer that may still succeed.
+    fn awaits_winner(&self, view: &ElectionView) -> bool {
+        match self.phase(view) {
             Phase::Saving => true,
             Phase::Voted { is_candidate, elapsed, timeout } => !is_candidate && elapsed < timeout,
             // With a slow disk, a successor is not ready before the others miss the heartbeats.
             Phase::Following(leader) => self.is_successor_of(leader, view.now),
             Phase::Starting | Phase::Leading { .. } => false,
-        };
-        let could_win = last_log_id >= view.last_log_id && vote >= view.stored_vote;
-        if !could_win || awaits_result || self.has_live_leader(view) {
-            return PreVoteDecision::Reject;
         }
-
-        // If the requests of two candidates cross, one must yield, or they would split the vote.
-        let goes_first = last_log_id > view.last_log_id || vote.leader_id().voted_for < self.node;
-        if goes_first { PreVoteDecision::GrantAndYield } else { PreVoteDecision::Grant }
     }
 
+    /// Returns whether this leader has begun a transfer to this node that has not expired.
     fn is_successor_of(&self, leader: ElectedLeader, now: Instant) -> bool {
-        self.succession.is_some_and(|it| it.term == leader.term && now < it.expires)
+        let Some(Succession { term, expires }) = self.succession else { return false };
+        term == leader.term && now < expires
     }
 
     /// Returns whether a real vote request may go to openraft, which then applies Raft's rules.
@@ -501,7 +563,15 @@ impl ElectionMachine {
             timers.heartbeat_due = next_due;
             effects.push(ElectionEffect::SendHeartbeats);
         }
-        effects.extend(self.resign_if_due(view.now, leading).map(ElectionEffect::ResignTo));
+        debug_assert!(
+            view.now < timers.heartbeat_due && timers.heartbeat_due <= next_due,
+            "{timers:?} has no heartbeat within one interval after {:?}",
+            view.now
+        );
+
+        if let Some(successor) = self.resign_if_due(view.now, leading) {
+            effects.push(ElectionEffect::ResignTo(successor));
+        }
         effects
     }
 
@@ -511,7 +581,12 @@ impl ElectionMachine {
         let better = leading.better_leader?;
 
         // The followers of a leader without a quorum are already holding an election.
-        if !leading.has_quorum || now < timers.resign_not_before {
+        if !leading.has_quorum {
+            return None;
+        }
+
+        // The leader is too new to know its followers' disks, or its last transfer is under way.
+        if now < timers.resign_not_before {
             return None;
         }
 
@@ -531,7 +606,7 @@ impl ElectionMachine {
             }
         };
         tracing::warn!("this server's {problem}: it tries to transfer the leadership of cp");
-        debug_assert_ne!(better.node, self.node);
+        debug_assert_ne!(better.node, self.node, "the leader ranks above itself");
 
         // The transfer gets as long as any election to produce another leader.
         timers.resign_not_before = now + self.timing.election_limit();

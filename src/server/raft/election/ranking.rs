@@ -65,8 +65,19 @@ pub enum Advantage {
 /// The assumption about links that are neither proven nor broken.
 #[derive(Clone, Copy, Debug)]
 enum Doubt {
+    /// Such links are assumed to work.
     ForVoter,
+    /// Such links are assumed to be broken.
     AgainstVoter,
+}
+
+impl Doubt {
+    fn opposite(self) -> Self {
+        match self {
+            Self::ForVoter => Self::AgainstVoter,
+            Self::AgainstVoter => Self::ForVoter,
+        }
+    }
 }
 
 /// A voter's place in the ranking. The fields are compared in their order, and more is better.
@@ -152,12 +163,9 @@ impl Ranking {
     /// A leader applies only the entries on its own disk, so a bad disk there delays every write.
     /// But if no voter reaches a quorum of better disks, any leader would wait for such a disk.
     fn is_adequate(&self, disk: DiskGrade, doubt: Doubt) -> bool {
-        let doubt_of_others = match doubt {
-            Doubt::ForVoter => Doubt::AgainstVoter,
-            Doubt::AgainstVoter => Doubt::ForVoter,
-        };
+        // A link that helps another voter counts against this disk, so the doubt is reversed.
         let could_do_without = |other: &Voter| {
-            other.disk > disk && self.reach(other, doubt_of_others, disk) >= self.quorum
+            other.disk > disk && self.reach(other, doubt.opposite(), disk) >= self.quorum
         };
         !self.voters.values().any(could_do_without)
     }

@@ -38,10 +38,10 @@ pub enum StatusChange {
 impl LeaderStatusReader {
     /// Creates a reader, which also reports a stall that has already begun.
     pub fn new(leader_status: watch::Receiver<LeaderStatus>) -> Self {
-        let now = *leader_status.borrow();
+        let current = *leader_status.borrow();
         Self {
             leader_status,
-            reported_stalls: now.stalls - u64::from(now.is_stalled),
+            reported_stalls: current.stalls - u64::from(current.is_stalled),
             owes_recovery: false,
         }
     }
@@ -53,13 +53,19 @@ impl LeaderStatusReader {
     /// Returns a change that was not reported yet. A stall that ended before it could be reported
     /// is not reported.
     pub fn take_change(&mut self) -> Option<StatusChange> {
-        let now = *self.leader_status.borrow_and_update();
-        if now.is_stalled && now.stalls > self.reported_stalls {
-            self.reported_stalls = now.stalls;
+        let current = *self.leader_status.borrow_and_update();
+        debug_assert!(
+            self.reported_stalls <= current.stalls,
+            "stall {} was reported, but the status is {current:?}",
+            self.reported_stalls
+        );
+
+        if current.is_stalled && current.stalls > self.reported_stalls {
+            self.reported_stalls = current.stalls;
             self.owes_recovery = true;
             return Some(StatusChange::Stalled);
         }
-        if !now.is_stalled && self.owes_recovery {
+        if !current.is_stalled && self.owes_recovery {
             self.owes_recovery = false;
             return Some(StatusChange::Recovered);
         }
@@ -82,15 +88,21 @@ pub async fn update_leader_status(
     let mut ticks = interval(timing.election_min / 2);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let began = Instant::now();
+
     loop {
         ticks.tick().await;
-        let is_stalled =
-            leadership.staleness().unwrap_or(began.elapsed()) >= timing.election_max * 2;
+
+        // A node that has never caught up counts as stale since its start.
+        let staleness = leadership.staleness().unwrap_or(began.elapsed());
+        let is_stalled = staleness >= timing.election_max * 2;
         let has_quorum = !is_stalled && leadership.has_quorum();
+
+        // Every watcher waits on this channel, so only a change may wake them.
         leader_status.send_if_modified(|status| {
-            let stalls = status.stalls + u64::from(is_stalled && !status.is_stalled);
-            let now = LeaderStatus { has_quorum, is_stalled, stalls };
-            std::mem::replace(status, now) != now
+            let stall_begins = is_stalled && !status.is_stalled;
+            let stalls = status.stalls + u64::from(stall_begins);
+            let current = LeaderStatus { has_quorum, is_stalled, stalls };
+            std::mem::replace(status, current) != current
         });
     }
 }
