@@ -43,12 +43,14 @@ enum Step {
 }
 
 impl RaftRegistry {
-    /// Runs until the node stops.
+    /// Makes the changes that are due whenever this node leads. Runs until the node stops.
     pub async fn run_autopilot(self: Arc<Self>, policy: Option<DeadMemberPolicy>) {
         let mut autopilot = Autopilot::default();
         let mut last_voters = 0;
         loop {
             sleep(PERIOD).await;
+
+            // Every node warns, but only when the number of voters has grown.
             let voters = self.view.membership().borrow().voters().len();
             if let Some(min_voters) = policy.and_then(|policy| policy.min_voters)
                 && voters > min_voters.max(last_voters)
@@ -61,79 +63,125 @@ impl RaftRegistry {
             }
             last_voters = voters;
 
-            if self.working_leader() != Some(self.node) {
+            if self.working_leader() == Some(self.node) {
+                autopilot.make_next_change(&self, policy).await;
+            } else {
                 autopilot = Autopilot::default();
-                continue;
-            }
-            let deadline = Instant::now() + self.timing.election_max * 4;
-            for step in autopilot.plan(&self, policy) {
-                let change = match step {
-                    Step::Promote(node) => MembershipChange::Promote { node },
-                    Step::Remove { dead, .. } => MembershipChange::Remove { node: dead },
-                };
-                let Ok(Ok(_)) = self.make_change(change, deadline).await else { continue };
-                if let Step::Remove { dead, successor } = step {
-                    autopilot.last_successor = successor.or(autopilot.last_successor);
-                    tracing::warn!(
-                        successor,
-                        "server {dead} is removed, because it has been down for longer than \
-                         --remove-dead-after-ms"
-                    );
-                    let on = format!("node {dead}");
-                    tracing::info!(target: AUDIT, on, result = "done", "remove");
-                }
-                break;
             }
         }
     }
 }
 
 impl Autopilot {
-    /// Returns the changes that are due, in the order in which to try them. At most one may be
-    /// made, because each is planned for the present membership.
+    /// Tries the changes that are due, and stops at the first that succeeds, because each is
+    /// planned for the present membership.
+    async fn make_next_change(&mut self, leader: &RaftRegistry, policy: Option<DeadMemberPolicy>) {
+        let deadline = Instant::now() + leader.timing.election_max * 4;
+        for step in self.plan(leader, policy) {
+            let change = match step {
+                Step::Promote(node) => MembershipChange::Promote { node },
+                Step::Remove { dead, .. } => MembershipChange::Remove { node: dead },
+            };
+            let Ok(Ok(_)) = leader.make_change(change, deadline).await else { continue };
+
+            if let Step::Remove { dead, successor } = step {
+                self.note_removal(dead, successor);
+            }
+            return;
+        }
+    }
+
+    fn note_removal(&mut self, dead: NodeId, successor: Option<NodeId>) {
+        self.last_successor = successor.or(self.last_successor);
+
+        tracing::warn!(
+            successor,
+            "server {dead} is removed, because it has been down for longer than \
+             --remove-dead-after-ms"
+        );
+        let on = format!("node {dead}");
+        tracing::info!(target: AUDIT, on, result = "done", "remove");
+    }
+
+    /// Returns the changes that are due, in the order in which to try them.
     fn plan(&mut self, leader: &RaftRegistry, policy: Option<DeadMemberPolicy>) -> Vec<Step> {
         let membership = leader.view.membership().borrow().clone();
         let voters = membership.voters();
         let joining = membership.joining();
-        // A member that only a peer hears may in turn hear any other.
-        let has_hidden_member = leader.transport.table().has_hidden_member();
-        let is_down = |id: &&NodeId| {
-            let is_silent = leader.silence(**id) >= leader.timing.election_max * 2;
-            is_silent && !has_hidden_member && !leader.transport.table().hears(**id)
-        };
-        note_since(&mut self.down_since, voters.union(&joining).filter(is_down));
-        note_since(&mut self.joining_since, joining.iter());
+        self.update_times(leader, &voters, &joining);
 
-        let caught_up =
-            Vec::from_iter(joining.iter().filter(|id| leader.may_vote(**id, &membership)));
-        let newcomer = caught_up.first().map(|id| **id);
-        let may_promote = newcomer.is_some_and(|newcomer| {
-            // A machine that was destroyed just before its replacement started does not count as
-            // down yet, so every voter must have responded since the learner appeared.
-            let waited = self.joining_since[&newcomer].elapsed();
-            let responds = |id: &NodeId| leader.is_working(*id) && leader.silence(*id) <= waited;
-            voters.iter().all(responds) || !one_more_raises_quorum(voters.len())
-        });
+        // Of the learners that are ready to vote, the one with the lowest id is next.
+        let ready = Vec::from_iter(joining.iter().filter(|id| leader.may_vote(**id, &membership)));
+        let newcomer = ready.first().map(|id| **id);
+        let may_promote = newcomer.is_some_and(|id| self.may_promote(id, &voters, leader));
 
+        // A dead voter is removed only for a successor, or if enough voters remain. Its removal
+        // comes first, because a voter that is down can block a promotion (protocol T12).
         let mut steps = Vec::new();
-        if let Some(dead) = policy.and_then(|policy| self.longest_dead(&voters, policy)) {
+        if let Some(policy) = policy
+            && let Some(dead) = self.longest_dead(&voters, policy)
+        {
             let working = voters.iter().filter(|id| leader.is_working(**id)).count();
-            let min_voters = policy.and_then(|policy| policy.min_voters);
-            let has_enough = min_voters.is_some_and(|min| working + caught_up.len() >= min);
-            // A newcomer replaces one dead voter even if it could be promoted without a removal.
+            let has_enough = policy.min_voters.is_some_and(|min| working + ready.len() >= min);
+
+            // A newcomer replaces one dead voter even if it could be promoted without a removal. It
+            // replaces another one only if it cannot be promoted otherwise.
             let has_replaced = self.last_successor == newcomer;
             let successor = if has_replaced && may_promote { None } else { newcomer };
             if has_enough || successor.is_some() {
                 steps.push(Step::Remove { dead, successor });
             }
         }
-        if may_promote {
-            steps.extend(newcomer.map(Step::Promote));
+
+        if may_promote && let Some(newcomer) = newcomer {
+            steps.push(Step::Promote(newcomer));
         }
-        if let Some(dead) = policy.and_then(|policy| self.longest_dead(&joining, policy)) {
+
+        // No quorum depends on a learner, so a dead one needs no successor.
+        if let Some(policy) = policy
+            && let Some(dead) = self.longest_dead(&joining, policy)
+        {
             steps.push(Step::Remove { dead, successor: None });
         }
         steps
+    }
+
+    /// Records which members are down, and which learners are joining.
+    fn update_times(
+        &mut self,
+        leader: &RaftRegistry,
+        voters: &BTreeSet<NodeId>,
+        joining: &BTreeSet<NodeId>,
+    ) {
+        // A member that only a peer hears may in turn hear any other, so then nobody is down.
+        let has_hidden_member = leader.transport.table().has_hidden_member();
+        let down = voters.union(joining).filter(|id| {
+            let is_silent = leader.silence(**id) >= leader.timing.election_max * 2;
+            is_silent && !has_hidden_member && !leader.transport.table().hears(**id)
+        });
+        note_since(&mut self.down_since, down);
+        debug_assert!(
+            !self.down_since.contains_key(&leader.node),
+            "leader {} counts itself as down",
+            leader.node
+        );
+
+        note_since(&mut self.joining_since, joining.iter());
+    }
+
+    /// Returns whether a promotion keeps the size of the quorum, or all voters work (protocol T12).
+    fn may_promote(
+        &self,
+        learner: NodeId,
+        voters: &BTreeSet<NodeId>,
+        leader: &RaftRegistry,
+    ) -> bool {
+        // A machine that was destroyed just before its replacement started does not count as down
+        // yet, so every voter must have responded since the learner appeared.
+        let waited = self.joining_since[&learner].elapsed();
+        let all_respond =
+            voters.iter().all(|id| leader.is_working(*id) && leader.silence(*id) <= waited);
+        all_respond || !one_more_raises_quorum(voters.len())
     }
 
     /// Returns the one of these nodes that has been down longest, if it counts as dead.

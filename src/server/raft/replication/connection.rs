@@ -153,45 +153,54 @@ impl PeerConnection {
         self.read(later).await.inspect_err(|_| self.connection = None)
     }
 
+    /// Skips the responses to abandoned requests, and returns the response after which `later`
+    /// more are outstanding.
     async fn read(&mut self, later: u32) -> Result<RaftResponse, CallError> {
         let Some(Ok(connection)) = self.connection.as_mut().map(std::sync::Mutex::get_mut) else {
             return Err(failed("the connection is gone"));
         };
-        loop {
+
+        let bytes = loop {
             let bytes = connection.reader.recv().await.map_err(failed)?;
             self.contacts.heard(self.peer);
-            let Some(outstanding) = self.outstanding.checked_sub(1) else {
+
+            // Only a faulty peer sends more responses than there were requests.
+            if self.outstanding == 0 {
                 return Err(unexpected());
-            };
-            self.outstanding = outstanding;
-            if outstanding == later {
-                return match message::decode_response(&bytes).map_err(failed)? {
-                    RaftResponse::WithCapacity(capacity, response) => {
-                        self.contacts.heard_capacity(self.peer, capacity);
-                        Ok(*response)
-                    }
-                    response => Ok(response),
-                };
             }
+            self.outstanding -= 1;
+            if self.outstanding == later {
+                break bytes;
+            }
+        };
+
+        match message::decode_response(&bytes).map_err(failed)? {
+            RaftResponse::WithCapacity(capacity, response) => {
+                self.contacts.heard_capacity(self.peer, capacity);
+                Ok(*response)
+            }
+            response => Ok(response),
         }
     }
 
     /// Starts a dial, unless there is a connection or a dial is in progress.
     fn begin_dial(&mut self) {
-        // Ignore the error of an abandoned dial, because it is out of date.
+        // Collect a dial that has finished while nobody waited. Its error would be out of date.
         if let Some(Ok(Ok(connection))) = self.dialling.try_join_next() {
             self.use_connection(connection);
         }
-        if self.is_closed() {
-            let transport = self.transport.clone();
-            let peer = self.peer;
-            let addr = self.addr.clone();
-            let purpose = self.purpose;
-            self.dialling.spawn(async move {
-                let dialled = timeout(DIAL_TIMEOUT, transport.dial(peer, &addr, purpose)).await;
-                dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
-            });
+        if !self.is_closed() {
+            return;
         }
+
+        let transport = self.transport.clone();
+        let peer = self.peer;
+        let addr = self.addr.clone();
+        let purpose = self.purpose;
+        self.dialling.spawn(async move {
+            let dialled = timeout(DIAL_TIMEOUT, transport.dial(peer, &addr, purpose)).await;
+            dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+        });
     }
 
     /// Starts a dial, unless the connection still works. Nobody reads an idle connection, so it may
@@ -214,19 +223,27 @@ impl PeerConnection {
     }
 
     fn use_connection(&mut self, connection: Connection) {
+        debug_assert!(
+            self.connection.is_none(),
+            "a dial replaces the open {:?} connection to {}",
+            self.purpose,
+            self.peer
+        );
         self.connection = Some(std::sync::Mutex::new(connection));
         self.outstanding = 0;
     }
 
+    /// Returns the open connection, after waiting for a dial if there is none.
     pub async fn open(&mut self) -> Result<&mut Connection, CallError> {
         self.begin_dial();
         if self.connection.is_none() {
-            let dialled = self.dialling.join_next().await.expect("a dial is under way");
-            let connection = dialled.unwrap_or_else(|e| Err(e.to_string()));
-            let connection = connection
-                .map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))?;
-            self.use_connection(connection);
+            match self.dialling.join_next().await.expect("a dial is under way") {
+                Ok(Ok(connection)) => self.use_connection(connection),
+                Ok(Err(dial_error)) => return Err(unreachable_peer(dial_error)),
+                Err(task_error) => return Err(unreachable_peer(task_error)),
+            }
         }
+
         Ok(self.connection.as_mut().expect("just opened").get_mut().expect("never locked"))
     }
 }
@@ -257,7 +274,11 @@ impl ExchangeLimit {
 }
 
 pub fn timed_out(time_limit: Duration) -> CallError {
-    RPCError::Unreachable(Unreachable::from_string(format!("no response within {time_limit:?}")))
+    unreachable_peer(format!("no response within {time_limit:?}"))
+}
+
+pub fn unreachable_peer(reason: impl ToString) -> CallError {
+    RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
 pub fn unexpected() -> CallError {

@@ -19,7 +19,7 @@ use quorate_api::{Consistency, FailureReason, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::plan::{
-    Changes, Decision, Plan, plan_addition, plan_promotion, plan_removal, plan_transfer,
+    Changes, Plan, Planned, plan_addition, plan_promotion, plan_removal, plan_transfer,
     plan_upgrade,
 };
 use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
@@ -27,7 +27,9 @@ use crate::raft::election::leadership::KnownLeader;
 use crate::raft::registry::RaftRegistry;
 use crate::raft::requests::forward::{ForwardReply, ForwardRequest, unexpected_reply};
 use crate::raft::state_machine::Raft;
-use crate::raft::types::{ClusterMember, Membership, RaftMembership, StoredMembership, TypeConfig};
+use crate::raft::types::{
+    ClusterMember, LogId, Membership, RaftMembership, StoredMembership, TypeConfig,
+};
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 
 /// Maximum number of entries by which a node may lag to become a voter or the leader. Any quorum
@@ -43,6 +45,10 @@ const NOTE_PERIOD: Duration = Duration::from_secs(1);
 /// The time within which a member must report the versions that it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The leader's response to a request for a change.
+type Decision = Result<MembershipOutcome, MembershipRejection>;
+
+/// Making a change.
 impl RaftRegistry {
     /// Makes a change. Only a leadership transfer is forwarded to the leader. For a membership
     /// change, the client must contact the leader directly.
@@ -66,60 +72,59 @@ impl RaftRegistry {
         change: MembershipChange,
         deadline: Instant,
     ) -> Result<Decision, CommandFailure> {
-        use CommandFailure::{NotApplied, Unknown};
         let Ok(_turn) = timeout_at(deadline, self.change.lock()).await else {
             return Ok(Err(MembershipRejection::UnderWay));
         };
+
         // Once something has been proposed, a failure leaves the outcome unknown.
         let mut proposed = false;
+        // A plan may wait for half of the time, which leaves the other half for its proposal.
         let wait_until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+
+        // Each attempt plans anew, because the previous one may have changed the membership.
         loop {
-            match self.catch_up_membership(deadline).await {
-                Ok(()) => {}
-                Err(FailureReason::NotLeader { .. }) if proposed => {
-                    return Err(Unknown(FailureReason::NoLeader));
-                }
-                Err(error) => {
-                    return Err(if proposed { Unknown(error) } else { NotApplied(error) });
-                }
+            if let Err(reason) = self.catch_up_membership(deadline).await {
+                return Err(match reason {
+                    reason if !proposed => CommandFailure::NotApplied(reason),
+                    FailureReason::NotLeader { .. } => {
+                        CommandFailure::Unknown(FailureReason::NoLeader)
+                    }
+                    reason => CommandFailure::Unknown(reason),
+                });
             }
             if self.leadership.leader() != KnownLeader::ThisNode {
                 continue;
             }
+
             let membership = self.view.membership().borrow().clone();
-            let planned = match &change {
-                MembershipChange::Add { member } => plan_addition(member, &membership, self),
-                MembershipChange::Promote { node } => plan_promotion(*node, &membership, self),
-                MembershipChange::Remove { node } => plan_removal(*node, &membership, self),
-                MembershipChange::Lead { node } => plan_transfer(*node, &membership, self),
-                MembershipChange::Upgrade => {
-                    plan_upgrade(&self.ask_versions(&membership).await, &membership)
-                }
-            };
-            let (changes, then) = match planned {
+            let (changes, outcome) = match self.plan_change(&change, &membership).await {
                 // First complete the change that the previous leader left unfinished.
                 _ if membership.is_joint() => (to_uniform(), None),
-                Plan::Respond(decision) => return Ok(decision),
-                Plan::Wait(_) if Instant::now() < wait_until => {
+                Ok(Plan::Propose(changes, outcome)) => (changes, Some(outcome)),
+                Ok(Plan::AlreadyDone(outcome)) => return Ok(Ok(outcome)),
+                Ok(Plan::TransferLead(to)) => {
+                    return self.transfer_lead(to, &change, deadline).await;
+                }
+                Ok(Plan::Wait(_)) if Instant::now() < wait_until => {
                     tokio::time::sleep(self.timing.heartbeat).await;
                     continue;
                 }
-                Plan::Wait(rejection) => return Ok(Err(rejection)),
-                Plan::TransferLead(to) => return self.transfer_lead(to, &change, deadline).await,
-                Plan::Propose(changes, then) => (changes, Some(then)),
+                Ok(Plan::Wait(rejection)) | Err(rejection) => return Ok(Err(rejection)),
             };
+
             match self.propose_change(changes, &membership.stored, deadline).await {
-                ChangeAttempt::Done => match then {
-                    Some(changed) => return Ok(Ok(changed)),
+                ChangeAttempt::Done => match outcome {
+                    Some(outcome) => return Ok(Ok(outcome)),
                     None => proposed = true,
                 },
-                ChangeAttempt::Again => {}
-                ChangeAttempt::Perhaps => proposed = true,
-                ChangeAttempt::Unknown(error) => return Err(Unknown(error)),
+                ChangeAttempt::NotApplied => {}
+                ChangeAttempt::PerhapsJoint => proposed = true,
+                ChangeAttempt::Unknown(reason) => return Err(CommandFailure::Unknown(reason)),
             }
+
             if Instant::now() + POLL_PERIOD >= deadline {
                 return if proposed {
-                    Err(Unknown(FailureReason::Timeout))
+                    Err(CommandFailure::Unknown(FailureReason::Timeout))
                 } else {
                     Ok(Err(MembershipRejection::UnderWay))
                 };
@@ -141,50 +146,85 @@ impl RaftRegistry {
         self.catch_up(&QueryOptions { forward: false, ..call }).await
     }
 
-    /// Proposes a change, provided that the latest membership is still `basis`. The
-    /// proposal continues after the deadline, because stopping in joint consensus would make every
-    /// commit need two majorities.
+    /// Plans a change for this membership. Only an upgrade has to ask the other members.
+    async fn plan_change(&self, change: &MembershipChange, membership: &Membership) -> Planned {
+        match change {
+            MembershipChange::Add { member } => plan_addition(member, membership, self),
+            MembershipChange::Promote { node } => plan_promotion(*node, membership, self),
+            MembershipChange::Remove { node } => plan_removal(*node, membership, self),
+            MembershipChange::Lead { node } => plan_transfer(*node, membership, self),
+            MembershipChange::Upgrade => {
+                plan_upgrade(&self.ask_versions(membership).await, membership)
+            }
+        }
+    }
+
+    /// Returns the highest version that each member supports now, or `None` if it does not respond.
+    async fn ask_versions(&self, membership: &Membership) -> BTreeMap<NodeId, Option<u16>> {
+        let ask = async |(id, addr): (NodeId, String)| {
+            // Use a new handshake, because the member may have been downgraded since the last one.
+            let responds = id == self.node
+                || self.transport.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
+            let version = self.transport.node_infos().get(&id).map(|info| info.versions.max);
+            (id, if responds { version } else { None })
+        };
+        join_all(membership.members().into_iter().map(ask)).await.into_iter().collect()
+    }
+
+    /// Proposes a change, provided that the latest membership is still `basis`. The proposal
+    /// continues after the deadline, because stopping in joint consensus would make every commit
+    /// need two majorities.
     async fn propose_change(
         &self,
         changes: Changes,
         basis: &StoredMembership,
         deadline: Instant,
     ) -> ChangeAttempt {
-        let raft = self.raft.clone();
-        let two_steps = !matches!(
+        debug_assert!(self.change.try_lock().is_err(), "{changes:?} is proposed without the lock");
+
+        let keeps_voters = matches!(
             changes,
             ChangeMembers::AddNodes(_) | ChangeMembers::SetNodes(_) | ChangeMembers::RemoveNodes(_)
         );
-        let proposing = tokio::spawn(append_change(raft, changes, basis.clone()));
+        let proposing = tokio::spawn(append_change(self.raft.clone(), changes, basis.clone()));
         let Ok(Ok(result)) = timeout_at(deadline, proposing).await else {
             return ChangeAttempt::Unknown(FailureReason::Timeout);
         };
-        let again = if two_steps { ChangeAttempt::Perhaps } else { ChangeAttempt::Again };
-        match result {
-            Ok(()) => ChangeAttempt::Done,
-            Err(RaftError::APIError(error)) => match error {
-                // openraft does not say whether this happened before the joint configuration or
-                // after it.
-                ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => {
-                    again
-                }
-                ClientWriteError::ChangeMembershipError(
-                    ChangeMembershipError::InProgress(_)
-                    | ChangeMembershipError::UncommittedLeaderLog(_),
-                ) => again,
-                ClientWriteError::ChangeMembershipError(error) => {
-                    ChangeAttempt::Unknown(FailureReason::Internal(error.to_string()))
-                }
-                ClientWriteError::LogEntryDiscarded(_) => {
-                    ChangeAttempt::Unknown(FailureReason::NoLeader)
-                }
-            },
+
+        let error = match result {
+            Ok(()) => return ChangeAttempt::Done,
+            Err(RaftError::APIError(error)) => error,
             Err(RaftError::Fatal(error)) => {
+                return ChangeAttempt::Unknown(FailureReason::Internal(error.to_string()));
+            }
+        };
+        match error {
+            // openraft has rejected an entry. A change of the voters has two, and the error does
+            // not say whether the first one, the joint configuration, was appended.
+            ClientWriteError::ForwardToLeader(_)
+            | ClientWriteError::PreconditionFailed(_)
+            | ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_)
+                | ChangeMembershipError::UncommittedLeaderLog(_),
+            ) => {
+                if keeps_voters {
+                    ChangeAttempt::NotApplied
+                } else {
+                    ChangeAttempt::PerhapsJoint
+                }
+            }
+            ClientWriteError::ChangeMembershipError(error) => {
                 ChangeAttempt::Unknown(FailureReason::Internal(error.to_string()))
+            }
+            ClientWriteError::LogEntryDiscarded(_) => {
+                ChangeAttempt::Unknown(FailureReason::NoLeader)
             }
         }
     }
+}
 
+/// Transferring the leadership.
+impl RaftRegistry {
     /// Tells the voters that a successor should campaign. This cannot be undone, because openraft
     /// sends no more heartbeats in this term.
     pub(crate) async fn begin_handover(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
@@ -203,9 +243,10 @@ impl RaftRegistry {
         if let Err(error) = self.begin_handover(to).await {
             return Err(CommandFailure::NotApplied(FailureReason::Internal(error.to_string())));
         }
+
         loop {
-            let target = self.leadership.leader();
-            match target {
+            let known = self.leadership.leader();
+            match known {
                 KnownLeader::Other(leader)
                     if matches!(change, MembershipChange::Lead { .. }) && leader == to =>
                 {
@@ -219,10 +260,11 @@ impl RaftRegistry {
                 }
                 KnownLeader::ThisNode | KnownLeader::Nobody => {}
             }
+
             if Instant::now() + POLL_PERIOD >= deadline {
                 return Err(CommandFailure::Unknown(FailureReason::Timeout));
             }
-            self.leadership.wait(target, deadline - POLL_PERIOD).await;
+            self.leadership.wait(known, deadline - POLL_PERIOD).await;
         }
     }
 
@@ -233,20 +275,28 @@ impl RaftRegistry {
             return;
         }
         let membership = self.view.membership().borrow().clone();
-        if let Some(successor) = self.choose_successor(&membership) {
-            let change = MembershipChange::Lead { node: Some(successor) };
-            let quorum_lost = async {
-                while self.leadership.has_quorum() {
-                    tokio::time::sleep(POLL_PERIOD).await;
-                }
-            };
-            tokio::select! {
-                _ = self.transfer_lead(successor, &change, deadline) => {}
-                () = quorum_lost => {}
+        let Some(successor) = self.choose_successor(&membership) else { return };
+
+        let change = MembershipChange::Lead { node: Some(successor) };
+        let quorum_lost = async {
+            while self.leadership.has_quorum() {
+                tokio::time::sleep(POLL_PERIOD).await;
             }
+        };
+        tokio::select! {
+            _ = self.transfer_lead(successor, &change, deadline) => {}
+            () = quorum_lost => {}
         }
     }
 
+    /// Returns the best of the other voters that have caught up (protocol C18).
+    pub(super) fn choose_successor(&self, membership: &Membership) -> Option<NodeId> {
+        self.ranking(&membership.voters()).successor()
+    }
+}
+
+/// The changes that a leader makes in the background.
+impl RaftRegistry {
     /// Finishes changes that a former leader left unfinished. Runs until the node stops.
     pub async fn finish_changes(self: Arc<Self>) {
         let mut memberships = self.view.membership();
@@ -267,53 +317,55 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns the highest version that each member supports now, or `None` if it does not respond.
-    async fn ask_versions(&self, membership: &Membership) -> BTreeMap<NodeId, Option<u16>> {
-        let ask = async |(id, addr): (NodeId, String)| {
-            // Use a new handshake, because the member may have been downgraded since the last one.
-            let responds = id == self.node
-                || self.transport.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
-            let version = self.transport.node_infos().get(&id).map(|info| info.versions.max);
-            (id, if responds { version } else { None })
-        };
-        join_all(membership.members().into_iter().map(ask)).await.into_iter().collect()
-    }
-
-    /// Returns the leader that this node follows, or this node if a majority follows it.
-    pub fn working_leader(&self) -> Option<NodeId> {
-        match self.leadership.leader() {
-            KnownLeader::ThisNode => self.leadership.has_majority().then_some(self.node),
-            KnownLeader::Other(leader) => Some(leader),
-            KnownLeader::Nobody => None,
-        }
-    }
-
-    /// Keeps the members' addresses in the log up to date. Runs until the node stops.
+    /// Keeps the members' addresses in the log up to date (protocol T8). Runs until the node stops.
     pub async fn note_addresses(self: Arc<Self>) {
         loop {
             tokio::time::sleep(NOTE_PERIOD).await;
             if self.leadership.leader() != KnownLeader::ThisNode {
                 continue;
             }
+
             let membership = self.view.membership().borrow().clone();
-            let about = self.transport.node_infos();
-            let changed = membership.stored.membership().nodes().filter_map(|(id, known)| {
-                let about = about
-                    .get(id)
-                    .filter(|about| !about.peer.is_empty() && about.peer != known.addr)?;
-                Some((*id, ClusterMember { addr: about.peer.clone(), ..known.clone() }))
-            });
-            let changed = changed.collect::<BTreeMap<_, _>>();
-            if !changed.is_empty()
-                && !membership.is_joint()
+            let moved = self.moved_members(&membership);
+            if moved.is_empty() {
+                continue;
+            }
+
+            // Another change goes first. The addresses are compared again after the next pause.
+            if !membership.is_joint()
                 && let Ok(_turn) = self.change.try_lock()
             {
                 let deadline = Instant::now() + self.timing.election_max * 4;
-                // Handshakes identify a node by its disk id, so this is the same member at a new
-                // address.
-                self.propose_change(ChangeMembers::SetNodes(changed), &membership.stored, deadline)
+                self.propose_change(ChangeMembers::SetNodes(moved), &membership.stored, deadline)
                     .await;
             }
+        }
+    }
+
+    /// Returns new records for the members whose last handshake named another address than the log.
+    /// Handshakes identify a node by its disk id, so each is the same member at a new address.
+    fn moved_members(&self, membership: &Membership) -> BTreeMap<NodeId, ClusterMember> {
+        let infos = self.transport.node_infos();
+
+        let mut moved = BTreeMap::new();
+        for (id, record) in membership.stored.membership().nodes() {
+            let Some(info) = infos.get(id) else { continue };
+            if !info.peer.is_empty() && info.peer != record.addr {
+                moved.insert(*id, ClusterMember { addr: info.peer.clone(), ..record.clone() });
+            }
+        }
+        moved
+    }
+}
+
+/// What this node knows about each member.
+impl RaftRegistry {
+    /// Returns the leader that this node follows, or this node if a majority follows it.
+    pub fn working_leader(&self) -> Option<NodeId> {
+        match self.leadership.leader() {
+            KnownLeader::ThisNode => self.leadership.has_majority().then_some(self.node),
+            KnownLeader::Other(leader) => Some(leader),
+            KnownLeader::Nobody => None,
         }
     }
 
@@ -325,8 +377,11 @@ impl RaftRegistry {
     /// Returns how long a node's disk has been busy with one write, if that is unusually long.
     pub(crate) fn disk_stall(&self, node: NodeId) -> Option<Duration> {
         if node == self.node {
-            return Some(self.log.stall()).filter(|stall| *stall >= self.timing.election_max);
+            let stall = self.log.stall();
+            return (stall >= self.timing.election_max).then_some(stall);
         }
+
+        // The other disks are known from the leader's report, which is out of date without one.
         if self.leadership.leader() == KnownLeader::Nobody {
             return None;
         }
@@ -337,9 +392,9 @@ impl RaftRegistry {
     pub(crate) fn next_of(&self, node: NodeId) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let matched =
-            metrics.replication.as_ref().and_then(|all| all.get(&node).cloned()).flatten();
-        matched.map_or(0, |matched| matched.index() + 1)
+        let Some(replication) = &metrics.replication else { return 0 };
+        let Some(Some(matched)) = replication.get(&node) else { return 0 };
+        matched.index() + 1
     }
 
     /// Returns how many entries a node lacks, as far as this leader knows.
@@ -348,28 +403,28 @@ impl RaftRegistry {
         last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
     }
 
+    /// Returns whether a member works, and lacks so little of the log that it may vote or lead.
     pub(crate) fn is_caught_up(&self, node: NodeId) -> bool {
-        let lacks_little =
-            || self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX);
         // Just after this node has started, even a peer that has never responded appears reachable.
-        self.contacts.was_heard(node)
-            && self.is_working(node)
-            && self.lag(node) <= LAG_MAX
-            && lacks_little()
+        if !self.contacts.was_heard(node) || !self.is_working(node) {
+            return false;
+        }
+
+        self.lag(node) <= LAG_MAX
+            && self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX)
     }
 
     /// Returns whether a learner has shown that it can do a voter's work (protocol T10).
     pub(super) fn may_vote(&self, learner: NodeId, membership: &Membership) -> bool {
-        let stored = self.next_of(learner);
-        let knows_members = membership.stored.log_id().is_some_and(|id| id.index() < stored);
-        let mut voters = membership.voters().into_iter().filter(|id| self.is_working(*id));
-        knows_members
-            && self.is_caught_up(learner)
-            && voters.all(|voter| self.transport.table().is_proven(learner, voter))
-    }
+        // In a short log, even a learner without the membership counts as caught up.
+        let stored_end = self.next_of(learner);
+        let knows_members = membership.stored.log_id().is_some_and(|id| id.index() < stored_end);
+        if !knows_members || !self.is_caught_up(learner) {
+            return false;
+        }
 
-    pub(super) fn choose_successor(&self, membership: &Membership) -> Option<NodeId> {
-        self.ranking(&membership.voters()).successor()
+        let mut working = membership.voters().into_iter().filter(|id| self.is_working(*id));
+        working.all(|voter| self.transport.table().is_proven(learner, voter))
     }
 }
 
@@ -377,9 +432,9 @@ impl RaftRegistry {
 enum ChangeAttempt {
     Done,
     /// Definitely not applied: the membership has changed, or cannot be changed right now.
-    Again,
+    NotApplied,
     /// Either not applied, or stopped in joint consensus. The membership shows which.
-    Perhaps,
+    PerhapsJoint,
     Unknown(FailureReason),
 }
 
@@ -393,8 +448,6 @@ async fn append_change(
     changes: Changes,
     basis: StoredMembership,
 ) -> Result<(), RaftError<TypeConfig, ClientWriteError<TypeConfig>>> {
-    let only_if =
-        |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
     let voters = basis.voter_ids().collect::<BTreeSet<_>>();
     let new_voters = match &changes {
         ChangeMembers::AddVoterIds(added) => &voters | added,
@@ -411,10 +464,18 @@ async fn append_change(
         let joint =
             RaftMembership::new(vec![voters, new_voters], nodes.collect::<BTreeMap<_, _>>())
                 .expect("the plan keeps a voter, and promotes only a member");
-        let appended = raft.append_membership(joint, EntryPayload::Blank, only_if(last)).await?;
+        let appended = raft.append_membership(joint, EntryPayload::Blank, only_after(last)).await?;
         last = Some(appended.log_id);
     }
-    raft.change_membership_if(changes, false, only_if(last)).await.map(drop)
+
+    // This entry leaves joint consensus, if there was one. `false` makes openraft drop a removed
+    // voter, instead of keeping it as a learner.
+    raft.change_membership_if(changes, false, only_after(last)).await.map(drop)
+}
+
+/// Returns the condition that this entry is still the last membership in the log.
+fn only_after(last_membership_log_id: Option<LogId>) -> [Precondition<TypeConfig>; 1] {
+    [Precondition::LastMembershipLogId { last_membership_log_id }]
 }
 
 /// Returns the change that leaves joint consensus and does nothing else.

@@ -205,7 +205,9 @@ pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     let first = entries.first().map_or(0, |entry| entry.log_id.index());
     let head = RequestHead::Append { vote, previous: prev_log_id, committed: leader_commit, first };
     let mut bytes = encode(&head);
-    entries.iter().for_each(|entry| layout::put_with_length(entry, &mut bytes));
+    for entry in entries {
+        layout::put_with_length(entry, &mut bytes);
+    }
     bytes
 }
 

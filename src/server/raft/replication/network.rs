@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, Fuse, Stream, StreamExt};
 use openraft::OptionalSend;
-use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
@@ -20,11 +20,11 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connection::{CallError, PeerConnection, failed, unexpected};
+use super::connection::{CallError, PeerConnection, failed, unexpected, unreachable_peer};
 use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
 use super::pool::{PeerPool, SharedConnections, lock_within};
 use super::validate;
-use super::window::{SendWindow, SentAppend};
+use super::window::{REQUESTS_MAX, SendWindow, SentAppend};
 use crate::net::fault::Direction;
 use crate::net::transport::{PeerTransport, Purpose, older_copy};
 use crate::raft::election::contacts::Contacts;
@@ -49,22 +49,35 @@ type Append = AppendEntriesRequest<TypeConfig>;
 type AppendReply = Result<AppendResult<TypeConfig>, CallError>;
 
 /// The last entry that a peer has acknowledged in one term. openraft assumes that a peer never
-/// loses an acknowledged entry, and this type is used to verify that.
+/// loses an acknowledged entry, and this type is used to verify that (protocol T9).
+///
+/// - Within a term, the entry never moves back, although responses arrive over several connections.
+/// - The entry says nothing about another term, because another leader may have replaced it.
 #[derive(Clone, Default)]
-struct AcknowledgedEntry(Arc<std::sync::Mutex<(u64, Option<LogId>)>>);
+struct AcknowledgedEntry(Arc<std::sync::Mutex<Acknowledgement>>);
+
+#[derive(Default)]
+struct Acknowledgement {
+    term: u64,
+    entry: Option<LogId>,
+}
 
 impl AcknowledgedEntry {
     /// Records that the peer has this entry.
     fn note(&self, vote: &Vote, entry: Option<LogId>) {
         let mut known = self.0.lock().expect("no panic while held");
         let term = vote.leader_id().term;
-        *known = (term, if known.0 == term { known.1.max(entry) } else { entry });
+        if known.term == term {
+            known.entry = known.entry.max(entry);
+        } else {
+            *known = Acknowledgement { term, entry };
+        }
     }
 
     /// Returns whether the peer is known to have this entry.
     fn covers(&self, vote: &Vote, entry: Option<LogId>) -> bool {
         let known = self.0.lock().expect("no panic while held");
-        entry.is_none() || (known.0 == vote.leader_id().term && entry <= known.1)
+        entry.is_none() || (known.term == vote.leader_id().term && entry <= known.entry)
     }
 }
 
@@ -104,12 +117,13 @@ impl NetworkFactory {
     }
 
     fn client(&mut self, peer: NodeId, node: &ClusterMember, purpose: Purpose) -> PeerClient {
-        let shared = self.pool.shared(peer, &node.addr);
-        let connection = self.pool.connection(peer, &node.addr, purpose);
-        let acknowledged = self.acknowledged.entry(peer).or_default().clone();
-        let slow_followers = self.slow_followers.clone();
-        let election_timeout = self.election_timeout;
-        PeerClient { connection, shared, acknowledged, slow_followers, election_timeout }
+        PeerClient {
+            shared: self.pool.shared(peer, &node.addr),
+            connection: self.pool.connection(peer, &node.addr, purpose),
+            acknowledged: self.acknowledged.entry(peer).or_default().clone(),
+            slow_followers: self.slow_followers.clone(),
+            election_timeout: self.election_timeout,
+        }
     }
 }
 
@@ -154,7 +168,7 @@ impl Drop for PeerClient {
 
 impl PeerClient {
     /// Sends an election message, whose response waits for the peer's disk.
-    async fn elect(
+    async fn call_election(
         &mut self,
         request: &SmallRequest,
         vote: &Vote,
@@ -231,6 +245,7 @@ impl PeerClient {
         Ok(result)
     }
 
+    /// Sends a snapshot piece by piece, and returns once the follower has installed it.
     async fn send_snapshot(
         &mut self,
         vote: Vote,
@@ -238,30 +253,34 @@ impl PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, CallError> {
         let pieces = snapshot.snapshot.pieces();
         let last = snapshot.meta.last_log_id;
-        let mut next =
+
+        // Only the last frame gets a response. The loop therefore sends the announcement and all
+        // pieces but the last, which it leaves in `frame`.
+        let mut frame =
             message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
+        for number in 0..pieces {
+            self.send_snapshot_frame(&frame).await?;
+            let piece = snapshot.snapshot.read_piece(number).await.map_err(failed)?;
+            frame = message::encode_piece(&piece);
+        }
+
+        let response = self.connection.call(&frame, &vote, SNAPSHOT_TIMEOUT).await?;
+        let RaftResponse::Snapshot(response) = response else { return Err(unexpected()) };
+        self.acknowledged.note(&vote, last);
+        self.slow_followers.note_snapshot();
+        Ok(response)
+    }
+
+    /// Sends a frame that gets no response, so the connection must not count it as outstanding.
+    async fn send_snapshot_frame(&mut self, frame: &[u8]) -> Result<(), CallError> {
         let transport = self.connection.transport.clone();
         let peer = self.connection.peer;
-        for at in 0..pieces {
-            let sending =
-                async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
-            let late = |_| {
-                RPCError::Unreachable(Unreachable::from_string(
-                    "timed out sending the snapshot to the peer",
-                ))
-            };
-            timeout(REPLICATION_TIMEOUT, transport.observe(peer, sending))
-                .await
-                .map_err(late)??;
-            next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
-        }
-        match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
-            RaftResponse::Snapshot(response) => {
-                self.acknowledged.note(&vote, last);
-                self.slow_followers.note_snapshot();
-                Ok(response)
-            }
-            _ => Err(unexpected()),
+
+        let sending =
+            async { self.connection.open().await?.writer.send(frame).await.map_err(failed) };
+        match timeout(REPLICATION_TIMEOUT, transport.observe(peer, sending)).await {
+            Ok(result) => result,
+            Err(_) => Err(unreachable_peer("timed out sending the snapshot to the peer")),
         }
     }
 }
@@ -336,7 +355,13 @@ impl<'c> Pipeline<'c> {
                 return Err(too_far_behind(self.client.connection.peer));
             }
         }
+
         self.window.push(sent);
+        debug_assert!(
+            (self.window.later_count() as usize) < REQUESTS_MAX,
+            "{} requests follow the oldest one, which overfills the window",
+            self.window.later_count()
+        );
         Ok(())
     }
 }
@@ -344,19 +369,23 @@ impl<'c> Pipeline<'c> {
 /// Drops a request that carries only a commit index if the next request follows immediately. This
 /// halves the number of messages under a steady write load (protocol C9).
 fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
-    stream::unfold((requests.fuse(), PROMPT_COMMITS), |(mut requests, mut prompt)| async move {
-        let mut request = requests.next().await?;
-        if request.entries.is_empty() && prompt > 0 {
-            prompt -= 1;
-        } else if request.entries.is_empty() {
-            // Only an earlier request is ever dropped, so no response acknowledges a request that
-            // is newer than the one that was sent. Reads rely on this.
-            match timeout(COMMIT_DELAY, requests.next()).await {
-                Ok(Some(next)) => request = next,
-                Ok(None) | Err(_) => prompt = PROMPT_COMMITS,
-            }
+    stream::unfold((requests.fuse(), PROMPT_COMMITS), |(mut requests, prompt_left)| async move {
+        let request = requests.next().await?;
+        if !request.entries.is_empty() {
+            return Some((request, (requests, prompt_left)));
         }
-        Some((request, (requests, prompt)))
+
+        // When writes are rare, a delay would save nothing, and only hold the followers back.
+        if prompt_left > 0 {
+            return Some((request, (requests, prompt_left - 1)));
+        }
+
+        // Only an earlier request is ever dropped, so no response acknowledges a request that is
+        // newer than the one that was sent. Reads rely on this.
+        match timeout(COMMIT_DELAY, requests.next()).await {
+            Ok(Some(next)) => Some((next, (requests, 0))),
+            Ok(None) | Err(_) => Some((request, (requests, PROMPT_COMMITS))),
+        }
     })
 }
 
@@ -401,15 +430,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
-        match self.elect(&SmallRequest::Vote(rpc.into()), &vote, option).await? {
-            RaftResponse::Vote(response) => {
-                if response.vote_granted {
-                    self.connection.contacts.heard_follower(self.connection.peer);
-                }
-                Ok(response)
-            }
-            _ => Err(unexpected()),
+        let response = self.call_election(&SmallRequest::Vote(rpc.into()), &vote, option).await?;
+        let RaftResponse::Vote(response) = response else { return Err(unexpected()) };
+
+        // A vote counts as an acknowledgement, so a new leader has a majority from the start.
+        if response.vote_granted {
+            self.connection.contacts.heard_follower(self.connection.peer);
         }
+        Ok(response)
     }
 
     async fn pre_vote(
@@ -417,25 +445,26 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
-        let vote = rpc.vote;
         // Do not queue pre-votes. They are retried anyway, and would delay the real vote request.
-        let busy = |_| {
-            RPCError::Unreachable(Unreachable::from_string(
-                "an earlier request still waits for this peer",
-            ))
+        let Ok(mut connection) = self.shared.election.try_lock() else {
+            return Err(unreachable_peer("an earlier request still waits for this peer"));
         };
-        let mut connection = self.shared.election.try_lock().map_err(busy)?;
+
         let yield_count = self.connection.contacts.yield_count();
+        let vote = rpc.vote;
         let request = message::encode_small(&SmallRequest::PreVote(rpc.into()));
+        let time_limit = self.election_timeout;
         let response =
-            self.shared.call_election(&mut connection, &request, &vote, self.election_timeout);
-        match response.await? {
-            _ if self.connection.contacts.yield_count() != yield_count => {
-                Err(failed("another candidate goes first"))
-            }
-            RaftResponse::Vote(response) => Ok(response),
-            _ => Err(unexpected()),
+            self.shared.call_election(&mut connection, &request, &vote, time_limit).await?;
+
+        // If this node has yielded to another candidate meanwhile, its campaign would split the
+        // vote (protocol C13).
+        if self.connection.contacts.yield_count() != yield_count {
+            return Err(failed("another candidate goes first"));
         }
+
+        let RaftResponse::Vote(response) = response else { return Err(unexpected()) };
+        Ok(response)
     }
 
     async fn transfer_leader(
@@ -451,10 +480,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if transport.table().is_broken(me, successor) {
             req = TransferLeaderRequest::new(vote, successor, None);
         }
-        match self.elect(&SmallRequest::Transfer(req), &vote, option).await? {
-            RaftResponse::Transfer(response) => Ok(response),
-            _ => Err(unexpected()),
-        }
+
+        let response = self.call_election(&SmallRequest::Transfer(req), &vote, option).await?;
+        let RaftResponse::Transfer(response) = response else { return Err(unexpected()) };
+        Ok(response)
     }
 
     async fn full_snapshot(

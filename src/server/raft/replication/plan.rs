@@ -13,57 +13,44 @@ use crate::cluster::{
 use crate::raft::registry::RaftRegistry;
 use crate::raft::types::{ClusterMember, Membership};
 
-pub(super) type Decision = Result<MembershipOutcome, MembershipRejection>;
+/// A plan, or the reason why the change is not allowed.
+pub(super) type Planned = Result<Plan, MembershipRejection>;
 pub(super) type Changes = ChangeMembers<NodeId, ClusterMember>;
 
-/// The plan for a membership change.
+/// What the leader has to do for a change.
 pub(super) enum Plan {
-    Respond(Decision),
+    /// Nothing, because the cluster is already as requested.
+    AlreadyDone(MembershipOutcome),
+    /// Propose these changes, and respond with this outcome once they are committed.
     Propose(Changes, MembershipOutcome),
     TransferLead(NodeId),
     /// Plan again soon, because a measurement may be about to arrive. Reject if none does.
     Wait(MembershipRejection),
 }
 
-fn reject(rejection: MembershipRejection) -> Plan {
-    Plan::Respond(Err(rejection))
-}
-
-/// Returns a rejection if the node is not a member.
-fn check_member(node: NodeId, membership: &Membership) -> Option<Plan> {
-    match membership.address(node) {
-        Some(_) => None,
-        None if membership.removed.contains(&node) => {
-            Some(reject(MembershipRejection::Removed { node }))
-        }
-        None => Some(reject(MembershipRejection::Unknown { node })),
-    }
-}
-
+/// Plans the addition of a node as a learner (protocol T10).
 pub(super) fn plan_addition(
     new: &ClusterMember,
     membership: &Membership,
     leader: &RaftRegistry,
-) -> Plan {
+) -> Planned {
     let ClusterMember { name, addr, .. } = new;
-    let unfit = |reason| reject(MembershipRejection::Unfit { reason });
     let members = membership.records();
     let version = membership.version();
-    if let Some((node, known)) = members.iter().find(|(_, known)| known.name == *name) {
-        let node = *node;
+
+    // A member with the same name and disk id is this very node, which asks again after a crash or
+    // a lost response. With another disk id, it is another machine.
+    if let Some((&node, known)) = members.iter().find(|(_, known)| known.name == *name) {
         let peer = known.addr.clone();
         if known.disk != new.disk {
             return unfit(format!(
                 "server {node} at {peer} has the name {name}: give each server its own --name"
             ));
         }
-        return Plan::Respond(Ok(MembershipOutcome::Member {
-            node,
-            peer,
-            role: role(node, membership, leader),
-            now: false,
-        }));
+        let role = role(node, membership, leader);
+        return Ok(Plan::AlreadyDone(MembershipOutcome::Member { node, peer, role, now: false }));
     }
+
     if let Some((id, known)) = members.iter().find(|(_, known)| known.addr == *addr) {
         let other = &known.name;
         return unfit(format!(
@@ -71,156 +58,191 @@ pub(super) fn plan_addition(
              `quorate cluster remove {id}`"
         ));
     }
+
     if new.version < version {
         return unfit(format!(
             "the cluster has version {version}: start server {name} with a newer release"
         ));
     }
+
+    // The record has the cluster's version even if the node supports a later one, because only an
+    // upgrade may raise the version.
     let node = membership.unused_id(name);
+    let record = ClusterMember { version, ..new.clone() };
     let added =
         MembershipOutcome::Member { node, peer: addr.clone(), role: Role::Learner, now: true };
-    Plan::Propose(
-        ChangeMembers::AddNodes([(node, ClusterMember { version, ..new.clone() })].into()),
-        added,
-    )
+    Ok(Plan::Propose(ChangeMembers::AddNodes([(node, record)].into()), added))
 }
 
-pub(super) fn plan_promotion(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Plan {
-    if let Some(rejection) = check_member(node, membership) {
-        return rejection;
-    }
+/// Plans the promotion of a learner to a voter (protocol T10 and T12).
+pub(super) fn plan_promotion(
+    node: NodeId,
+    membership: &Membership,
+    leader: &RaftRegistry,
+) -> Planned {
+    let peer = member_address(node, membership)?.to_owned();
     let voters = membership.voters();
-    let peer = membership.address(node).unwrap_or_default().to_owned();
     if voters.contains(&node) {
-        return Plan::Respond(Ok(MembershipOutcome::Member {
-            node,
-            peer,
-            role: role(node, membership, leader),
-            now: false,
-        }));
+        let role = role(node, membership, leader);
+        return Ok(Plan::AlreadyDone(MembershipOutcome::Member { node, peer, role, now: false }));
     }
+
+    // Any quorum that needs the new voter would have to wait until it has caught up.
     if !leader.is_caught_up(node) {
-        return reject(MembershipRejection::Behind { node, entries: leader.lag(node) });
+        return Err(MembershipRejection::Behind { node, entries: leader.lag(node) });
     }
-    if let Some(rejection) = quorum_risk(voters.iter().copied().chain([node]), leader) {
-        return reject(rejection);
-    }
+    check_quorum(voters.iter().copied().chain([node]), leader)?;
+
+    // With one of three voters down, a fourth would raise the quorum from two to three, so the
+    // cluster would depend on one more node without tolerating another failure.
     if one_more_raises_quorum(voters.len())
         && let Some(down) = voters.iter().find(|voter| !leader.is_working(**voter))
     {
-        return reject(MembershipRejection::Unfit {
-            reason: promotion_waits(node, *down, &membership.records()[down].name),
-        });
+        return unfit(promotion_waits(node, *down, &membership.records()[down].name));
     }
+
+    // A voter that reaches only the leader could not help to replace that leader. The links of a
+    // new node may just not have been probed yet.
     if !leader.may_vote(node, membership) {
         let reason = format!(
             "server {node} stays a learner until it has the log, and its links with all voters \
              work: `quorate cluster` shows the links that do not"
         );
-        return Plan::Wait(MembershipRejection::Unfit { reason });
+        return Ok(Plan::Wait(MembershipRejection::Unfit { reason }));
     }
+
     let promoted = MembershipOutcome::Member { node, peer, role: Role::Voter, now: true };
-    Plan::Propose(ChangeMembers::AddVoterIds([node].into()), promoted)
+    Ok(Plan::Propose(ChangeMembers::AddVoterIds([node].into()), promoted))
 }
 
-pub(super) fn plan_removal(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Plan {
+/// Plans the permanent removal of a learner or a voter (protocol C12).
+pub(super) fn plan_removal(
+    node: NodeId,
+    membership: &Membership,
+    leader: &RaftRegistry,
+) -> Planned {
     if membership.removed.contains(&node) {
-        return Plan::Respond(Ok(MembershipOutcome::Removed { node, now: false }));
+        return Ok(Plan::AlreadyDone(MembershipOutcome::Removed { node, now: false }));
     }
-    if let Some(rejection) = check_member(node, membership) {
-        return rejection;
-    }
+    member_address(node, membership)?;
+
+    // No quorum depends on a learner.
     let voters = membership.voters();
     let removed = MembershipOutcome::Removed { node, now: true };
     if !voters.contains(&node) {
-        return Plan::Propose(ChangeMembers::RemoveNodes([node].into()), removed);
+        return Ok(Plan::Propose(ChangeMembers::RemoveNodes([node].into()), removed));
     }
-    // Let the next leader assess the quorum risk. It may reach a voter that rejects this node (T9).
+
+    // A leader leaves its own removal to its successor, including the check of the quorum. The
+    // successor may reach a voter that rejects this node (protocol T9).
     if node == leader.node
         && let Some(successor) = leader.choose_successor(membership)
     {
-        return Plan::TransferLead(successor);
+        return Ok(Plan::TransferLead(successor));
     }
-    match quorum_risk(voters.into_iter().filter(|voter| *voter != node), leader) {
-        Some(rejection) => reject(rejection),
-        None if node == leader.node => reject(MembershipRejection::CannotLead { node: None }),
-        None => Plan::Propose(ChangeMembers::RemoveVoters([node].into()), removed),
+
+    check_quorum(voters.into_iter().filter(|voter| *voter != node), leader)?;
+
+    // Enough of the other voters work, but none has caught up to succeed this leader.
+    if node == leader.node {
+        return Err(MembershipRejection::CannotLead { node: None });
     }
+    Ok(Plan::Propose(ChangeMembers::RemoveVoters([node].into()), removed))
 }
 
+/// Plans a leadership transfer to this node, or else to the best successor (protocol C18).
 pub(super) fn plan_transfer(
     to: Option<NodeId>,
     membership: &Membership,
     leader: &RaftRegistry,
-) -> Plan {
-    if let Some(rejection) = to.and_then(|node| check_member(node, membership)) {
-        return rejection;
-    }
-    let successor = match to {
-        Some(node) if node == leader.node => {
-            return Plan::Respond(Ok(MembershipOutcome::Leads { node }));
-        }
-        Some(node) => {
-            (membership.voters().contains(&node) && leader.is_caught_up(node)).then_some(node)
-        }
-        None => leader.choose_successor(membership),
+) -> Planned {
+    let Some(node) = to else {
+        return match leader.choose_successor(membership) {
+            Some(successor) => Ok(Plan::TransferLead(successor)),
+            None => Err(MembershipRejection::CannotLead { node: None }),
+        };
     };
-    successor
-        .map_or_else(|| reject(MembershipRejection::CannotLead { node: to }), Plan::TransferLead)
+
+    member_address(node, membership)?;
+    if node == leader.node {
+        return Ok(Plan::AlreadyDone(MembershipOutcome::Leads { node }));
+    }
+
+    // A transfer cannot be undone, so it goes only to a node that can win its election soon.
+    if !membership.voters().contains(&node) || !leader.is_caught_up(node) {
+        return Err(MembershipRejection::CannotLead { node: Some(node) });
+    }
+    Ok(Plan::TransferLead(node))
 }
 
-/// Plans a cluster upgrade. `speaks` has the highest version of each member that responds.
+/// Plans raising the cluster version to the highest one that all members support. `supported` has
+/// each member's highest version, or `None` if the member does not respond.
 pub(super) fn plan_upgrade(
-    speaks: &BTreeMap<NodeId, Option<u16>>,
+    supported: &BTreeMap<NodeId, Option<u16>>,
     membership: &Membership,
-) -> Plan {
+) -> Planned {
     let members = membership.records();
     let present = membership.version();
-    if speaks.values().all(|version| *version <= Some(present)) {
-        return Plan::Respond(Ok(MembershipOutcome::Version { version: present, now: false }));
+    if supported.values().all(|version| *version <= Some(present)) {
+        return Ok(Plan::AlreadyDone(MembershipOutcome::Version { version: present, now: false }));
     }
+
+    // The member with the lowest version decides. A silent member sorts first, because it may run
+    // any release.
     let versions =
-        members.iter().map(|(id, member)| (speaks.get(id).copied().flatten(), &member.name));
-    match versions.min().expect("the leader is a member") {
-        (Some(version), _) if version > present => {
-            let raised = members
-                .iter()
-                .map(|(id, member)| (*id, ClusterMember { version, ..member.clone() }));
-            Plan::Propose(
-                ChangeMembers::SetNodes(raised.collect()),
-                MembershipOutcome::Version { version, now: true },
-            )
-        }
-        (Some(_), name) => reject(MembershipRejection::Unfit {
-            reason: format!(
-                "server {name} supports no version above {present}: start it with the new release \
-                 first"
-            ),
-        }),
-        (None, name) => reject(MembershipRejection::Unfit {
-            reason: format!(
-                "server {name} does not respond: start it with the new release first, or remove it"
-            ),
-        }),
+        members.iter().map(|(id, member)| (supported.get(id).copied().flatten(), &member.name));
+    let (lowest, name) = versions.min().expect("the leader is a member");
+    let Some(version) = lowest else {
+        return unfit(format!(
+            "server {name} does not respond: start it with the new release first, or remove it"
+        ));
+    };
+    if version <= present {
+        return unfit(format!(
+            "server {name} supports no version above {present}: start it with the new release \
+             first"
+        ));
     }
+
+    let raised =
+        members.iter().map(|(id, member)| (*id, ClusterMember { version, ..member.clone() }));
+    let upgraded = MembershipOutcome::Version { version, now: true };
+    Ok(Plan::Propose(ChangeMembers::SetNodes(raised.collect()), upgraded))
 }
 
-fn role(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Role {
-    match () {
-        () if node == leader.node => Role::Leader,
-        () if membership.voters().contains(&node) => Role::Voter,
-        () => Role::Learner,
+/// Returns a member's address, and rejects any other node.
+fn member_address(node: NodeId, membership: &Membership) -> Result<&str, MembershipRejection> {
+    match membership.address(node) {
+        Some(address) => Ok(address),
+        None if membership.removed.contains(&node) => Err(MembershipRejection::Removed { node }),
+        None => Err(MembershipRejection::Unknown { node }),
     }
 }
 
 /// Rejects a new set of voters if no majority of them is reachable, because they could not complete
 /// the change. A dead node can always be removed while a majority of the remaining voters is up.
-fn quorum_risk(
+fn check_quorum(
     voters: impl Iterator<Item = NodeId>,
     leader: &RaftRegistry,
-) -> Option<MembershipRejection> {
+) -> Result<(), MembershipRejection> {
     let voters = voters.collect::<Vec<_>>();
     let in_reach = voters.iter().filter(|voter| leader.is_working(**voter)).count();
-    (in_reach * 2 <= voters.len())
-        .then_some(MembershipRejection::QuorumAtRisk { voters: voters.len(), in_reach })
+    if in_reach * 2 <= voters.len() {
+        return Err(MembershipRejection::QuorumAtRisk { voters: voters.len(), in_reach });
+    }
+    Ok(())
+}
+
+fn role(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Role {
+    if node == leader.node {
+        Role::Leader
+    } else if membership.voters().contains(&node) {
+        Role::Voter
+    } else {
+        Role::Learner
+    }
+}
+
+fn unfit(reason: String) -> Planned {
+    Err(MembershipRejection::Unfit { reason })
 }

@@ -107,6 +107,10 @@ impl SharedConnections {
         self.round_trip.lock().expect("no panic while held")
     }
 
+    fn election_proven_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.election_proven_at.lock().expect("no panic while held")
+    }
+
     /// Sends a request over the election connection, which the caller has locked.
     pub async fn call_election(
         &self,
@@ -115,15 +119,15 @@ impl SharedConnections {
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        let proven_at = || self.election_proven_at.lock().expect("no panic while held");
-        let is_proven = proven_at().is_some_and(|at| at.elapsed() < UNPROVEN_AFTER);
-
+        // Only a connection that has been open and idle may have been dropped silently.
+        let is_proven = self.election_proven_at().is_some_and(|at| at.elapsed() < UNPROVEN_AFTER);
         let response = if is_proven || election.is_closed() {
             election.call(request, vote, time_limit).await?
         } else {
             self.call_hedged(election, request, vote, time_limit).await?
         };
-        *proven_at() = Some(Instant::now());
+
+        *self.election_proven_at() = Some(Instant::now());
         Ok(response)
     }
 
@@ -137,15 +141,7 @@ impl SharedConnections {
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        let mut new = idle.closed_copy();
-        let hedge = async move {
-            sleep(HEDGE_AFTER).await;
-            // The dial finishes in any case, because a peer reports an aborted TLS handshake.
-            let opening = tokio::spawn(async move { new.open().await.is_ok().then_some(new) });
-            let mut new = opening.await.ok()??;
-            let response = new.call(request, vote, time_limit).await.ok()?;
-            Some((new, response))
-        };
+        let hedge = call_after_pause(idle.closed_copy(), request, vote, time_limit);
         let (new, response) = tokio::select! {
             biased;
             result = idle.call(request, vote, time_limit) => return result,
@@ -178,6 +174,7 @@ impl SharedConnections {
         if own.is_closed()
             && let Ok(mut next) = self.next_replication.try_lock()
         {
+            debug_assert_eq!(own.peer, next.peer, "the connections lead to different peers");
             std::mem::swap(own, &mut next);
             own.keep_open();
         }
@@ -193,7 +190,27 @@ impl SharedConnections {
     }
 }
 
-/// Keeps a connection open. If a request is using the connection, that request does so.
+/// Waits for [`HEDGE_AFTER`], opens a connection, and sends a request over it. Returns the
+/// connection with the response, or `None` after any failure.
+async fn call_after_pause(
+    mut connection: PeerConnection,
+    request: &[u8],
+    vote: &Vote,
+    time_limit: Duration,
+) -> Option<(PeerConnection, RaftResponse)> {
+    sleep(HEDGE_AFTER).await;
+
+    // The dial runs in a task so that it finishes even if this future is dropped, because a peer
+    // reports an aborted TLS handshake.
+    let opening =
+        tokio::spawn(async move { connection.open().await.is_ok().then_some(connection) });
+    let mut connection = opening.await.ok()??;
+
+    let response = connection.call(request, vote, time_limit).await.ok()?;
+    Some((connection, response))
+}
+
+/// Keeps a connection open, unless a request is using it. Such a request dials by itself.
 fn keep_open(connection: &Mutex<PeerConnection>) {
     if let Ok(mut connection) = connection.try_lock() {
         connection.keep_open();

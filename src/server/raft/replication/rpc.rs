@@ -24,7 +24,7 @@ use crate::net::connection::Connection;
 use crate::net::fault::Direction;
 use crate::net::transport::{PeerTransport, choose_history};
 use crate::panics::contained;
-use crate::raft::election::contacts::{Contacts, ElectedLeader};
+use crate::raft::election::contacts::Contacts;
 use crate::raft::election::driver::Elector;
 use crate::raft::election::leadership::{DISK_TIMEOUT, Timing};
 use crate::raft::election::machine::PeerProcess;
@@ -55,6 +55,27 @@ pub struct RpcServer {
     pub snapshots: Arc<SnapshotStore>,
 }
 
+/// What happens to a request before it can reach openraft.
+enum Screening {
+    Handle,
+    Reject(String),
+    /// Close the connection without a response.
+    Disconnect,
+}
+
+/// A partially received snapshot.
+///
+/// A connection keeps one only while pieces are missing. It holds the permit until it is installed
+/// or dropped, and the node cannot write another snapshot meanwhile.
+struct IncomingSnapshot {
+    vote: Vote,
+    meta: SnapshotMeta,
+    /// The number of pieces that have not arrived yet.
+    missing: u32,
+    draft: SnapshotDraft,
+    permit: DraftPermit,
+}
+
 impl RpcServer {
     /// Serves every connection of one purpose until the node stops.
     pub async fn serve(self, mut accepted: mpsc::Receiver<Connection>) {
@@ -73,7 +94,9 @@ impl RpcServer {
         }
     }
 
+    /// Handles one connection's requests, until the connection fails or has to be closed.
     async fn serve_connection(&self, mut connection: Connection) {
+        let peer = connection.peer;
         let mut inbox = RequestInbox::new(connection.reader);
         let mut incoming = None;
         loop {
@@ -82,39 +105,33 @@ impl RpcServer {
                 None => inbox.recv().await.ok(),
             };
             let Some(bytes) = received else { return };
-            self.contacts.heard(connection.peer);
-            self.transport.note_message(connection.peer, Direction::Incoming, bytes.len());
+            self.contacts.heard(peer);
+            self.transport.note_message(peer, Direction::Incoming, bytes.len());
+
             let mut request = match decode_request(bytes) {
                 Ok(request) => request,
-                Err(e) => return tracing::warn!(peer = connection.peer, "{e}"),
+                Err(e) => return tracing::warn!(peer, "{e}"),
             };
+            let is_heartbeat = matches!(request, RaftRequest::Heartbeat(..));
+
+            // Entries that have queued up behind these share their sync (protocol C20).
             let mut request_count = 1;
             if let RaftRequest::Append(append) = &mut request {
                 request_count += inbox.merge_into(append);
             }
-            let own = self.progress();
-            let reports_capacity = matches!(request, RaftRequest::Heartbeat(..));
-            let response = match check_request(&request, connection.peer, own) {
-                Ok(()) if self.lacks_committed(&request, own) => {
-                    return self.transport.reject(
-                        connection.peer,
-                        &lost_writes(connection.peer, self.transport.identity().node),
-                    );
-                }
-                // The leader reads no response before it has sent all pieces, but it notices when
-                // the connection closes.
-                Ok(()) if self.lacks_room_for_snapshot(&request).await => return,
-                Ok(()) => self.respond(request, &mut incoming).await,
-                Err(error) => {
-                    tracing::warn!(peer = connection.peer, "a Raft message was rejected: {error}");
-                    Some(RaftResponse::Rejected(error))
-                }
+
+            let response = match self.screen(&request, peer).await {
+                Screening::Handle => self.respond(request, &mut incoming).await,
+                Screening::Reject(reason) => Some(RaftResponse::Rejected(reason)),
+                Screening::Disconnect => return,
             };
             let Some(mut response) = response else { continue };
-            if reports_capacity {
+            if is_heartbeat {
                 response =
                     RaftResponse::WithCapacity(self.disk.state().capacity, Box::new(response));
             }
+
+            // The leader matches responses by counting, so each merged request needs its own.
             let responses = vec![encode_response(&response).into(); request_count];
             if connection.writer.send_all(&responses).await.is_err() {
                 return;
@@ -135,6 +152,29 @@ impl RpcServer {
         }
     }
 
+    /// Decides whether a request may be handled.
+    async fn screen(&self, request: &RaftRequest, peer: NodeId) -> Screening {
+        let own = self.progress();
+        if let Err(error) = check_request(request, peer, own) {
+            tracing::warn!(peer, "a Raft message was rejected: {error}");
+            return Screening::Reject(error);
+        }
+
+        // To follow this leader would lose acknowledged writes, so it is rejected permanently.
+        if self.lacks_committed(request, own) {
+            self.transport.reject(peer, &lost_writes(peer, self.transport.identity().node));
+            return Screening::Disconnect;
+        }
+
+        // The leader reads no response before it has sent all pieces, but it notices when the
+        // connection closes.
+        if self.lacks_room_for_snapshot(request).await {
+            return Screening::Disconnect;
+        }
+
+        Screening::Handle
+    }
+
     fn progress(&self) -> LogProgress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -144,20 +184,24 @@ impl RpcServer {
     /// Returns whether a leader's log lacks an entry that this node knows to be committed (protocol
     /// T9). openraft would assume that the two logs match.
     fn lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
-        let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _), Some(committed)) =
-            (request, own.committed)
-        else {
+        let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _)) = request else {
             return false;
         };
+        let Some(committed) = own.committed else { return false };
+
+        // Every entry that the request mentions is in the leader's log.
         let entries = append.entries.iter().map(|entry| entry.log_id);
-        let mut named = entries.chain(append.prev_log_id).chain(append.leader_commit);
+        let mut mentioned = entries.chain(append.prev_log_id).chain(append.leader_commit);
+        if !mentioned.any(|entry| contradicts(entry, committed)) {
+            return false;
+        }
+
         // A deposed leader may legitimately lack entries. Check the contacts as well as the stored
         // vote, because this node hears from a new leader before that leader's vote is on disk.
-        let is_deposed = || {
-            let is_later = |leader: ElectedLeader| leader.term > append.vote.leader_id().term;
-            self.contacts.leader().is_some_and(is_later) || self.later_vote(&append.vote).is_some()
-        };
-        named.any(|entry| contradicts(entry, committed)) && !is_deposed()
+        let sender_term = append.vote.leader_id().term;
+        let is_deposed = self.contacts.leader().is_some_and(|leader| leader.term > sender_term)
+            || self.later_vote(&append.vote).is_some();
+        !is_deposed
     }
 
     /// Returns whether a request announces a snapshot that does not fit on this node's disk.
@@ -183,69 +227,60 @@ impl RpcServer {
         request: RaftRequest,
         incoming: &mut Option<IncomingSnapshot>,
     ) -> Option<RaftResponse> {
-        let rejected = |e: &dyn std::fmt::Display| RaftResponse::Rejected(e.to_string());
-        Some(match request {
+        let response = match request {
             RaftRequest::Heartbeat(request, report) => self.heartbeat(request, report).await,
-            // Otherwise each request would hold its connection and its entries until the disk
-            // recovers.
+
+            // A hanging disk rejects everything but heartbeats. Otherwise each request would hold
+            // its connection and its entries until the disk recovers.
             _ if self.log.sync_times().stall() >= DISK_TIMEOUT => {
-                rejected(&"this server's disk hangs")
+                rejected("this server's disk hangs")
             }
-            RaftRequest::Append(request) => {
-                if self.later_vote(&request.vote).is_none() {
-                    self.heard_leader(&request);
-                }
-                if !request.entries.is_empty()
-                    && !self.disk.may_append()
-                    && timeout(DISK_TIMEOUT / 2, self.disk.wait_to_append()).await.is_err()
-                {
-                    return Some(rejected(&"this server's disk has no room for more entries"));
-                }
-                self.raft
-                    .append_entries(request)
-                    .await
-                    .map_or_else(|e| rejected(&e), |result| RaftResponse::Append(result.into()))
-            }
+
+            RaftRequest::Append(request) => self.append(request).await,
             RaftRequest::Other(SmallRequest::Vote(request)) => {
-                self.elector.vote(request).await.map_or_else(|e| rejected(&e), RaftResponse::Vote)
+                match self.elector.vote(request).await {
+                    Ok(response) => RaftResponse::Vote(response),
+                    Err(e) => rejected(e),
+                }
             }
             RaftRequest::Other(SmallRequest::PreVote(request)) => {
                 RaftResponse::Vote(self.elector.pre_vote(request))
             }
             RaftRequest::Other(SmallRequest::Transfer(request)) => {
                 self.elector.note_transfer(&request);
-                let result = self.raft.handle_transfer_leader(request).await;
-                result.map_or_else(|e| rejected(&e), RaftResponse::Transfer)
+                match self.raft.handle_transfer_leader(request).await {
+                    Ok(response) => RaftResponse::Transfer(response),
+                    Err(e) => rejected(e),
+                }
             }
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
-                // Discard any incomplete snapshot on this connection.
-                *incoming = None;
-                let permit = self.snapshots.reserve().await;
-                match self.snapshots.receive(|store| store.draft()).await {
-                    Ok(draft) => {
-                        let snapshot =
-                            IncomingSnapshot { vote, meta, missing: pieces, draft, permit };
-                        self.install_if_complete(incoming, snapshot).await?
-                    }
-                    Err(e) => rejected(&e),
-                }
+                self.begin_snapshot(incoming, vote, meta, pieces).await?
             }
-            RaftRequest::Piece(piece) => {
-                let Some(IncomingSnapshot { vote, meta, missing, mut draft, permit }) =
-                    incoming.take()
-                else {
-                    return Some(RaftResponse::Rejected("no snapshot was announced".into()));
-                };
-                match self.snapshots.receive(move |_| draft.push(&piece).map(|()| draft)).await {
-                    Ok(draft) => {
-                        let snapshot =
-                            IncomingSnapshot { vote, meta, missing: missing - 1, draft, permit };
-                        self.install_if_complete(incoming, snapshot).await?
-                    }
-                    Err(e) => rejected(&e),
-                }
-            }
-        })
+            RaftRequest::Piece(piece) => self.add_piece(incoming, piece).await?,
+        };
+        Some(response)
+    }
+
+    /// Responds to a leader's entries, once they are on disk.
+    async fn append(&self, request: AppendEntriesRequest<TypeConfig>) -> RaftResponse {
+        // A deposed leader's request must not postpone an election. It still goes to openraft,
+        // which responds with the later vote.
+        if self.later_vote(&request.vote).is_none() {
+            self.heard_leader(&request);
+        }
+
+        // Wait for room on the disk, but respond well before the leader's request times out.
+        if !request.entries.is_empty()
+            && !self.disk.may_append()
+            && timeout(DISK_TIMEOUT / 2, self.disk.wait_to_append()).await.is_err()
+        {
+            return rejected("this server's disk has no room for more entries");
+        }
+
+        match self.raft.append_entries(request).await {
+            Ok(result) => RaftResponse::Append(result.into()),
+            Err(e) => rejected(e),
+        }
     }
 
     /// Responds to a heartbeat without waiting for the disk (protocol C14).
@@ -259,21 +294,33 @@ impl RpcServer {
         if let Some(later) = self.later_vote(&request.vote) {
             return RaftResponse::Append(AppendResponse::HigherVote(later));
         }
+
         // Hide the heartbeats of a leader without a majority from openraft, which would abandon
         // this node's campaign at each of them.
-        if report.has_majority && self.heard_leader(&request) {
-            self.contacts.set_report(report);
-            // If the disk hangs, heartbeats would pile up in openraft's queue.
-            if self.log.stall() < self.timing.election_max
-                && let Ok(response) =
-                    timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await
-            {
-                return match response {
-                    Ok(result) => RaftResponse::Append(result.into()),
-                    Err(e) => RaftResponse::Rejected(e.to_string()),
-                };
-            }
+        if !report.has_majority {
+            return self.alive();
         }
+
+        // This node may have heard a later leader whose vote is not on its disk yet.
+        if !self.heard_leader(&request) {
+            return self.alive();
+        }
+        self.contacts.set_report(report);
+
+        // If the disk hangs, heartbeats would pile up in openraft's queue.
+        if self.log.stall() >= self.timing.election_max {
+            return self.alive();
+        }
+
+        match timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await {
+            Ok(Ok(result)) => RaftResponse::Append(result.into()),
+            Ok(Err(e)) => rejected(e),
+            Err(_elapsed) => self.alive(),
+        }
+    }
+
+    /// Returns the response to a heartbeat that openraft has not processed.
+    fn alive(&self) -> RaftResponse {
         RaftResponse::Alive { stall_ms: self.log.stall().as_millis() as u64 }
     }
 
@@ -284,15 +331,58 @@ impl RpcServer {
 
     /// Records contact with a leader. Returns false if a later leader is known.
     fn heard_leader(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-        let is_latest = self.contacts.heard_leader(&request.vote);
-        if is_latest {
-            self.contacts.heard_commit(
-                request.vote.leader_id().term,
-                request.leader_commit,
-                Duration::ZERO,
-            );
+        if !self.contacts.heard_leader(&request.vote) {
+            return false;
         }
-        is_latest
+
+        let leader_term = request.vote.leader_id().term;
+        self.contacts.heard_commit(leader_term, request.leader_commit, Duration::ZERO);
+        true
+    }
+}
+
+/// Receiving a snapshot. Each step returns `None` while pieces are missing, and a failed step
+/// discards the snapshot.
+impl RpcServer {
+    /// Handles the announcement of a snapshot.
+    async fn begin_snapshot(
+        &self,
+        incoming: &mut Option<IncomingSnapshot>,
+        vote: Vote,
+        meta: SnapshotMeta,
+        pieces: u32,
+    ) -> Option<RaftResponse> {
+        // An incomplete snapshot on this connection holds the permit that the new one waits for.
+        *incoming = None;
+        let permit = self.snapshots.reserve().await;
+
+        let draft = match self.snapshots.receive(|store| store.draft()).await {
+            Ok(draft) => draft,
+            Err(e) => return Some(rejected(e)),
+        };
+        let snapshot = IncomingSnapshot { vote, meta, missing: pieces, draft, permit };
+        self.install_if_complete(incoming, snapshot).await
+    }
+
+    /// Writes the next piece of the announced snapshot to disk.
+    async fn add_piece(
+        &self,
+        incoming: &mut Option<IncomingSnapshot>,
+        piece: Bytes,
+    ) -> Option<RaftResponse> {
+        let Some(IncomingSnapshot { vote, meta, missing, mut draft, permit }) = incoming.take()
+        else {
+            return Some(rejected("no snapshot was announced"));
+        };
+        debug_assert!(missing > 0, "the complete snapshot {meta:?} awaits another piece");
+
+        let draft = match self.snapshots.receive(move |_| draft.push(&piece).map(|()| draft)).await
+        {
+            Ok(draft) => draft,
+            Err(e) => return Some(rejected(e)),
+        };
+        let snapshot = IncomingSnapshot { vote, meta, missing: missing - 1, draft, permit };
+        self.install_if_complete(incoming, snapshot).await
     }
 
     /// Installs a snapshot that is complete. Returns none if pieces are missing.
@@ -309,19 +399,22 @@ impl RpcServer {
         // Validate the snapshot first, because an error in the state machine would stop this node.
         let snapshot = match self.snapshots.receive(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
-            Err(e) => {
-                return Some(RaftResponse::Rejected(format!("the snapshot cannot be read: {e}")));
-            }
+            Err(e) => return Some(rejected(format!("the snapshot cannot be read: {e}"))),
         };
-        Some(match self.raft.install_full_snapshot(arrived.vote, snapshot).await {
-            Ok(response) => {
-                // The leader need not wait until the old snapshot is deleted.
-                drop(self.snapshots.on_disk(|store| store.delete_garbage()));
-                RaftResponse::Snapshot(response)
-            }
-            Err(e) => RaftResponse::Rejected(e.to_string()),
-        })
+
+        let response = match self.raft.install_full_snapshot(arrived.vote, snapshot).await {
+            Ok(response) => response,
+            Err(e) => return Some(rejected(e)),
+        };
+
+        // The leader need not wait until the old snapshot is deleted.
+        drop(self.snapshots.on_disk(|store| store.delete_garbage()));
+        Some(RaftResponse::Snapshot(response))
     }
+}
+
+fn rejected(reason: impl ToString) -> RaftResponse {
+    RaftResponse::Rejected(reason.to_string())
 }
 
 /// Returns whether no log can have both entries.
@@ -340,13 +433,4 @@ fn lost_writes(leader: NodeId, me: NodeId) -> String {
          some server runs on an older copy of its data directory. {}",
         choose_history(me)
     )
-}
-
-/// A partially received snapshot.
-struct IncomingSnapshot {
-    vote: Vote,
-    meta: SnapshotMeta,
-    missing: u32,
-    draft: SnapshotDraft,
-    permit: DraftPermit,
 }

@@ -15,32 +15,46 @@ const MARKS_MAX: usize = 64;
 /// state was current at the time when the index was received.
 #[derive(Debug, Default)]
 pub struct Freshness {
-    /// Commit indexes that are not applied yet, in rising order, each with its time.
-    marks: VecDeque<(u64, Instant)>,
+    /// The commit indexes that are not applied yet. They rise strictly, so the applied ones are
+    /// always at the front.
+    marks: VecDeque<Mark>,
+    /// The latest time of an applied mark. It never moves back.
     fresh_at: Option<Instant>,
+}
+
+/// A time at which nothing beyond an index was committed.
+#[derive(Debug)]
+struct Mark {
+    committed: u64,
+    at: Instant,
 }
 
 impl Freshness {
     /// Records that nothing beyond this index was committed at this time.
     pub fn note(&mut self, committed: u64, at: Instant) {
-        match self.marks.back() {
-            Some((last, _)) if committed < *last => return,
-            Some((last, _)) if committed == *last || self.marks.len() == MARKS_MAX => {
+        if let Some(last) = self.marks.back() {
+            // Heartbeats and entries use separate connections, so an older index can arrive late.
+            if committed < last.committed {
+                return;
+            }
+            if committed == last.committed || self.marks.len() == MARKS_MAX {
                 self.marks.pop_back();
             }
-            Some(_) | None => {}
         }
-        self.marks.push_back((committed, at));
+
+        debug_assert!(
+            self.marks.back().is_none_or(|last| last.committed < committed),
+            "commit index {committed} follows {:?}",
+            self.marks.back()
+        );
+        self.marks.push_back(Mark { committed, at });
     }
 
     /// Returns the last time at which a state with all entries before `next` was current. Returns
     /// `None` if the node has not caught up since it started.
     pub fn fresh_at(&mut self, next: u64) -> Option<Instant> {
-        while let Some((_, at)) =
-            self.marks.front().copied().filter(|(committed, _)| *committed < next)
-        {
-            self.marks.pop_front();
-            self.fresh_at = self.fresh_at.max(Some(at));
+        while let Some(applied) = self.marks.pop_front_if(|mark| mark.committed < next) {
+            self.fresh_at = self.fresh_at.max(Some(applied.at));
         }
         self.fresh_at
     }

@@ -21,23 +21,30 @@ pub struct LogProgress {
     pub committed: Option<LogId>,
 }
 
+/// The role in which a peer sends a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sender {
+    Leader,
+    Candidate,
+}
+
 /// Validates a request from this peer. openraft trusts its peers: a gap in the entries would crash
 /// its task, and a term close to `u64::MAX` would prevent all later elections.
 pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> Result<(), String> {
     match request {
         RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _) => {
-            check_vote(&append.vote, true, peer, own.term)?;
+            check_vote(&append.vote, Sender::Leader, peer, own.term)?;
             check_append(append)
         }
         RaftRequest::Other(SmallRequest::Vote(election) | SmallRequest::PreVote(election)) => {
-            check_vote(&election.vote, false, peer, own.term)?;
+            check_vote(&election.vote, Sender::Candidate, peer, own.term)?;
             check_term(election.last_log_id, &election.vote)
         }
         RaftRequest::Other(SmallRequest::Transfer(transfer)) => {
-            check_vote(transfer.from_leader(), true, peer, own.term)
+            check_vote(transfer.from_leader(), Sender::Leader, peer, own.term)
         }
         RaftRequest::Other(SmallRequest::Snapshot { vote, meta, .. }) => {
-            check_vote(vote, true, peer, own.term)?;
+            check_vote(vote, Sender::Leader, peer, own.term)?;
             check_snapshot(vote, meta, own.committed)
         }
         RaftRequest::Piece(_) => Ok(()),
@@ -78,8 +85,7 @@ pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Str
     check_term(append.leader_commit, &append.vote)?;
     let mut last = append.prev_log_id;
     for entry in &append.entries {
-        let next = last.map_or(Some(0), |last| last.index().checked_add(1));
-        if Some(entry.log_id.index()) != next || term(entry.log_id) < last.map_or(0, term) {
+        if !follows(entry.log_id, last) {
             return Err(format!(
                 "entry {} does not follow the one before it",
                 entry.log_id.index()
@@ -88,7 +94,15 @@ pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Str
         check_payload(entry)?;
         last = Some(entry.log_id);
     }
+
+    // The terms never decrease, so the last entry has the latest one.
     check_term(last, &append.vote)
+}
+
+/// Returns whether an entry can come directly after `previous` in a log, or first if there is none.
+fn follows(entry: LogId, previous: Option<LogId>) -> bool {
+    let Some(previous) = previous else { return entry.index() == 0 };
+    previous.index().checked_add(1) == Some(entry.index()) && term(entry) >= term(previous)
 }
 
 fn check_payload(entry: &LogEntry) -> Result<(), String> {
@@ -130,11 +144,14 @@ fn check_snapshot(
 }
 
 /// Checks that a peer presents its own vote, as a leader or as a candidate.
-fn check_vote(vote: &Vote, leads: bool, peer: NodeId, own_term: u64) -> Result<(), String> {
+fn check_vote(vote: &Vote, sender: Sender, peer: NodeId, own_term: u64) -> Result<(), String> {
+    // openraft marks a vote as committed once a quorum has granted it, so only a leader's vote is.
     let candidate = vote.leader_id();
-    if candidate.voted_for != peer || vote.is_committed() != leads {
+    let fits_role = vote.is_committed() == (sender == Sender::Leader);
+    if candidate.voted_for != peer || !fits_role {
         return Err(format!("the peer sent a vote that is not its own: {vote}"));
     }
+
     check_distance(candidate.term, own_term)
 }
 

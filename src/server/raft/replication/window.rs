@@ -92,7 +92,12 @@ impl SendWindow {
         let Some(oldest) = with_entries.next() else { return Some(Duration::ZERO) };
         let newest = with_entries.next_back().unwrap_or(oldest);
         let due = newest.sent_at + self.spacing;
-        (due < oldest.sent_at + self.round_trip).then(|| due.saturating_duration_since(now))
+
+        // After a round trip, the oldest request's response has to show that the disk keeps up.
+        if due >= oldest.sent_at + self.round_trip {
+            return None;
+        }
+        Some(due.saturating_duration_since(now))
     }
 
     pub fn push(&mut self, sent: SentAppend) {
