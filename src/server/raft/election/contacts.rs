@@ -25,13 +25,22 @@ pub struct ElectedLeader {
     pub node: NodeId,
 }
 
-/// Tracks when this node last heard from each peer over the `cp` connections. For a peer that has
-/// never sent anything, silence is measured from the creation of this value.
+/// The times at which this node last heard from each peer over the `cp` connections, and what the
+/// peers reported. Fields that end in `_ms` count milliseconds since `began`.
+///
+/// - The term of the known leader never decreases, so a delayed message from a deposed leader
+///   neither brings that leader back nor postpones an election.
+/// - A peer that has never sent anything has been silent since `began`, so that a node which has
+///   just started does not consider all others dead.
+/// - A peer that has never acknowledged this node as its leader has been silent *as a follower*
+///   forever, so that it does not count towards a majority.
 pub struct Contacts {
     began: Instant,
+    /// When each peer last sent a frame. Only a peer's first frame needs the write lock.
     peers: RwLock<BTreeMap<NodeId, AtomicU64>>,
     /// The leader with the highest term so far, perhaps this node.
     leader: watch::Sender<Option<ElectedLeader>>,
+    /// When a message last arrived from the leader that was the latest at the time.
     leader_heard_ms: AtomicU64,
     state: std::sync::Mutex<ContactState>,
 }
@@ -75,6 +84,7 @@ impl Contacts {
             last.store(now, Ordering::Relaxed);
             return;
         }
+
         self.peers.write().expect("no panic while held").insert(peer, AtomicU64::new(now));
     }
 
@@ -160,10 +170,12 @@ impl Contacts {
         self.state().stalls.get(&follower).copied().unwrap_or_default()
     }
 
+    /// Returns whether a follower's last response to a heartbeat reported a hanging disk.
     pub fn has_hanging_disk(&self, follower: NodeId) -> bool {
         self.disk_stall(follower) >= FOLLOWER_DISK_TIMEOUT
     }
 
+    /// Returns the time since a peer last acknowledged this node as its leader.
     pub(super) fn follower_silence(&self, peer: NodeId) -> Duration {
         let followed_ms = self.state().followed_ms.get(&peer).copied();
         followed_ms.map_or(Duration::MAX, |then_ms| self.since(then_ms))
@@ -187,6 +199,8 @@ impl Contacts {
         self.state().yield_count += 1;
     }
 
+    /// Returns a number that changes whenever this node yields. A pre-vote fails if the number
+    /// changes between its request and its response.
     pub fn yield_count(&self) -> u64 {
         self.state().yield_count
     }

@@ -18,13 +18,14 @@ const SAMPLES_MAX: usize = 64;
 ///   good in an idle cluster, until it got the leadership and had to write.
 #[derive(Debug, Default)]
 pub struct DiskLag {
-    /// Some entries that are not on the disk yet, oldest first.
+    /// Some entries that are not on the disk yet, in the order of their indexes.
     pending: VecDeque<EntrySample>,
     last_sampled: Option<u64>,
     /// The lag of the last sample that has reached the disk.
     last_stored_lag: Duration,
 }
 
+/// One log entry that is timed on its way to the disk.
 #[derive(Debug)]
 struct EntrySample {
     index: u64,
@@ -56,6 +57,7 @@ impl DiskLag {
             self.last_sampled = last;
         }
 
+        // A sample that has reached the disk leaves its lag behind, until the next one does.
         while let Some(oldest) = self.pending.front()
             && oldest.index < stored_end
         {
@@ -63,6 +65,7 @@ impl DiskLag {
             self.pending.pop_front();
         }
 
+        // The disk is late with each committed sample that it still lacks.
         for sample in self.pending.iter_mut().filter(|sample| Some(sample.index) <= committed) {
             let committed_at = *sample.committed.get_or_insert(now);
             let others_took = committed_at - sample.appended;
@@ -70,6 +73,7 @@ impl DiskLag {
         }
     }
 
+    /// Returns the greatest lag among the pending samples and the last stored one.
     pub fn lag(&self) -> Duration {
         self.pending.iter().map(|sample| sample.lag).fold(self.last_stored_lag, Duration::max)
     }

@@ -33,9 +33,13 @@ use crate::raft::types::{TypeConfig, Vote};
 const REDIAL_PAUSE: Duration = Duration::from_millis(5);
 
 /// The driver of one node's [`ElectionMachine`].
+///
+/// Only [`run`](Self::run) steps the machine. The handlers of peers' requests share it, and its
+/// lock is never held across an await, so a pre-vote gets a response while openraft is blocked.
 pub struct Elector {
     registry: Arc<RaftRegistry>,
     machine: Mutex<ElectionMachine>,
+    /// The last leader that has closed a connection.
     disconnected: watch::Sender<Option<PeerProcess>>,
 }
 
@@ -62,6 +66,7 @@ impl Elector {
         self.machine().note_transfer(term, *request.to_node_id(), Instant::now());
     }
 
+    /// Responds to a pre-vote request, without involving openraft or the disk.
     pub fn pre_vote(&self, request: Candidacy) -> VoteResponse<TypeConfig> {
         let view = observe(&self.registry);
         let decision = self.machine().pre_vote(request.vote, request.last_log_id, &view);
@@ -77,6 +82,8 @@ impl Elector {
         request: Candidacy,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
         let RaftRegistry { raft, timing, bugs, .. } = &*self.registry;
+
+        // The request below bypasses openraft's lease, so only this check protects a live leader.
         let view = observe(&self.registry);
         if !self.machine().admits_vote(request.is_transfer, &view) {
             return Ok(VoteResponse::new(view.stored_vote, view.last_log_id, false));
@@ -104,7 +111,10 @@ impl Elector {
         let mut probes = FuturesUnordered::new();
         let mut input = ElectionInput::Tick;
         let mut was_leading = false;
+
         loop {
+            // This loop runs at least once for each heartbeat, so it also takes the samples that
+            // are needed at short intervals.
             self.registry.refresh_quorum_capacity();
             leadership.observe_replication();
             let is_leading = leadership.leader() == KnownLeader::ThisNode;
@@ -161,12 +171,15 @@ impl Elector {
         if is_new_leader && voters.iter().any(|id| self.registry.is_cut_off(*id)) {
             self.registry.transport.begin_round();
         }
+
         self.registry.measure_disk_lags(&voters);
     }
 
+    /// Dials the leader until the result is clear, for at most `election_min` (protocol C13).
     async fn probe(&self, leader: NodeId) -> ProbeResult {
         let RaftRegistry { leadership, transport, timing, .. } = &*self.registry;
         let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
+
         let deadline = Instant::now() + timing.election_min;
         while let Ok(dialled) =
             timeout_at(deadline, transport.dial(leader, &address, Purpose::Probe)).await
@@ -202,6 +215,7 @@ pub async fn campaign(
             .handle_transfer_leader(TransferLeaderRequest::new(stored_vote, leader, None))
             .await?;
     }
+
     raft.trigger().elect(true).await
 }
 

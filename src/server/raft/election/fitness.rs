@@ -17,8 +17,11 @@ impl RaftRegistry {
     /// Measures the links to the members in this node's log, until Raft stops.
     pub async fn measure_links(self: Arc<Self>) {
         let mut monitor = LinkMonitor::new(self.transport.clone());
+
+        // The first iteration must not wait for a change.
         let mut changes = self.leadership.role_changes();
         changes.mark_changed();
+
         while changes.changed().await.is_ok() {
             let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
             let addresses = membership.nodes().map(|(id, member)| (*id, member.addr.clone()));
@@ -66,6 +69,7 @@ impl RaftRegistry {
         // A voter that is cut off from this leader may still work with the others.
         let may_run = |id: &NodeId| self.responds(*id) || self.is_cut_off(*id);
         let mut running = BTreeSet::from_iter(voters.iter().copied().filter(may_run));
+
         // A leader that is being removed is no voter, but it is still compared with the voters.
         running.insert(self.node);
 
@@ -73,6 +77,7 @@ impl RaftRegistry {
         Ranking { leader: self.node, quorum: quorum_of(voters.len()), voters: described.collect() }
     }
 
+    /// Collects the facts about one voter. Only the voters that may be running count as its peers.
     fn describe_voter(
         &self,
         id: NodeId,
@@ -101,6 +106,7 @@ impl RaftRegistry {
         }
     }
 
+    /// Grades a voter's disk by the worst of its problems (protocol C15).
     fn disk_grade(&self, id: NodeId) -> DiskGrade {
         let (hangs, capacity) = if id == self.node {
             (self.own_disk_hangs(), self.disk.state().capacity)

@@ -192,6 +192,7 @@ impl Leadership {
         leads.then_some(ElectedLeader { term, node: self.node })
     }
 
+    /// Returns the node to which requests for the leader should go.
     pub fn leader(&self) -> KnownLeader {
         self.current().0
     }
@@ -317,9 +318,11 @@ impl Leadership {
     pub fn observe_replication(&self) {
         let metrics = self.metrics.borrow_watched().clone();
         let indexes = metrics.replication.into_iter().flatten().map(|(node, matched)| {
+            // The leader's own progress is what it has committed.
             let reached = if node == self.node { metrics.cluster_committed } else { matched };
             (node, reached.map(|id| id.index()))
         });
+
         let mut replication = self.replication.lock().expect("no panic while held");
         replication.observe(metrics.last_log_index, indexes.collect());
     }
@@ -336,6 +339,7 @@ impl Leadership {
     /// each disk lacks. The lags of all other nodes are forgotten.
     pub(super) fn observe_disks(&self, last: Option<u64>, stored_ends: &BTreeMap<NodeId, u64>) {
         let committed = self.metrics.borrow_watched().cluster_committed.map(|id| id.index());
+
         let mut lags = self.disk_lags.lock().expect("no panic while held");
         lags.retain(|node, _| stored_ends.contains_key(node));
         for (node, stored_end) in stored_ends {
@@ -376,12 +380,14 @@ impl Leadership {
     /// Returns how old this node's state may be. None means that it has not caught up with a leader
     /// since it started.
     pub fn staleness(&self) -> Option<Duration> {
+        // A follower records commit indexes as they arrive, and a leader records its own here. That
+        // index is known to be current as of a majority's last response.
         if let (KnownLeader::ThisNode, term) = self.current() {
             let committed = self.metrics.borrow_watched().cluster_committed;
-            // A leader's commit index is known to be current as of a majority's last response.
             let age = self.majority_silence(|peer| self.contacts.follower_silence(peer));
             self.contacts.heard_commit(term, committed, age);
         }
+
         let fresh_at = self.contacts.fresh_at(self.view.now().next_index())?;
         Some(fresh_at.elapsed())
     }

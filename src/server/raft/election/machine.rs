@@ -44,9 +44,9 @@ use super::ranking::{Advantage, BetterLeader};
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
-/// The time for which another voter must have reached more voters, before a fit leader hands over.
+/// The time for which another voter must have had a greater reach, before a fit leader hands over.
 const BETTER_FOR: Duration = Duration::from_secs(10);
-/// A fit leader stays for this long after any transfer, which may have been an operator's.
+/// The time for which a fit leader stays after any transfer, which may have been an operator's.
 const TRANSFER_SPACING: Duration = Duration::from_secs(60);
 
 /// The facts about a node at one instant. openraft, the log and the network own these facts, and
@@ -190,6 +190,10 @@ struct LeaderTimers {
 /// - At most one probe is in flight, and the node does not campaign meanwhile.
 /// - A suspicion applies only to the term that was probed, so a late result cannot turn this node
 ///   against the next leader.
+/// - Suspicions and successions expire, so a wrong probe or a failed transfer leaves the node with
+///   the ordinary timeouts.
+/// - The leader's timers exist only if the last step found this node leading. They start afresh
+///   when it leads again.
 /// - After a step, the next tick is in the future, and at most one `heartbeat` away. That is how
 ///   changes of the view are noticed without an input for each of them.
 #[derive(Debug)]
@@ -209,6 +213,7 @@ pub struct ElectionMachine {
     /// which at worst causes a needless election.
     dead_leader: Option<ElectedLeader>,
     leader_timers: Option<LeaderTimers>,
+    /// When the last transfer by any leader began, unless a leader has failed a probe since.
     last_transfer: Option<Instant>,
     succession: Option<Succession>,
 }
@@ -342,6 +347,7 @@ impl ElectionMachine {
 
 /// Detecting a failed leader.
 impl ElectionMachine {
+    /// Returns the silence after which a follower probes its leader.
     fn probe_after(&self) -> Duration {
         self.timing.election_min * 3 / 2
     }
@@ -459,6 +465,7 @@ impl ElectionMachine {
         let random_timeout = election_min.mul_f64(1.0 + self.jitter);
         let wait = match self.phase(view) {
             Phase::Leading { .. } | Phase::Saving => return None,
+            // The only voter has no leader to wait for.
             Phase::Starting if view.voters == BTreeSet::from([self.node]) => Duration::ZERO,
             Phase::Starting => random_timeout.saturating_sub(view.leader_silence),
             Phase::Following(leader) if self.suspects(leader, view) => Duration::ZERO,
@@ -540,6 +547,7 @@ impl ElectionMachine {
 
 /// Leading and resigning.
 impl ElectionMachine {
+    /// Runs a leader's timers, which its first step starts.
     fn lead(
         &mut self,
         input: ElectionInput,

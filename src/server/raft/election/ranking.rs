@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::NodeId;
 
 /// A leader's ranking of the voters at one instant.
+///
+/// The methods index `voters`, so it must contain the leader and every peer that a [`Voter`] lists.
 #[derive(Debug)]
 pub struct Ranking {
     pub leader: NodeId,
@@ -137,7 +139,8 @@ impl Ranking {
         })
     }
 
-    /// Returns the best of these voters. Of equal voters, the one with the lowest id wins.
+    /// Returns the best of these voters. The standing that a voter may have counts first, and then
+    /// the one that is proven. The better disk, the longer log and the lower id break ties.
     fn best_of(&self, candidates: impl Iterator<Item = NodeId>) -> Option<NodeId> {
         candidates.max_by_key(|id| {
             let possible = self.standing(*id, Doubt::ForVoter);

@@ -20,9 +20,14 @@ pub struct LeaderStatus {
 }
 
 /// The leader status as one watcher has seen it.
+///
+/// The channel keeps only the latest status, so a stall can end and the next one begin between two
+/// reads. The reader therefore compares the number of stalls, and reports each at most once.
 pub struct LeaderStatusReader {
     leader_status: watch::Receiver<LeaderStatus>,
+    /// The number of the last stall that needs no report. It never exceeds the status's `stalls`.
     reported_stalls: u64,
+    /// True if the last reported change was a stall.
     owes_recovery: bool,
 }
 
@@ -65,6 +70,7 @@ impl LeaderStatusReader {
             self.owes_recovery = true;
             return Some(StatusChange::Stalled);
         }
+
         if !current.is_stalled && self.owes_recovery {
             self.owes_recovery = false;
             return Some(StatusChange::Recovered);
