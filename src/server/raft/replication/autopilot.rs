@@ -25,12 +25,18 @@ pub struct DeadMemberPolicy {
     pub min_voters: Option<usize>,
 }
 
-/// The times that one leadership has measured. A new leader starts again, because followers do not
-/// talk to each other.
+/// The times that one leadership has measured.
+///
+/// - All times lie within one leadership that has had a majority at every check. A follower cannot
+///   measure them, because followers do not talk to each other, and a leader in a minority would
+///   take the majority for dead.
+/// - A node that is heard again loses its entry, so separate outages do not add up.
+/// - The leader is never down, so it never plans its own removal.
 #[derive(Default)]
 struct Autopilot {
     /// The voters and the joining learners that nobody hears.
     down_since: BTreeMap<NodeId, Instant>,
+    /// When this leader first saw each learner that is waiting to become a voter.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The last learner for which a voter was removed.
     last_successor: Option<NodeId>,
@@ -39,7 +45,11 @@ struct Autopilot {
 /// The next change of membership.
 enum Step {
     Promote(NodeId),
-    Remove { dead: NodeId, successor: Option<NodeId> },
+    /// Removes a dead member. `successor` is the learner that is to take its place.
+    Remove {
+        dead: NodeId,
+        successor: Option<NodeId>,
+    },
 }
 
 impl RaftRegistry {

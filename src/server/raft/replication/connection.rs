@@ -25,6 +25,11 @@ const ABANDONED_MAX: u32 = 1;
 pub type CallError = RPCError<TypeConfig>;
 
 /// A connection whose responses arrive in the order of its requests. It is opened when needed.
+///
+/// - It is open, or being dialled, or closed. A dial never runs beside an open connection.
+/// - Responses carry no id, so `outstanding` is all that matches them to requests. A caller that
+///   gives up leaves its request counted, and the next caller skips that response.
+/// - After an error in reading or writing, the count is unreliable, so the connection is dropped.
 pub struct PeerConnection {
     pub transport: PeerTransport,
     pub contacts: Arc<Contacts>,
@@ -38,8 +43,7 @@ pub struct PeerConnection {
     /// At most one dial. It outlives the RPC that started it, because a dial may take longer than
     /// the timeout of a heartbeat.
     dialling: JoinSet<Result<Connection, String>>,
-    /// The number of outstanding responses. Responses arrive in order, so those to abandoned
-    /// requests can be skipped by counting.
+    /// The number of requests on the open connection whose responses have not been read.
     outstanding: u32,
 }
 
@@ -81,6 +85,7 @@ impl PeerConnection {
     ) -> Result<RaftResponse, CallError> {
         self.close_if_congested();
         self.begin_dial();
+
         // An existing connection is dead if the peer has restarted, so retry once on a new one.
         // Snapshots are not retried, because the new connection would lack their earlier pieces.
         let perhaps_dead = self.connection.is_some() && self.purpose != Purpose::Snapshot;
@@ -91,6 +96,7 @@ impl PeerConnection {
                 result => result,
             }
         };
+
         let response = limit.run(exchange).await?;
         self.check(response, vote)
     }
@@ -100,8 +106,8 @@ impl PeerConnection {
         self.limit(time_limit).run(self.write(request)).await
     }
 
-    /// Returns the response to the request that `later` others have followed. This method is cancel
-    /// safe.
+    /// Returns the response to the request after which `later` more were sent. This method is
+    /// cancel safe.
     pub async fn receive(
         &mut self,
         later: u32,
@@ -124,10 +130,12 @@ impl PeerConnection {
         }
     }
 
+    /// Turns a rejection, or a response that fails validation, into an error.
     fn check(&self, mut response: RaftResponse, vote: &Vote) -> Result<RaftResponse, CallError> {
         if let RaftResponse::Rejected(error) = response {
             return Err(failed(error));
         }
+
         if let Err(error) = validate::check_response(&mut response, self.peer, vote) {
             tracing::warn!(peer = self.peer, "a Raft response was rejected: {error}");
             return Err(failed(error));
@@ -207,7 +215,9 @@ impl PeerConnection {
     /// have been closed long ago.
     pub fn keep_open(&mut self) {
         self.begin_dial();
-        // The first call may only consume the response to an abandoned request.
+
+        // A read that fails drops a dead connection, which is then dialled again. The first read
+        // may only consume the response to an abandoned request.
         while let Some(Ok(_)) = self.response(0).now_or_never() {}
         self.begin_dial();
     }
@@ -248,7 +258,8 @@ impl PeerConnection {
     }
 }
 
-/// Ends an exchange at its time limit or when openraft stops, and reports it if it stalls.
+/// The bounds of one exchange, which ends at its time limit or when openraft stops. The transport
+/// observes the exchange, so that a stall leads to a probe of the link (protocol T15).
 struct ExchangeLimit {
     time: Duration,
     running: watch::Receiver<()>,

@@ -15,7 +15,8 @@ use crate::raft::types::TypeConfig;
 /// The incoming requests of one connection.
 pub struct RequestInbox {
     reader: ConnectionReader,
-    /// A frame that was read, but could not be merged.
+    /// A frame that was read, but could not be merged. It comes before all unread frames, because
+    /// the responses must keep the order of the requests.
     left_over: Option<io::Result<Bytes>>,
 }
 

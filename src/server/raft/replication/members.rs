@@ -1,10 +1,15 @@
 //! Online cluster changes: adding, promoting and removing nodes, transferring the leadership, and
 //! raising the cluster version.
 //!
-//! The leader plans a change from a linearizable read of the membership, and proposes it on the
-//! condition that the membership has not changed since. Two changes are therefore never based on
-//! the same membership, even under two leaders. If a change is interrupted in joint consensus, the
-//! next leader completes it.
+//! The leader plans a change from a linearizable read of the membership (see `plan.rs`). These
+//! invariants hold:
+//!
+//! - A change is proposed on the condition that the membership has not changed since that read. Two
+//!   changes are therefore never based on the same membership, even under two leaders.
+//! - Whoever starts a proposal holds the registry's `change` lock, so that the changes at one node
+//!   take turns.
+//! - The cluster does not stay in joint consensus, where every commit needs two majorities. A
+//!   proposal outlives its request, and the next leader completes one that was interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -137,11 +142,14 @@ impl RaftRegistry {
     /// for the disk only during a membership change, because a leader whose disk hangs must be able
     /// to transfer the leadership.
     async fn catch_up_membership(&self, deadline: Instant) -> Result<(), FailureReason> {
+        // If a quorum confirms this leader, its log has every committed membership. Nothing is left
+        // to wait for if the last of them is already applied.
         let leads = matches!(timeout_at(deadline, self.reads.leaders_index()).await, Ok(Ok(_)));
         let last = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
         if leads && *self.view.membership().borrow().stored.log_id() == last {
             return Ok(());
         }
+
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
         self.catch_up(&QueryOptions { forward: false, ..call }).await
     }
@@ -304,6 +312,7 @@ impl RaftRegistry {
             if memberships.wait_for(|membership| membership.is_joint()).await.is_err() {
                 return;
             }
+
             // The node that makes the change is nearly always about to finish it.
             tokio::time::sleep(self.timing.election_max).await;
             let membership = memberships.borrow().clone();
@@ -454,7 +463,6 @@ async fn append_change(
         ChangeMembers::RemoveVoters(removed) => &voters - removed,
         _ => voters.clone(),
     };
-
     let changed = voters.symmetric_difference(&new_voters).count();
     assert!(changed <= 1, "the plan was made for one voter, and not for {changed}");
 

@@ -95,6 +95,7 @@ impl From<AppendResult<TypeConfig>> for AppendResponse {
     }
 }
 
+/// A response from one node's Raft to another's.
 #[derive(Debug)]
 pub enum RaftResponse {
     Append(AppendResponse),
@@ -112,7 +113,8 @@ pub enum RaftResponse {
     WithCapacity(DiskCapacity, Box<RaftResponse>),
 }
 
-/// The header of an encoded request.
+/// The header of an encoded request. postcard writes a variant's position instead of its name, so
+/// the order of the variants is part of the wire format.
 #[derive(Serialize, Deserialize)]
 enum RequestHead {
     /// The entries from index `first` on follow, laid out as on disk.
@@ -154,7 +156,7 @@ enum RequestHead {
     },
 }
 
-/// An encoded response.
+/// An encoded response. The order of its variants is part of the wire format too.
 #[derive(Serialize, Deserialize)]
 enum ResponseRecord {
     Appended,
@@ -204,6 +206,7 @@ pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     let AppendEntriesRequest { vote, prev_log_id, ref entries, leader_commit } = *request;
     let first = entries.first().map_or(0, |entry| entry.log_id.index());
     let head = RequestHead::Append { vote, previous: prev_log_id, committed: leader_commit, first };
+
     let mut bytes = encode(&head);
     for entry in entries {
         layout::put_with_length(entry, &mut bytes);
@@ -230,10 +233,13 @@ pub fn encode_piece(piece: &[u8]) -> Vec<u8> {
     [&encode(&RequestHead::Piece), piece].concat()
 }
 
+/// Decodes a request, whose entries or piece keep referring to `bytes`. This checks only the
+/// encoding: `validate.rs` checks the contents.
 pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
     let unreadable = |e| Damage(format!("a Raft message cannot be read: {e}"));
     let (head, rest) = postcard::take_from_bytes(&bytes).map_err(unreadable)?;
     bytes.advance(bytes.len() - rest.len());
+
     Ok(match head {
         RequestHead::Append { vote, previous, committed, first } => {
             let entries = layout::get_entries(first, bytes)?;
@@ -292,6 +298,8 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
     })
 }
 
+/// Decodes a response. A capacity can wrap only one other record, so a peer cannot make this
+/// function recurse.
 pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
     let unreadable = |e| Damage(format!("a Raft response cannot be read: {e}"));
     match postcard::take_from_bytes(bytes).map_err(unreadable)? {

@@ -81,7 +81,7 @@ impl AcknowledgedEntry {
     }
 }
 
-/// Creates openraft's network clients.
+/// The factory of openraft's network clients. It keeps the state that outlives a client.
 pub struct NetworkFactory {
     pool: Arc<PeerPool>,
     acknowledged: BTreeMap<NodeId, AcknowledgedEntry>,
@@ -186,6 +186,7 @@ impl PeerClient {
         let contacts = self.connection.contacts.clone();
         let peer = self.connection.peer;
         let request = message::encode_heartbeat(rpc, contacts.report());
+
         let (mut connection, time_left) =
             lock_within(&self.shared.heartbeat, option.hard_ttl()).await?;
         let (response, stall_ms) = match connection.call(&request, &rpc.vote, time_left).await? {
@@ -195,6 +196,7 @@ impl PeerClient {
             }
             response => (response, 0),
         };
+
         contacts.heard_stall(peer, Duration::from_millis(stall_ms));
         self.shared.round_trip().record(sent.sent_at.elapsed());
         self.reply(&sent, response)
@@ -202,10 +204,13 @@ impl PeerClient {
 
     /// Checks a request, and returns the facts that are needed to interpret its response.
     fn prepare(&self, rpc: &Append) -> Result<SentAppend, CallError> {
+        // A deposed leader can build a request with the commit index of its successor.
         validate::check_append(rpc).map_err(failed)?;
+
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
             return Err(too_far_behind(self.connection.peer));
         }
+
         Ok(SentAppend {
             vote: rpc.vote,
             previous: rpc.prev_log_id,
@@ -225,13 +230,19 @@ impl PeerClient {
         let peer = self.connection.peer;
         let result = match (response, sent.previous) {
             (AppendResponse::HigherVote(vote), _) => return Ok(Err(AppendError::HigherVote(vote))),
+
+            // The follower is behind, or has the entries of another leader.
             (AppendResponse::Conflict, Some(log_id)) if !sent.is_previous_acknowledged => {
                 Err(AppendError::Conflict { log_id, hint: None })
             }
+
+            // The follower lacks an entry that it has acknowledged, so it runs on an older copy of
+            // its data directory (protocol T9).
             (AppendResponse::Conflict, _) => {
                 self.connection.transport.reject(peer, &older_copy(peer));
                 return Err(failed("the peer has lost log entries that it acknowledged"));
             }
+
             (AppendResponse::Success, _) => {
                 // A follower may respond to a heartbeat without checking its log.
                 if self.connection.purpose != Purpose::Heartbeat {
@@ -240,6 +251,8 @@ impl PeerClient {
                 Ok(sent.last)
             }
         };
+
+        // Even a conflict shows that the peer accepts this node as its leader.
         self.connection.contacts.heard_follower(peer);
         self.connection.transport.note_message(peer, Direction::Outgoing, sent.bytes);
         Ok(result)
@@ -285,10 +298,12 @@ impl PeerClient {
     }
 }
 
-/// Sends AppendEntries requests without waiting for earlier responses (protocol C20).
+/// A stream of AppendEntries requests that do not wait for earlier responses (protocol C20).
 ///
-/// A pipeline must be dropped after any reply other than a success. Its requests therefore all use
-/// one link, and the connection counts those that are left as abandoned.
+/// - The window holds exactly the requests that were sent and have no response yet. Responses
+///   arrive in order, so the next one belongs to the oldest request.
+/// - A pipeline must be dropped after any reply other than a success. Its requests therefore all
+///   use one connection, which counts those that are left as abandoned.
 struct Pipeline<'c> {
     client: &'c mut PeerClient,
     requests: Fuse<BoxStream<'static, Append>>,
@@ -300,6 +315,7 @@ impl<'c> Pipeline<'c> {
     fn new(client: &'c mut PeerClient, requests: BoxStream<'static, Append>) -> Self {
         client.connection.close_if_congested();
         client.shared.take_replication(&mut client.connection);
+
         let window = SendWindow::new(client.shared.round_trip().estimate());
         Self { client, requests: requests.fuse(), window, last_response: Instant::now() }
     }
@@ -307,6 +323,7 @@ impl<'c> Pipeline<'c> {
     /// Sends requests until the next response arrives. Returns `None` after the last response.
     async fn next_reply(&mut self) -> Result<Option<AppendResult<TypeConfig>>, CallError> {
         loop {
+            // With nothing in flight, there is no response to wait for.
             let Some(oldest) = self.window.oldest() else {
                 let Some(request) = self.requests.next().await else { return Ok(None) };
                 self.send(request).await?;
@@ -321,9 +338,12 @@ impl<'c> Pipeline<'c> {
                 }
                 self.requests.next().await
             };
+
+            // A request's time starts only when the follower has finished the one before it.
             let waited = oldest.sent_at.max(self.last_response).elapsed();
             let time_limit = REPLICATION_TIMEOUT.saturating_sub(waited);
             let later = self.window.later_count();
+
             tokio::select! {
                 biased;
                 response = self.client.connection.receive(later, &oldest.vote, time_limit) => {
@@ -344,6 +364,7 @@ impl<'c> Pipeline<'c> {
         let mut sent = self.client.prepare(&request)?;
         let encoded = message::encode_append(&request);
         sent.bytes = encoded.len();
+
         // This request's response is read only if the previous request has succeeded.
         sent.is_previous_acknowledged |= self.window.oldest().is_some();
 
@@ -402,6 +423,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if self.connection.purpose == Purpose::Heartbeat {
             return self.heartbeat(&rpc, option).await;
         }
+
         let mut pipeline = Pipeline::new(self, stream::iter([rpc]).boxed());
         pipeline.next_reply().await?.ok_or_else(unexpected)
     }
@@ -414,6 +436,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if self.connection.purpose == Purpose::Heartbeat {
             return stream_append_sequential(self, requests, option);
         }
+
+        // The stream ends after the first reply that is not a success, as the pipeline requires.
         let pipeline = Pipeline::new(self, piggyback_commits(requests).boxed());
         let replies = stream::unfold(Some(pipeline), async |pipeline| {
             let mut pipeline = pipeline?;
@@ -476,6 +500,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let successor = *req.to_node_id();
         let transport = &self.connection.transport;
         let me = transport.identity().node;
+
         // The successor must not wait for entries that cannot arrive. Its voters compare the logs.
         if transport.table().is_broken(me, successor) {
             req = TransferLeaderRequest::new(vote, successor, None);
@@ -497,6 +522,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             sent = self.send_snapshot(vote, snapshot) => sent.map_err(StreamingError::from),
             closed = cancel => Err(StreamingError::Closed(closed)),
         };
+
         // A partial snapshot must not be followed by another snapshot on the same connection.
         sent.inspect_err(|_| self.connection.close())
     }

@@ -1,6 +1,14 @@
 //! Decides whether a change of the cluster is allowed, and what the leader has to do for it.
 //!
-//! The planning functions get a membership from a linearizable read.
+//! The planning functions change nothing. They get a membership from a linearizable read, and keep
+//! these rules:
+//!
+//! - A plan adds or removes at most one voter, and a majority of the new voters works. Otherwise
+//!   the cluster would be stuck in joint consensus, where it could not even undo the change.
+//! - A change that has already been made succeeds again, because the client may have lost the first
+//!   response.
+//! - A leader never removes itself. It hands over, and its successor makes the change.
+//! - A new node gets an id that was never used (protocol C12).
 
 use std::collections::BTreeMap;
 

@@ -90,6 +90,10 @@ impl PeerPool {
 
 /// The connections to one peer that all its clients share, because openraft creates a new client
 /// for every election and every term as leader.
+///
+/// - A request holds a connection's lock until its response arrives. Maintenance therefore uses
+///   `try_lock`, and skips a connection that is in use.
+/// - All connections go to `addr`. If the peer moves, the pool replaces the whole set.
 pub struct SharedConnections {
     addr: String,
     pub election: Mutex<PeerConnection>,
@@ -164,7 +168,8 @@ impl SharedConnections {
         keep_open(&self.heartbeat);
     }
 
-    /// Opens the connection for the next term. This closes that of the present term, if any.
+    /// Opens the connection for the next term. The peer reads only the newest replication
+    /// connection (protocol T7), so this ends the one that the present term uses, if any.
     pub fn open_for_replication(&self) {
         keep_open(&self.next_replication);
     }

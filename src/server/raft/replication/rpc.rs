@@ -89,6 +89,8 @@ impl RpcServer {
     async fn serve_until_closed(self, connection: Connection) {
         let peer = PeerProcess { node: connection.peer, incarnation: connection.peer_incarnation };
         self.serve_connection(connection).await;
+
+        // The leader's process may have exited, which a probe finds out sooner than a timeout.
         if self.contacts.leader().is_some_and(|leader| leader.node == peer.node) {
             self.elector.leader_disconnected(peer);
         }
@@ -209,6 +211,7 @@ impl RpcServer {
         let RaftRequest::Other(SmallRequest::Snapshot { pieces, .. }) = request else {
             return false;
         };
+
         let bytes = u64::from(*pieces) * PIECE_LEN_MAX as u64;
         let has_room =
             self.snapshots.on_disk(move |store| Ok(store.has_room(bytes))).await.unwrap_or(false);
@@ -385,7 +388,7 @@ impl RpcServer {
         self.install_if_complete(incoming, snapshot).await
     }
 
-    /// Installs a snapshot that is complete. Returns none if pieces are missing.
+    /// Installs a snapshot that is complete, or else keeps it in `incoming` for the next piece.
     async fn install_if_complete(
         &self,
         incoming: &mut Option<IncomingSnapshot>,
@@ -396,6 +399,7 @@ impl RpcServer {
             return None;
         }
         let _permit = arrived.permit;
+
         // Validate the snapshot first, because an error in the state machine would stop this node.
         let snapshot = match self.snapshots.receive(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
@@ -417,7 +421,8 @@ fn rejected(reason: impl ToString) -> RaftResponse {
     RaftResponse::Rejected(reason.to_string())
 }
 
-/// Returns whether no log can have both entries.
+/// Returns whether no log can have both entries. In one log, each index has one term, and the terms
+/// never decrease.
 fn contradicts(entry: LogId, committed: LogId) -> bool {
     match entry.index().cmp(&committed.index()) {
         Ordering::Less => term(entry) > term(committed),

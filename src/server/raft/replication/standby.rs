@@ -29,6 +29,7 @@ impl RaftRegistry {
         }
     }
 
+    /// Opens the connections that this node would need if any of these voters became the leader.
     fn open_connections(&self, voters: &BTreeSet<NodeId>) {
         // A peer reads only the newest replication connection (protocol T7), so a spare one would
         // close the one that a leader is using. A node stores its vote before it can lead.
@@ -44,6 +45,8 @@ impl RaftRegistry {
 
             // Any voter may become the leader, to which even a learner forwards its requests.
             self.router.open_connection(peer);
+
+            // A learner sends no votes, heartbeats or entries.
             if !voters.contains(&self.node) {
                 continue;
             }

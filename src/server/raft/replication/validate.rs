@@ -70,11 +70,13 @@ pub fn check_response(
     };
     let term = vote.leader_id().term;
     let own = sent.leader_id();
+
     // If the response has a vote for this node in a later term, keep only the term. A leader that
     // adopted that vote would stop leading, while its heartbeats would still prevent an election.
     if vote.leader_id().voted_for == own.voted_for && term > own.term {
         *vote = Vote::new(term, peer);
     }
+
     check_distance(term, own.term)
 }
 
@@ -83,6 +85,7 @@ pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Str
     // The request of a deposed leader must not carry the commit index of a newer leader (openraft
     // #2245). The follower would then treat its own, different entry at that index as committed.
     check_term(append.leader_commit, &append.vote)?;
+
     let mut last = append.prev_log_id;
     for entry in &append.entries {
         if !follows(entry.log_id, last) {
@@ -125,6 +128,7 @@ fn check_membership(membership: &RaftMembership) -> Result<(), String> {
     }
 }
 
+/// Checks that a snapshot could be a prefix of its sender's log.
 fn check_snapshot(
     vote: &Vote,
     meta: &SnapshotMeta,
@@ -135,6 +139,9 @@ fn check_snapshot(
     let Some(last) = meta.last_log_id else {
         return Err("the snapshot covers no log entries".to_owned());
     };
+
+    // Log ids are ordered by their terms first. A snapshot that is later than the committed entry
+    // by its term alone would replace committed entries.
     let contradicts =
         committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
     if contradicts || last.index() > INDEX_MAX {
@@ -155,6 +162,7 @@ fn check_vote(vote: &Vote, sender: Sender, peer: NodeId, own_term: u64) -> Resul
     check_distance(candidate.term, own_term)
 }
 
+/// Checks that a peer's term leaves room for later elections.
 fn check_distance(term: u64, own_term: u64) -> Result<(), String> {
     if term > own_term.saturating_add(TERMS_AHEAD_MAX) {
         return Err(format!("its term {term} is too far ahead of {own_term}"));
@@ -172,6 +180,7 @@ fn check_term(entry: Option<LogId>, vote: &Vote) -> Result<(), String> {
     }
 }
 
+/// Returns the term in which an entry was appended.
 pub fn term(entry: LogId) -> u64 {
     entry.committed_leader_id().term
 }

@@ -88,6 +88,7 @@ impl SendWindow {
             return None;
         }
 
+        // A request that carries only a commit index costs the follower no sync.
         let mut with_entries = self.in_flight.iter().filter(|sent| sent.has_entries());
         let Some(oldest) = with_entries.next() else { return Some(Duration::ZERO) };
         let newest = with_entries.next_back().unwrap_or(oldest);
