@@ -39,39 +39,43 @@ impl Service {
         room: Option<WindowPermit>,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         caller.check_action(&action)?;
+
         if let Some(rejection) = self.reject_if_taken(caller, mode, &action, options).await? {
             return Ok(rejection);
         }
 
-        let discard = |lease| self.discard_lease(mode, lease, options.deadline, room);
-        let chosen = self.registry(mode).new_lease_id();
-        let create = Action::CreateLease { lease: chosen.clone(), ttl_ms, credential: None };
+        // Create the lease. It needs no acknowledgements of its own, because a peer that
+        // acknowledges the entry also has the lease, which this node created earlier.
+        let chosen_id = self.registry(mode).new_lease_id();
+        let create = Action::CreateLease { lease: chosen_id.clone(), ttl_ms, credential: None };
+        let create_options = WriteOptions { acks: 1, ..options };
         let began = Instant::now();
-        // A peer that acknowledges the entry also has the lease, which this node created earlier.
-        let lease =
-            match self.execute(caller, mode, create, WriteOptions { acks: 1, ..options }).await? {
-                Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
-                // Two clients that share a lease could both be granted the name.
-                Ok(_) => {
-                    let reason =
-                        "the generated lease id is in use; send the request again".to_owned();
-                    return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(reason))));
+        let lease = match self.execute(caller, mode, create, create_options).await? {
+            Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
+
+            // The id is taken. Two clients that share a lease could both be granted the name.
+            Ok(_) => {
+                let reason = "the generated lease id is in use; send the request again".to_owned();
+                return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(reason))));
+            }
+
+            // Even if the lease may exist, the entry has certainly not been written.
+            Err(failure) => {
+                if let (CommandFailure::Unknown(_), Some(lease)) = (&failure, chosen_id) {
+                    self.discard_lease(mode, lease, options.deadline, room).await;
                 }
-                // Even if the lease may exist, the entry has certainly not been written.
-                Err(failure) => {
-                    if let (CommandFailure::Unknown(_), Some(lease)) = (&failure, chosen) {
-                        discard(lease).await;
-                    }
-                    return Ok(Err(CommandFailure::NotApplied(failure.into())));
-                }
-            };
-        // The entry takes about as long as the lease. Without that time, its outcome would be
-        // unknown.
+                return Ok(Err(CommandFailure::NotApplied(failure.into())));
+            }
+        };
+
+        // Writing the entry takes about as long as creating the lease did. If that much time is not
+        // left, give up while the outcome is still certain.
         if Instant::now() + began.elapsed() >= options.deadline {
-            discard(lease).await;
+            self.discard_lease(mode, lease, options.deadline, room).await;
             return Ok(Err(TOO_LATE));
         }
 
+        // Write the entry under the new lease.
         let (Action::Register { lease: bound, .. } | Action::Join { lease: bound, .. }) =
             &mut action
         else {
@@ -79,14 +83,18 @@ impl Service {
         };
         *bound = Some(lease.clone());
         let result = self.execute(caller, mode, action, options).await?;
+
         match result.as_ref().map(|reply| &reply.value) {
             Ok(Outcome::Granted { .. } | Outcome::Held { .. }) => {}
-            // The second step took longer than the TTL. A new request can succeed.
+
+            // Writing the entry took longer than the TTL. A new request can succeed.
             Ok(Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseUnknown)) => {
                 return Ok(Err(TOO_LATE));
             }
-            // After an unknown outcome, this also frees a name that nobody knows they hold.
-            Ok(_) | Err(_) => discard(lease).await,
+
+            // The client will never learn of the lease. After an unknown outcome, revoking it also
+            // frees a name that the client may hold without knowing it.
+            Ok(_) | Err(_) => self.discard_lease(mode, lease, options.deadline, room).await,
         }
         Ok(result)
     }

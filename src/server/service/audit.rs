@@ -41,13 +41,11 @@ pub struct AuditedRequest<'a> {
 impl<'a> AuditedRequest<'a> {
     /// Starts the audit record of an admin request.
     pub fn of_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
-        Self {
-            caller,
-            call,
-            target: target.to_string(),
-            is_notable: true,
-            result: "unknown".to_owned(),
-        }
+        Self::notable(caller, call, target.to_string())
+    }
+
+    fn notable(caller: &'a Principal, call: &'static str, target: String) -> Self {
+        Self { caller, call, target, is_notable: true, result: "unknown".to_owned() }
     }
 
     /// Starts the audit record for deleting `count` entries under a prefix.
@@ -62,13 +60,7 @@ impl<'a> AuditedRequest<'a> {
             PrefixTarget::Members => "members of groups",
         };
         let target = format!("{count} {mode} {entries} with prefix {}", request.prefix);
-        Self {
-            caller,
-            call: "delete prefix",
-            target,
-            is_notable: true,
-            result: "unknown".to_owned(),
-        }
+        Self::notable(caller, "delete prefix", target)
     }
 
     /// Completes the record of a deletion with the number of deleted entries.
@@ -177,13 +169,18 @@ struct RejectedClient {
 
 impl RejectedClients {
     pub fn add(&self, caller: &Principal) {
-        let caller = RejectedClient {
+        let client = RejectedClient {
             address: caller.address(),
             credential: caller.name().map(String::from),
         };
+
+        // Once the summary is full, further clients are counted together.
         let mut counts = self.counts.lock().expect("no panic while held");
-        let has_room = counts.len() < CLIENTS_MAX || counts.contains_key(&caller);
-        *counts.entry(if has_room { caller } else { RejectedClient::default() }).or_default() += 1;
+        let has_room = counts.len() < CLIENTS_MAX || counts.contains_key(&client);
+        let counted_as = if has_room { client } else { RejectedClient::default() };
+        *counts.entry(counted_as).or_default() += 1;
+        debug_assert!(counts.len() <= CLIENTS_MAX + 1, "{} clients in a summary", counts.len());
+
         self.added.notify_one();
     }
 

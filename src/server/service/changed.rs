@@ -24,18 +24,23 @@ impl Service {
                 Query::Names { page: Page { prefix: prefix.clone(), after: None, limit: 1 } }
             }
         };
-        let read = self.query(caller, mode, query, options).await?;
-
-        Ok(read.map(|Reply { revision, provenance, .. }| {
-            let wants = |name: &Name| names.contains(name) && caller.may_read(name.as_str());
-            let check = self.registry(mode).check_history(since, &wants);
-            let value = ChangedBody {
-                changed: !check.as_ref().is_some_and(|check| check.is_unchanged),
-                position: check.map(|check| check.position.to_string()),
-                scope: scope(caller),
+        let Reply { revision, provenance, .. } =
+            match self.query(caller, mode, query, options).await? {
+                Ok(reply) => reply,
+                Err(failure) => return Ok(Err(failure)),
             };
-            Reply { value, revision, provenance }
-        }))
+
+        // A history that lags behind the read proves nothing, so the client has to read again.
+        let wants = |name: &Name| names.contains(name) && caller.may_read(name.as_str());
+        let history = self.registry(mode).check_history(since, &wants);
+        let is_unchanged = history.as_ref().is_some_and(|history| history.is_unchanged);
+
+        let value = ChangedBody {
+            changed: !is_unchanged,
+            position: history.map(|history| history.position.to_string()),
+            scope: scope(caller),
+        };
+        Ok(Ok(Reply { value, revision, provenance }))
     }
 }
 

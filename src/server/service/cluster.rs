@@ -41,12 +41,8 @@ impl Service {
     /// compared with these URLs before authentication. Do not reveal them to unauthenticated
     /// clients.
     pub fn node_urls(&self) -> impl Iterator<Item = (NodeId, String)> + use<> {
-        self.backends
-            .cluster
-            .status()
-            .nodes
-            .into_iter()
-            .filter_map(|node| Some((node.id, node.http?)))
+        let nodes = self.backends.cluster.status().nodes;
+        nodes.into_iter().filter_map(|node| Some((node.id, node.http?)))
     }
 
     /// Returns the reason if a majority of the peers rejects this node. Like [`Service::ready`],
@@ -124,8 +120,7 @@ impl Service {
     ) -> Result<Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure>, Forbidden>
     {
         caller.check_admin()?;
-        let options = CommandOptions::new(deadline);
-        let late = CommandFailure::Unknown(FailureReason::Timeout);
+
         let (call, node) = match &change {
             MembershipChange::Add { .. } => ("add", None),
             MembershipChange::Promote { node } => ("promote", Some(*node)),
@@ -133,13 +128,17 @@ impl Service {
             MembershipChange::Lead { node } => ("transfer", *node),
             MembershipChange::Upgrade => ("upgrade", None),
         };
-        let audited = AuditedRequest::of_admin(
-            caller,
-            call,
-            node.map_or("cluster".to_owned(), |id| self.describe(id)),
-        );
-        let result =
-            by_deadline(deadline, late, self.backends.cluster.change(change, &options)).await;
+        let target = match node {
+            Some(id) => self.describe(id),
+            None => "cluster".to_owned(),
+        };
+        let audited = AuditedRequest::of_admin(caller, call, target);
+
+        let options = CommandOptions::new(deadline);
+        let late = CommandFailure::Unknown(FailureReason::Timeout);
+        let changing = self.backends.cluster.change(change, &options);
+        let result = by_deadline(deadline, late, changing).await;
+
         audited.end(match &result {
             Ok(Ok(_)) => "done",
             Ok(Err(_)) => "refused",
@@ -150,8 +149,11 @@ impl Service {
 
     /// Returns a node's id, with its name if it is a member.
     fn describe(&self, id: NodeId) -> String {
-        let node = self.backends.cluster.status().nodes.into_iter().find(|node| node.id == id);
-        node.map_or_else(|| format!("node {id}"), |node| format!("node {id} ({})", node.name))
+        let nodes = self.backends.cluster.status().nodes;
+        match nodes.into_iter().find(|node| node.id == id) {
+            Some(node) => format!("node {id} ({})", node.name),
+            None => format!("node {id}"),
+        }
     }
 
     /// Writes a snapshot of the `cp` table to disk. Returns the index of its last log entry.
@@ -161,13 +163,10 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<u64, FailureReason>, Forbidden> {
         caller.check_admin()?;
+
         let audited = AuditedRequest::of_admin(caller, "snapshot", "this node");
-        let result = by_deadline(
-            deadline,
-            FailureReason::Timeout,
-            self.backends.cluster.take_snapshot(deadline),
-        )
-        .await;
+        let writing = self.backends.cluster.take_snapshot(deadline);
+        let result = by_deadline(deadline, FailureReason::Timeout, writing).await;
         audited.end(if result.is_ok() { "done" } else { "unknown" });
         Ok(result)
     }
@@ -178,10 +177,10 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Backup, FailureReason>, Forbidden> {
         caller.check_admin()?;
+
         let audited = AuditedRequest::of_admin(caller, "backup", "cp");
-        let result =
-            by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.backup(deadline))
-                .await;
+        let beginning = self.backends.cluster.backup(deadline);
+        let result = by_deadline(deadline, FailureReason::Timeout, beginning).await;
         audited.end(if result.is_ok() { "begun" } else { "not applied" });
         Ok(result)
     }
@@ -203,8 +202,9 @@ impl Service {
             };
             let is_last = page.len() < wanted;
             after = page.last().map(|record| record.id.clone());
-            readable
-                .extend(page.into_iter().filter(|record| caller.may_read(record.name.as_str())));
+
+            let visible = page.into_iter().filter(|record| caller.may_read(record.name.as_str()));
+            readable.extend(visible);
             if is_last || readable.len() >= wanted {
                 return Ok(Ok(readable));
             }
@@ -225,9 +225,11 @@ impl Service {
                 Ok(records) => records,
                 Err(reason) => return Ok(Err(reason)),
             };
-            // Return early, because a record that arrived after this lookup would bypass the
-            // permission check.
-            let mut readable = records.iter().filter(|it| caller.may_read(it.name.as_str()));
+
+            // An unknown id must not be passed on, because a record that arrived after this lookup
+            // would bypass the permission check.
+            let mut readable =
+                records.iter().filter(|record| caller.may_read(record.name.as_str()));
             let Some(record) = readable.find(|record| record.id == *id) else {
                 return Ok(Ok(false));
             };

@@ -133,39 +133,26 @@ impl Credentials {
 
     /// Returns the valid lines, and the error for the first invalid line.
     fn parse_lines(text: &str) -> (Self, Option<CredentialsError>) {
-        let mut entries = Vec::<(TokenHash, Principal)>::new();
-        let mut names = BTreeMap::<CredentialName, Principal>::new();
-        let mut add = |line: usize, text: &str| {
-            let parsed = serde_json::from_str::<Line>(text)
-                .map_err(|_| CredentialsError::Malformed { line })?;
-            let hash = HEXLOWER_PERMISSIVE
-                .decode(parsed.sha256.as_bytes())
-                .ok()
-                .and_then(|hash| hash.try_into().ok());
-            let hash: TokenHash = hash.ok_or(CredentialsError::NoHash { line })?;
-            if entries.iter().any(|(known, _)| *known == hash) {
-                return Err(CredentialsError::SameToken { line });
-            }
-            let Line { name, read, write, read_exact, write_exact, read_groups, admin, .. } =
-                parsed;
-            let rights = Rights { name, read, write, read_exact, write_exact, read_groups, admin };
-            let known =
-                names.entry(rights.name.clone()).or_insert_with(|| Principal::with(rights.clone()));
-            if known.rights() != Some(&rights) {
-                return Err(CredentialsError::OtherRights { line, name: rights.name });
-            }
-            entries.push((hash, known.holding(hash)));
-            Ok(())
-        };
+        // An invalid line does not end the parsing, because `salvage` needs the lines after it.
+        let mut parser = Parser::default();
         let mut first_error = None;
-        for (at, text) in text.lines().map(str::trim).enumerate() {
-            if !text.is_empty() && !text.starts_with('#') {
-                first_error = first_error.or(add(at + 1, text).err());
+        for (index, text) in text.lines().map(str::trim).enumerate() {
+            if text.is_empty() || text.starts_with('#') {
+                continue;
+            }
+            if let Err(error) = parser.add_line(index + 1, text) {
+                first_error.get_or_insert(error);
             }
         }
-        if names.len() == 1 {
-            entries.iter_mut().for_each(|(_, caller)| *caller = caller.without_competitors());
+
+        // A server's only credential does not have to leave room for others.
+        let Parser { mut entries, by_name } = parser;
+        if by_name.len() == 1 {
+            for (_, principal) in &mut entries {
+                *principal = principal.without_competitors();
+            }
         }
+
         let fingerprint = fingerprint(&entries);
         (Self { entries, fingerprint }, first_error)
     }
@@ -193,15 +180,60 @@ impl Credentials {
     /// Returns the holder of an access token.
     pub fn find(&self, token: &[u8]) -> Option<&Principal> {
         let hash = hash(token);
-        let mut found = u64::MAX;
+
         // Compare all hashes to the end, so that the timing reveals nothing about an access token.
-        for (at, (known, _)) in self.entries.iter().enumerate() {
-            found.conditional_assign(&(at as u64), known.ct_eq(&hash));
+        let mut found = u64::MAX;
+        for (index, (known, _)) in self.entries.iter().enumerate() {
+            found.conditional_assign(&(index as u64), known.ct_eq(&hash));
         }
-        self.entries.get(usize::try_from(found).ok()?).map(|(_, principal)| principal)
+
+        // Without a match, the index is still out of range.
+        let (_, principal) = self.entries.get(usize::try_from(found).ok()?)?;
+        Some(principal)
     }
 }
 
+/// The valid lines of a credentials file that have been read so far.
+#[derive(Default)]
+struct Parser {
+    entries: Vec<(TokenHash, Principal)>,
+    /// The principal of each credential, whose usage all of its access tokens share.
+    by_name: BTreeMap<CredentialName, Principal>,
+}
+
+impl Parser {
+    /// Adds the credential on the line with this number. An invalid line changes nothing.
+    fn add_line(&mut self, line: usize, text: &str) -> Result<(), CredentialsError> {
+        // The parser's own error is discarded, because it may quote an access token.
+        let Line { name, sha256, read, write, read_exact, write_exact, read_groups, admin } =
+            serde_json::from_str(text).map_err(|_| CredentialsError::Malformed { line })?;
+        let rights = Rights { name, read, write, read_exact, write_exact, read_groups, admin };
+
+        let hash = parse_hash(&sha256).ok_or(CredentialsError::NoHash { line })?;
+        if self.entries.iter().any(|(known, _)| *known == hash) {
+            return Err(CredentialsError::SameToken { line });
+        }
+
+        // A name appears twice while its access token is rotated, but only with equal permissions.
+        let principal = self
+            .by_name
+            .entry(rights.name.clone())
+            .or_insert_with(|| Principal::with(rights.clone()));
+        if principal.rights() != Some(&rights) {
+            return Err(CredentialsError::OtherRights { line, name: rights.name });
+        }
+
+        self.entries.push((hash, principal.holding(hash)));
+        Ok(())
+    }
+}
+
+fn parse_hash(hex: &str) -> Option<TokenHash> {
+    let bytes = HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok()?;
+    bytes.try_into().ok()
+}
+
+/// Hashes the access tokens and their permissions, regardless of the order of lines and prefixes.
 fn fingerprint(entries: &[(TokenHash, Principal)]) -> TokenHash {
     let lines = entries.iter().filter_map(|(token, principal)| {
         let Rights { name, read, write, read_exact, write_exact, read_groups, admin } =

@@ -46,13 +46,8 @@ impl Service {
                 PrefixTarget::Members => list_members(self.registry(mode), request, &read).await,
             }
         };
-        let listed = match by_deadline(
-            options.deadline,
-            QueryFailure(FailureReason::Timeout),
-            listing,
-        )
-        .await
-        {
+        let late = QueryFailure(FailureReason::Timeout);
+        let listed = match by_deadline(options.deadline, late, listing).await {
             Ok(listed) => listed,
             // No command has been proposed yet, so even a timeout leaves no doubt.
             Err(QueryFailure(reason)) => return Ok(Err(CommandFailure::NotApplied(reason))),
@@ -66,12 +61,7 @@ impl Service {
 
         let audited = AuditedRequest::of_deletion(caller, mode, request, actions.len());
         let result = self.batch(caller, mode, actions, options).await?.map(|reply| {
-            let deleted = reply
-                .value
-                .iter()
-                .zip(leased)
-                .filter(|(outcome, _)| **outcome == Outcome::Ended(DeleteOutcome::Now));
-            let value = count(deleted.map(|(_, is_leased)| is_leased), next);
+            let value = count_deleted(&reply.value, leased, next);
             Reply { value, revision: reply.revision, provenance: reply.provenance }
         });
         audited.end_deletion(result.as_ref().map(|reply| reply.value.count));
@@ -97,6 +87,17 @@ fn count(leased: impl IntoIterator<Item = bool>, next: Option<String>) -> Delete
     page
 }
 
+/// Counts the entries that a batch has deleted. Others may have been deleted or replaced since they
+/// were listed.
+fn count_deleted(outcomes: &[Outcome], leased: Vec<bool>, next: Option<String>) -> DeletedPageBody {
+    let deleted = outcomes
+        .iter()
+        .zip(leased)
+        .filter(|(outcome, _)| **outcome == Outcome::Ended(DeleteOutcome::Now));
+    count(deleted.map(|(_, is_leased)| is_leased), next)
+}
+
+/// Lists one page of the names under the prefix. A cursor is the last name that was listed.
 async fn list_names(
     registry: &dyn Registry,
     request: &DeletePrefixBody,
@@ -120,17 +121,29 @@ async fn list_members(
     request: &DeletePrefixBody,
     options: &QueryOptions,
 ) -> Result<Reply<Listed>, QueryFailure> {
+    // List the groups that follow the cursor's group.
     let within_group = request.after.as_deref().and_then(|after| after.split_once(SEPARATOR));
-    let after = within_group.map(|(group, _)| group.to_owned()).or_else(|| request.after.clone());
+    let after = match within_group {
+        Some((group, _)) => Some(group.to_owned()),
+        None => request.after.clone(),
+    };
     let page = Page { prefix: request.prefix.clone(), after, limit: PAGE_LIMIT_MAX };
     let Reply { value, revision, provenance } =
         registry.query(Query::Groups { page }, options).await?;
     let QueryResult::Groups { groups, mut next } = value else { return Err(not_a_list()) };
 
-    // The cursor is the client's input, and must not lead out of the prefix that was authorized.
-    let unfinished = within_group
-        .filter(|(group, _)| group.starts_with(&request.prefix))
-        .and_then(|(group, member)| Some((group.parse::<Group>().ok()?, Some(member.to_owned()))));
+    // If the previous page ended within a group, the rest of that group comes first. The cursor is
+    // the client's input, and must not lead out of the prefix that was authorized.
+    let unfinished = if let Some((group, member)) = within_group
+        && group.starts_with(&request.prefix)
+        && let Ok(group) = group.parse::<Group>()
+    {
+        Some((group, Some(member.to_owned())))
+    } else {
+        None
+    };
+    let following = groups.into_iter().map(|listed| (listed.group, None));
+
     // This node has just caught up, so the following reads need no round trip to a quorum.
     let consistency =
         if registry.mode() == Mode::Cp { Consistency::Stale } else { Consistency::Local };
@@ -138,13 +151,10 @@ async fn list_members(
 
     let mut entries = Vec::new();
     let mut bytes = 0;
-    for (group, after) in
-        unfinished.into_iter().chain(groups.into_iter().map(|listed| (listed.group, None)))
-    {
+    for (group, after) in unfinished.into_iter().chain(following) {
         let page = Page { prefix: String::new(), after, limit: PAGE_LIMIT_MAX - entries.len() };
-        let reply = registry
-            .query(Query::Members { group: group.clone(), page, node: None }, &options)
-            .await?;
+        let query = Query::Members { group: group.clone(), page, node: None };
+        let reply = registry.query(query, &options).await?;
         let QueryResult::Entries { entries: members, next: last_member } = reply.value else {
             return Err(not_a_list());
         };

@@ -143,22 +143,24 @@ impl WaitingService {
 
     /// Returns the meter, unless an access token is required and this one is missing or invalid.
     pub fn meter(&self, token: Option<&[u8]>) -> Option<&Meter> {
-        let knows = |known: &CurrentCredentials| {
-            token.is_some_and(|token| known.load().find(token).is_some())
-        };
-        self.credentials.as_ref().is_none_or(knows).then_some(&self.meter)
+        let Some(credentials) = &self.credentials else { return Some(&self.meter) };
+
+        let token = token?;
+        let is_valid = credentials.load().find(token).is_some();
+        is_valid.then_some(&self.meter)
     }
 }
 
-/// Returns the future's result, or `late` if it has not finished shortly after the deadline.
+/// Returns the future's result, or the error `late` if it has not finished shortly after the
+/// deadline.
 async fn by_deadline<T, E>(
     deadline: Instant,
     late: E,
-    call: impl Future<Output = Result<T, E>>,
+    request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     tokio::select! {
         biased;
-        result = call => result,
+        result = request => result,
         // `timeout_at` would always create a timer, although most lookups finish on the first poll.
         () = async { sleep_until(deadline + DEADLINE_MARGIN).await } => Err(late),
     }

@@ -42,7 +42,10 @@ impl Rights {
 
 /// The sender of a request: its credential and its source address.
 #[derive(Clone, Debug)]
-pub struct Principal(Identity, Option<IpAddr>);
+pub struct Principal {
+    identity: Identity,
+    address: Option<IpAddr>,
+}
 
 #[derive(Clone, Debug)]
 enum Identity {
@@ -73,56 +76,43 @@ pub struct Forbidden(String);
 impl Principal {
     /// Returns the principal for a server without credentials, which may do everything.
     pub(super) fn anybody() -> Self {
-        Self(Identity::Anybody, None)
+        Self { identity: Identity::Anybody, address: None }
     }
 
     /// Returns the principal for an unauthenticated client, which may do nothing.
     pub fn unknown() -> Self {
-        Self(Identity::Unknown, None)
+        Self { identity: Identity::Unknown, address: None }
     }
 
     /// Returns a principal with these permissions.
     pub fn with(rights: Rights) -> Self {
-        Self(
-            Identity::Known(Arc::new(Account { rights, usage: Some(Arc::default()), token: None })),
-            None,
-        )
+        Self::known(Account { rights, usage: Some(Arc::default()), token: None })
+    }
+
+    fn known(account: Account) -> Self {
+        Self { identity: Identity::Known(Arc::new(account)), address: None }
     }
 
     /// Returns a copy that is tied to an access token. The copy shares this principal's usage.
     pub(super) fn holding(&self, token: TokenHash) -> Self {
         let Some(Account { rights, usage, .. }) = self.account() else { return self.clone() };
-        Self(
-            Identity::Known(Arc::new(Account {
-                rights: rights.clone(),
-                usage: usage.clone(),
-                token: Some(token),
-            })),
-            None,
-        )
+        Self::known(Account { rights: rights.clone(), usage: usage.clone(), token: Some(token) })
     }
 
     /// Returns a copy without usage tracking, for a server's only credential.
     pub(super) fn without_competitors(&self) -> Self {
         let Some(Account { rights, token, .. }) = self.account() else { return self.clone() };
-        Self(
-            Identity::Known(Arc::new(Account {
-                rights: rights.clone(),
-                usage: None,
-                token: *token,
-            })),
-            None,
-        )
+        Self::known(Account { rights: rights.clone(), usage: None, token: *token })
     }
 
     /// Sets the source address.
     pub fn at(self, address: Option<IpAddr>) -> Self {
-        Self(self.0, address)
+        Self { address, ..self }
     }
 
     /// Returns the source address, unless the request comes from within the process.
     pub fn address(&self) -> Option<IpAddr> {
-        self.1
+        self.address
     }
 
     pub(super) fn token(&self) -> Option<&TokenHash> {
@@ -130,7 +120,8 @@ impl Principal {
     }
 
     pub fn is_admin(&self) -> bool {
-        matches!(self.0, Identity::Anybody) || self.rights().is_some_and(|rights| rights.admin)
+        matches!(self.identity, Identity::Anybody)
+            || self.rights().is_some_and(|rights| rights.admin)
     }
 
     /// Returns the resources that the client's credential has taken, if it competes with others.
@@ -140,7 +131,10 @@ impl Principal {
 
     /// Returns the tenant against whose limits the client's requests count.
     pub fn tenant(&self) -> Tenant {
-        self.name().map_or_else(|| Tenant::at(self.address()), Tenant::Credential)
+        match self.name() {
+            Some(name) => Tenant::Credential(name),
+            None => Tenant::at(self.address()),
+        }
     }
 
     pub(super) fn rights(&self) -> Option<&Rights> {
@@ -148,7 +142,7 @@ impl Principal {
     }
 
     fn account(&self) -> Option<&Account> {
-        match &self.0 {
+        match &self.identity {
             Identity::Known(account) => Some(account),
             Identity::Anybody | Identity::Unknown => None,
         }
@@ -218,7 +212,7 @@ impl Principal {
 
     /// Rejects a client without a valid credential, if the server has credentials.
     pub(super) fn check_known(&self) -> Result<(), Forbidden> {
-        check(!matches!(self.0, Identity::Unknown), "use", "this server")
+        check(!matches!(self.identity, Identity::Unknown), "use", "this server")
     }
 
     /// Rejects a client that is not an admin. Only admins may change the cluster or inject faults.
@@ -249,35 +243,36 @@ impl Principal {
     }
 
     fn may_write_prefix(&self, prefix: &str) -> bool {
-        let covers = |rights: &Rights| rights.write.iter().any(|it| prefix.starts_with(it));
-        self.is_admin() || self.rights().is_some_and(covers)
+        if self.is_admin() {
+            return true;
+        }
+        let Some(rights) = self.rights() else { return false };
+        rights.write.iter().any(|writable| prefix.starts_with(writable))
     }
 
     /// Returns whether the client may write any name or group.
     pub(super) fn is_writer(&self) -> bool {
-        self.is_admin()
-            || self
-                .rights()
-                .is_some_and(|rights| !rights.write.is_empty() || !rights.write_exact.is_empty())
+        if self.is_admin() {
+            return true;
+        }
+        let Some(rights) = self.rights() else { return false };
+        !rights.write.is_empty() || !rights.write_exact.is_empty()
     }
 
     /// Rejects a client that may write nothing, so that it causes no log entry and holds nothing.
     pub(super) fn check_writer(&self, action: &str) -> Result<(), Forbidden> {
-        match self.is_writer() {
-            true => Ok(()),
-            false => Err(Forbidden(format!(
-                "{action}, because it may write nothing; give it a --write prefix"
-            ))),
+        if self.is_writer() {
+            return Ok(());
         }
+        Err(Forbidden(format!("{action}, because it may write nothing; give it a --write prefix")))
     }
 
     /// Rejects a client that is not an admin. `action` completes "this credential may not".
     pub(super) fn check_admin_for(&self, action: &str) -> Result<(), Forbidden> {
         if self.is_admin() {
-            Ok(())
-        } else {
-            Err(Forbidden(format!("{action}; use the access token of an admin")))
+            return Ok(());
         }
+        Err(Forbidden(format!("{action}; use the access token of an admin")))
     }
 
     /// Checks the permission for a command's name or group. The registry checks lease ownership,

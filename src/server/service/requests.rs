@@ -52,13 +52,16 @@ impl Service {
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         authorize(caller, &mut action)?;
         let options = options.on_behalf_of(caller)?;
+
+        // The audit record exists before the command starts, so that it is logged even if the
+        // client disconnects and this future is dropped.
         let audited = AuditedRequest::of_command(caller, mode, &action);
-        let result = by_deadline(
-            options.deadline,
-            NO_RESPONSE,
-            self.registry(mode).execute(action, &options),
-        );
-        let result = self.meter().commands.of(mode).time(result).await;
+
+        let executing = self.registry(mode).execute(action, &options);
+        let executing = by_deadline(options.deadline, NO_RESPONSE, executing);
+        let result = self.meter().commands.of(mode).time(executing).await;
+
+        // A name that was granted without a reservation may be in conflict (protocol A16).
         if result.as_ref().is_ok_and(|reply| reply.provenance.is_reserved == Some(false)) {
             self.meter().unreserved_grants.inc();
         }
@@ -76,25 +79,39 @@ impl Service {
         mut actions: Vec<Action>,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
-        actions.iter_mut().try_for_each(|action| authorize(caller, action))?;
+        for action in &mut actions {
+            authorize(caller, action)?;
+        }
         let options = options.on_behalf_of(caller)?;
-        let audit = |(at, action)| Some((at, AuditedRequest::of_command(caller, mode, action)?));
-        let audited = actions.iter().enumerate().filter_map(audit).collect::<Vec<_>>();
-        let result = by_deadline(
-            options.deadline,
-            NO_RESPONSE,
-            self.registry(mode).batch(actions, &options),
-        );
-        let result = self.meter().commands.of(mode).time(result).await;
+
+        // Only some commands are logged, so each record needs the index of its outcome.
+        let mut audited = Vec::new();
+        for (index, action) in actions.iter().enumerate() {
+            if let Some(record) = AuditedRequest::of_command(caller, mode, action) {
+                audited.push((index, record));
+            }
+        }
+
+        let executing = self.registry(mode).batch(actions, &options);
+        let executing = by_deadline(options.deadline, NO_RESPONSE, executing);
+        let result = self.meter().commands.of(mode).time(executing).await;
+
+        // In `ap`, a batch asks no arbiter, so each of its grants is unreserved (protocol A16).
         if let Ok(reply) = &result
             && reply.provenance.is_reserved == Some(false)
         {
             let grants = reply.value.iter().filter(|outcome| grants_name(outcome));
             self.meter().unreserved_grants.inc_by(grants.count() as u64);
         }
-        for (at, audited) in audited {
-            if let Some(outcome) = result.as_ref().map(|reply| reply.value.get(at)).transpose() {
-                audited.end_command(outcome);
+
+        for (index, record) in audited {
+            match &result {
+                Ok(reply) => {
+                    if let Some(outcome) = reply.value.get(index) {
+                        record.end_command(Ok(outcome));
+                    }
+                }
+                Err(failure) => record.end_command(Err(failure)),
             }
         }
         Ok(result)
@@ -116,12 +133,9 @@ impl Service {
     ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Rejection>>>, Forbidden> {
         let options = options.on_behalf_of(caller)?;
         let keep = KeepAlive { by: options.by.clone(), ..keep };
-        Ok(by_deadline(
-            options.deadline,
-            NO_RESPONSE,
-            self.registry(mode).keep_alive(keep, &options),
-        )
-        .await)
+
+        let renewing = self.registry(mode).keep_alive(keep, &options);
+        Ok(by_deadline(options.deadline, NO_RESPONSE, renewing).await)
     }
 
     /// Executes a query, and returns only what the client may read.
@@ -133,15 +147,22 @@ impl Service {
         options: &QueryOptions,
     ) -> Result<Result<Reply<QueryResult>, QueryFailure>, Forbidden> {
         caller.check_query(&query)?;
-        if let Query::Leases { of, .. } = &mut query {
-            *of = caller.lease_scope()?.or(of.take());
+
+        // Only an admin may choose whose leases to list. Other clients get their own.
+        if let Query::Leases { of, .. } = &mut query
+            && let Some(own) = caller.lease_scope()?
+        {
+            *of = Some(own);
         }
-        let result = match caller.is_admin() {
-            true => self.registry(mode).query(query, options),
-            false => Box::pin(visibility::query(self.registry(mode), query, options, caller)),
+
+        let querying = if caller.is_admin() {
+            self.registry(mode).query(query, options)
+        } else {
+            Box::pin(visibility::query(self.registry(mode), query, options, caller))
         };
-        let result = by_deadline(options.deadline, QueryFailure(FailureReason::Timeout), result);
-        Ok(self.meter().queries.of(mode).time(result).await)
+        let late = QueryFailure(FailureReason::Timeout);
+        let querying = by_deadline(options.deadline, late, querying);
+        Ok(self.meter().queries.of(mode).time(querying).await)
     }
 
     /// Opens a watch. Exact names and groups must be readable by the client, while results for
@@ -154,11 +175,16 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<VisibleWatch, WatchFailure>, Forbidden> {
         caller.check_known()?;
-        watch.filter.names.iter().try_for_each(|name| caller.check_read(name.as_str()))?;
-        watch.filter.groups.iter().try_for_each(|group| caller.check_read_group(group.as_str()))?;
+        for name in &watch.filter.names {
+            caller.check_read(name.as_str())?;
+        }
+        for group in &watch.filter.groups {
+            caller.check_read_group(group.as_str())?;
+        }
+
         let late = WatchFailure::Failed(FailureReason::Timeout);
-        let begun = by_deadline(deadline, late, self.registry(mode).watch(watch, deadline)).await;
-        Ok(begun.map(|messages| VisibleWatch::new(messages, caller.clone())))
+        let opened = by_deadline(deadline, late, self.registry(mode).watch(watch, deadline)).await;
+        Ok(opened.map(|messages| VisibleWatch::new(messages, caller.clone())))
     }
 
     /// Sends a message. Returns the number of inboxes that received it, or `None` if the name has
@@ -172,12 +198,9 @@ impl Service {
         deadline: Instant,
     ) -> Result<CommandResult<Option<u64>>, Forbidden> {
         caller.check_write(to.key())?;
-        Ok(by_deadline(
-            deadline,
-            NO_RESPONSE,
-            self.backends.messages.send(mode, to, text, deadline),
-        )
-        .await)
+
+        let sending = self.backends.messages.send(mode, to, text, deadline);
+        Ok(by_deadline(deadline, NO_RESPONSE, sending).await)
     }
 
     /// Opens the inbox of any owner. Permissions apply to the name or group of each message, not to
@@ -189,12 +212,10 @@ impl Service {
         owner: &Owner,
     ) -> Result<InboxReader, Forbidden> {
         caller.check_writer("have an inbox")?;
+
         let caller = caller.clone();
-        Ok(self
-            .backends
-            .messages
-            .open(mode, owner.as_str())
-            .only(move |to| caller.may_read(to.key())))
+        let inbox = self.backends.messages.open(mode, owner.as_str());
+        Ok(inbox.only(move |to| caller.may_read(to.key())))
     }
 
     /// Returns whether a registry may have issued a revision. If not, nobody should wait for it.
@@ -222,11 +243,10 @@ impl Service {
     /// balancers have no credential and the result reveals no entry.
     pub async fn ready(&self, mode: Option<Mode>, deadline: Instant) -> Result<(), FailureReason> {
         let serves = async {
-            for mode in [Mode::Ap, Mode::Cp]
-                .into_iter()
-                .filter(|each| mode.is_none_or(|wanted| wanted == *each))
-            {
-                self.registry(mode).ready(deadline).await?;
+            for each in [Mode::Ap, Mode::Cp] {
+                if mode.is_none_or(|wanted| wanted == each) {
+                    self.registry(each).ready(deadline).await?;
+                }
             }
             Ok(())
         };

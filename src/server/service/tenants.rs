@@ -24,18 +24,15 @@ impl Service {
     ) -> Result<Result<UsageBody, FailureReason>, Forbidden> {
         caller.check_admin_for("see the usage of all tenants")?;
         let cluster = &self.backends.cluster;
-        let both = async {
+        let collecting = async {
             let cp = match cluster.usage(Mode::Cp, deadline).await {
                 Err(FailureReason::Starting) => None,
                 result => Some(result?),
             };
-            Ok(UsageBody {
-                cp,
-                ap: cluster.usage(Mode::Ap, deadline).await?,
-                connections: self.connections.usage(),
-            })
+            let ap = cluster.usage(Mode::Ap, deadline).await?;
+            Ok(UsageBody { cp, ap, connections: self.connections.usage() })
         };
-        Ok(by_deadline(deadline, FailureReason::Timeout, both).await)
+        Ok(by_deadline(deadline, FailureReason::Timeout, collecting).await)
     }
 
     /// Revokes the next page of a credential's leases. The credential need not exist any more.
@@ -48,15 +45,15 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Reply<RevokedLeasesBody>, CommandFailure>, Forbidden> {
         caller.check_admin_for("revoke all leases of a credential")?;
-        let audited = AuditedRequest::of_admin(
-            caller,
-            "revoke all",
-            format!("{mode} leases of {credential}"),
-        );
+
+        let target = format!("{mode} leases of {credential}");
+        let audited = AuditedRequest::of_admin(caller, "revoke all", target);
+
         let page = Page { after, limit: REVOKE_LEN_MAX, ..Page::default() };
         let revoking = revoke_page(self.registry(mode), credential, page, deadline);
-        let result =
-            by_deadline(deadline, CommandFailure::Unknown(FailureReason::Timeout), revoking).await;
+        let late = CommandFailure::Unknown(FailureReason::Timeout);
+        let result = by_deadline(deadline, late, revoking).await;
+
         match &result {
             Ok(reply) => audited.end(format!("{} revoked", reply.value.revoked)),
             Err(failure) => audited.end(result_of(failure)),
@@ -80,9 +77,8 @@ async fn revoke_page(
     let Reply { value, mut revision, provenance } =
         listed.map_err(|failure| CommandFailure::NotApplied(failure.0))?;
     let QueryResult::Leases { leases, next } = value else {
-        return Err(CommandFailure::NotApplied(FailureReason::Internal(
-            "the leases were not listed".into(),
-        )));
+        let reason = FailureReason::Internal("the leases were not listed".into());
+        return Err(CommandFailure::NotApplied(reason));
     };
 
     // Revoke on behalf of the credential, because another tenant may have reused a listed id by

@@ -39,29 +39,27 @@ impl VisibleWatch {
         loop {
             let item = self.messages.next_item().await?;
             let skipped = self.skipped.take();
-            if matches!(
-                &item,
-                WatchItem::Shared(shared) if is_all_visible(&shared.message.event, &self.caller)
-            ) {
+
+            // If nothing has to be removed, keep the encoding that all watchers share.
+            if let WatchItem::Shared(shared) = &item
+                && is_all_visible(&shared.message.event, &self.caller)
+            {
                 return Some(item);
             }
 
-            let mut message = item.into_message();
             // If several changes share a position, only the first carries it, and that change may
             // have been filtered out.
+            let mut message = item.into_message();
             if let WatchEvent::Change(_) = message.event {
                 message.position = message.position.or(skipped);
             }
+
             let is_state = matches!(message.event, WatchEvent::State(_));
-            match visible_event(message.event, &self.caller) {
-                Some(event) => {
-                    return Some(WatchItem::Own(WatchMessage {
-                        event,
-                        position: message.position,
-                    }));
-                }
-                None => self.skipped = message.position,
+            if let Some(event) = visible_event(message.event, &self.caller) {
+                return Some(WatchItem::Own(WatchMessage { event, position: message.position }));
             }
+            self.skipped = message.position;
+
             // A client that may read nothing would hold this thread for a scan of the whole table.
             if is_state {
                 tokio::task::yield_now().await;
@@ -78,7 +76,7 @@ pub(super) async fn query(
     caller: &Principal,
 ) -> Result<Reply<QueryResult>, QueryFailure> {
     let mut prefixes = Vec::from_iter(caller.readable());
-    let (page, list): (&Page, fn(Page) -> Query) = match &query {
+    let (page, to_query): (&Page, fn(Page) -> Query) = match &query {
         Query::Names { page } => (page, |page| Query::Names { page }),
         Query::Groups { page } => {
             prefixes.extend(caller.readable_groups());
@@ -95,7 +93,7 @@ pub(super) async fn query(
         }
     };
     let parts = readable_parts(page, &prefixes, caller);
-    list_readable(registry, page, parts, list, options).await
+    list_readable(registry, page, parts, to_query, options).await
 }
 
 fn hide_foreign_lease(result: &mut QueryResult, caller: &Principal) {
@@ -176,54 +174,76 @@ async fn list_readable(
     registry: &dyn Registry,
     whole: &Page,
     parts: Vec<PagePart>,
-    list: fn(Page) -> Query,
+    to_query: fn(Page) -> Query,
     options: &QueryOptions,
 ) -> Result<Reply<QueryResult>, QueryFailure> {
-    let read_part = |PagePart { page, is_exact }, limit| async move {
-        if !is_exact {
-            return registry.query(list(Page { limit, ..page }), options).await;
-        }
-        // A key sorts before all other keys that begin with it.
-        let mut reply = registry.query(list(Page { limit: 1, ..page.clone() }), options).await?;
-        keep_only(&mut reply.value, Some(&page.prefix));
-        Ok(reply)
-    };
-
+    // The client may read nothing on this page. The registry is still asked, because only it knows
+    // the revision of the empty page.
     let mut parts = parts.into_iter();
     let Some(first) = parts.next() else {
-        // Only the registry knows the revision of an empty page.
-        let mut reply = registry.query(list(Page { limit: 1, ..whole.clone() }), options).await?;
+        let query = to_query(Page { limit: 1, ..whole.clone() });
+        let mut reply = registry.query(query, options).await?;
         keep_only(&mut reply.value, None);
         return Ok(reply);
     };
-    let mut reply = read_part(first, whole.limit).await?;
+
+    // The parts are disjoint and sorted, so appending them keeps the keys in order.
+    let mut reply = read_part(registry, first, whole.limit, to_query, options).await?;
     for part in parts {
         let limit = room(&reply.value, whole.limit);
         if limit == 0 {
             set_next(&mut reply.value);
             break;
         }
-        let later = read_part(part, limit).await?;
+
+        let later = read_part(registry, part, limit, to_query, options).await?;
         reply.provenance = reply.provenance.followed_by(later.provenance);
         append(&mut reply.value, later.value);
     }
     Ok(reply)
 }
 
+/// Reads up to `limit` items of one part of a page.
+fn read_part(
+    registry: &dyn Registry,
+    part: PagePart,
+    limit: usize,
+    to_query: fn(Page) -> Query,
+    options: &QueryOptions,
+) -> impl Future<Output = Result<Reply<QueryResult>, QueryFailure>> {
+    let PagePart { page, is_exact } = part;
+
+    // The future of an `async fn` would hold a second copy of the arguments.
+    async move {
+        if !is_exact {
+            return registry.query(to_query(Page { limit, ..page }), options).await;
+        }
+
+        // A key sorts before all other keys that begin with it, so it is the first if it exists.
+        let query = to_query(Page { limit: 1, ..page.clone() });
+        let mut reply = registry.query(query, options).await?;
+        keep_only(&mut reply.value, Some(&page.prefix));
+        Ok(reply)
+    }
+}
+
 /// Splits a page into the disjoint parts that a client may read, in order.
 fn readable_parts(whole: &Page, prefixes: &[&str], caller: &Principal) -> Vec<PagePart> {
-    let is_separate = |key: &&str| {
-        key.starts_with(&whole.prefix)
-            && whole.after.as_deref().is_none_or(|after| after < *key)
-            && !prefixes.iter().any(|prefix| key.starts_with(prefix))
-    };
     let pages = readable_pages(whole, prefixes.to_vec());
     let mut parts =
         Vec::from_iter(pages.into_iter().map(|page| PagePart { page, is_exact: false }));
-    for key in BTreeSet::from_iter(caller.readable_exact().filter(is_separate)) {
+
+    // An exact key needs a part of its own, unless a readable prefix already covers it.
+    let exact_keys = caller.readable_exact().filter(|key| {
+        let is_on_page = key.starts_with(&whole.prefix)
+            && whole.after.as_deref().is_none_or(|after| after < *key);
+        is_on_page && !prefixes.iter().any(|prefix| key.starts_with(prefix))
+    });
+    for key in BTreeSet::from_iter(exact_keys) {
         let page = Page { prefix: key.to_owned(), ..whole.clone() };
         parts.push(PagePart { page, is_exact: true });
     }
+
     parts.sort_by(|a, b| a.page.prefix.cmp(&b.page.prefix));
     parts
 }
@@ -231,21 +251,28 @@ fn readable_parts(whole: &Page, prefixes: &[&str], caller: &Principal) -> Vec<Pa
 /// Splits a page into the parts that lie within these prefixes, in order.
 fn readable_pages(page: &Page, mut prefixes: Vec<&str>) -> Vec<Page> {
     prefixes.sort_unstable();
+
     let mut pages: Vec<Page> = Vec::new();
-    for prefix in prefixes {
-        let prefix = match (prefix.starts_with(&page.prefix), page.prefix.starts_with(prefix)) {
-            (true, _) => prefix,
-            (false, true) => page.prefix.as_str(),
-            (false, false) => continue,
+    for readable in prefixes {
+        // Two prefixes share keys only if one begins with the other. Then the longer one decides.
+        let prefix = if readable.starts_with(&page.prefix) {
+            readable
+        } else if page.prefix.starts_with(readable) {
+            page.prefix.as_str()
+        } else {
+            continue;
         };
-        // The prefix before this one includes it.
+
+        // The previous part already includes this prefix, whose keys must not be listed twice.
         if pages.last().is_some_and(|last| prefix.starts_with(&last.prefix)) {
             continue;
         }
-        // All of this prefix was on earlier pages.
+
+        // All keys with this prefix were on earlier pages.
         if page.after.as_deref().is_some_and(|after| after > prefix && !after.starts_with(prefix)) {
             continue;
         }
+
         pages.push(Page { prefix: prefix.to_owned(), ..page.clone() });
     }
     pages
@@ -290,17 +317,17 @@ fn append(result: &mut QueryResult, page: QueryResult) {
     match (result, page) {
         (
             QueryResult::Entries { entries, next },
-            QueryResult::Entries { entries: others, next: then },
+            QueryResult::Entries { entries: later, next: later_next },
         ) => {
-            entries.extend(others);
-            *next = then;
+            entries.extend(later);
+            *next = later_next;
         }
         (
             QueryResult::Groups { groups, next },
-            QueryResult::Groups { groups: others, next: then },
+            QueryResult::Groups { groups: later, next: later_next },
         ) => {
-            groups.extend(others);
-            *next = then;
+            groups.extend(later);
+            *next = later_next;
         }
         (result, other) => *result = other,
     }
