@@ -26,12 +26,15 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    pub(super) fn wants(&self, number: u64, fan_out: usize) {
+    /// Records that the reader wants an event, which `fan_out` readers want in all.
+    pub(super) fn set(&self, number: u64, fan_out: usize) {
         // Under load, most marks are already set, and an atomic load is cheaper than an update. The
         // lock on `Readers` orders all accesses.
         if self.first.load(Ordering::Relaxed) <= number {
             return;
         }
+
+        // Only the first event since the reader last checked has to wake it.
         if self.first.fetch_min(number, Ordering::AcqRel) == NONE {
             self.fan_out.store(fan_out, Ordering::Relaxed);
             self.notify.notify_one();
@@ -45,22 +48,28 @@ pub(super) struct Readers {
     /// The number of the next event to publish.
     pub(super) published: u64,
     of_all: Vec<Arc<Mark>>,
-    of_names: Wanted,
-    of_groups: Wanted,
+    of_names: KeyIndex,
+    of_groups: KeyIndex,
 }
 
 #[derive(Debug, Default)]
-struct Wanted {
+struct KeyIndex {
     keys: HashMap<String, Vec<Arc<Mark>>>,
     prefixes: HashMap<String, Vec<Arc<Mark>>>,
 }
 
-impl Wanted {
+impl KeyIndex {
     /// Returns the lists of the readers that want a key.
     fn lists<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Vec<Arc<Mark>>> {
-        let begins =
-            (0..=key.len()).filter(|at| !self.prefixes.is_empty() && key.is_char_boundary(*at));
-        self.keys.get(key).into_iter().chain(begins.filter_map(|at| self.prefixes.get(&key[..at])))
+        // Look up each prefix of the key, so that the cost is independent of the number of readers.
+        let prefix_ends =
+            (0..=key.len()).filter(|end| !self.prefixes.is_empty() && key.is_char_boundary(*end));
+        let by_prefix = prefix_ends.filter_map(|end| self.prefixes.get(&key[..end]));
+        self.keys.get(key).into_iter().chain(by_prefix)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.prefixes.is_empty()
     }
 }
 
@@ -69,54 +78,42 @@ impl Readers {
         Self {
             published,
             of_all: Vec::new(),
-            of_names: Wanted::default(),
-            of_groups: Wanted::default(),
+            of_names: KeyIndex::default(),
+            of_groups: KeyIndex::default(),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        let maps = [&self.of_names, &self.of_groups]
-            .into_iter()
-            .flat_map(|wanted| [&wanted.keys, &wanted.prefixes]);
-        self.of_all.is_empty() && maps.into_iter().all(HashMap::is_empty)
+        self.of_all.is_empty() && self.of_names.is_empty() && self.of_groups.is_empty()
     }
 
     /// Applies `change` to every list that a reader with this filter belongs to.
-    pub(super) fn each(&mut self, filter: &Filter, change: impl Fn(&mut Vec<Arc<Mark>>)) {
+    pub(super) fn update_lists(&mut self, filter: &Filter, change: impl Fn(&mut Vec<Arc<Mark>>)) {
         if filter.is_everything() {
             return change(&mut self.of_all);
         }
-        let lists = [
-            (
-                &mut self.of_names.keys,
-                filter.names.iter().map(|name| name.as_str()).collect::<Vec<_>>(),
-            ),
-            (
-                &mut self.of_names.prefixes,
-                filter.name_prefixes.iter().map(String::as_str).collect(),
-            ),
-            (&mut self.of_groups.keys, filter.groups.iter().map(|group| group.as_str()).collect()),
-            (
-                &mut self.of_groups.prefixes,
-                filter.group_prefixes.iter().map(String::as_str).collect(),
-            ),
-        ];
-        for (marks, texts) in lists {
-            for text in texts {
-                let list = marks.entry(text.to_owned()).or_default();
-                change(list);
-                if list.is_empty() {
-                    marks.remove(text);
-                }
-            }
+
+        for name in &filter.names {
+            update_list(&mut self.of_names.keys, name.as_str(), &change);
+        }
+        for prefix in &filter.name_prefixes {
+            update_list(&mut self.of_names.prefixes, prefix, &change);
+        }
+        for group in &filter.groups {
+            update_list(&mut self.of_groups.keys, group.as_str(), &change);
+        }
+        for prefix in &filter.group_prefixes {
+            update_list(&mut self.of_groups.prefixes, prefix, &change);
         }
     }
 
     /// Wakes every reader to read from this event on.
     pub fn mark_all(&self, number: u64) {
-        let wanted = [&self.of_names, &self.of_groups].into_iter();
-        let lists = wanted.flat_map(|wanted| wanted.keys.values().chain(wanted.prefixes.values()));
-        lists.flatten().chain(&self.of_all).for_each(|mark| mark.wants(number, 1));
+        let indexes = [&self.of_names, &self.of_groups].into_iter();
+        let lists = indexes.flat_map(|index| index.keys.values().chain(index.prefixes.values()));
+        for mark in lists.flatten().chain(&self.of_all) {
+            mark.set(number, 1);
+        }
     }
 
     pub(super) fn mark(&self, number: u64, event: &ChangeSet) {
@@ -130,6 +127,19 @@ impl Readers {
         // The changes of one event often belong to the same group.
         lists.dedup_by_key(|list| list.as_ptr());
         let fan_out = lists.iter().map(|list| list.len()).sum();
-        lists.into_iter().flatten().for_each(|mark| mark.wants(number, fan_out));
+        lists.into_iter().flatten().for_each(|mark| mark.set(number, fan_out));
+    }
+}
+
+/// Applies `change` to the list of one key or prefix, and removes the list if that leaves it empty.
+fn update_list(
+    lists: &mut HashMap<String, Vec<Arc<Mark>>>,
+    key: &str,
+    change: impl Fn(&mut Vec<Arc<Mark>>),
+) {
+    let list = lists.entry(key.to_owned()).or_default();
+    change(list);
+    if list.is_empty() {
+        lists.remove(key);
     }
 }

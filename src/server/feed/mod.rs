@@ -89,7 +89,13 @@ const ENCODED_BYTES: usize = 192;
 
 /// Returns roughly how many bytes an event takes in memory.
 fn event_size(event: &ChangeSet) -> usize {
-    let metas = |change: &Change| match change {
+    let change_sizes = event.changes.iter().map(|change| CHANGE_BYTES + meta_size(change));
+    EVENT_BYTES + change_sizes.sum::<usize>()
+}
+
+/// Returns the size of the metadata in a change, including any that the change has replaced.
+fn meta_size(change: &Change) -> usize {
+    match change {
         Change::Registered { entry, previous, .. } | Change::Updated { entry, previous, .. } => {
             entry.meta.size() + previous.as_ref().map_or(0, |previous| previous.meta.size())
         }
@@ -97,8 +103,7 @@ fn event_size(event: &ChangeSet) -> usize {
             entry.meta.size()
         }
         Change::LeaseExpired { .. } | Change::Conflict { .. } => 0,
-    };
-    EVENT_BYTES + event.changes.iter().map(|change| CHANGE_BYTES + metas(change)).sum::<usize>()
+    }
 }
 
 impl Feed<ChangeSet> {
@@ -112,16 +117,20 @@ impl Feed<ChangeSet> {
     pub fn publish(&self) {
         let mut readers = self.readers();
         let (first, next) = self.bounds();
-        let published = std::mem::replace(&mut readers.published, next);
-        if readers.is_empty() || published >= next {
+        let unpublished = std::mem::replace(&mut readers.published, next);
+        if readers.is_empty() || unpublished >= next {
             return;
         }
-        match self.read(published.max(first), usize::MAX) {
-            Ok(events) if published >= first => {
-                (published..).zip(&events).for_each(|(number, event)| readers.mark(number, event));
+
+        match self.read(unpublished.max(first), usize::MAX) {
+            Ok(events) if unpublished >= first => {
+                for (number, event) in (unpublished..).zip(&events) {
+                    readers.mark(number, event);
+                }
             }
-            // The ring has dropped events before readers saw them. The readers must notice.
-            Ok(_) | Err(_) => readers.mark_all(published),
+            // The ring has dropped events before they were published. Any reader may have wanted
+            // them, so all readers must notice the gap.
+            Ok(_) | Err(_) => readers.mark_all(unpublished),
         }
     }
 
@@ -137,10 +146,9 @@ impl Feed<ChangeSet> {
             }
 
             let end = numbers.end.min(numbers.start + SEARCH_LEN_MAX);
-            let mut events = ring
-                .events
-                .range((numbers.start - ring.first) as usize..(end - ring.first) as usize);
-            if events.any(|slot| slot.event.content.changes.iter().any(is_wanted)) {
+            let indexes = (numbers.start - ring.first) as usize..(end - ring.first) as usize;
+            let mut slots = ring.events.range(indexes);
+            if slots.any(|slot| slot.event.content.changes.iter().any(is_wanted)) {
                 return false;
             }
             numbers.start = end;
@@ -166,18 +174,15 @@ impl<E> Feed<E> {
     /// Returns an empty history that also limits the total weight of its events. The last event is
     /// kept regardless of its weight.
     pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
-        let events = VecDeque::new();
-        let len_max = len_max.max(1);
-        let age = HistoryAge::default();
         let ring = Ring {
-            events,
+            events: VecDeque::new(),
             first: next,
             began: next,
-            len_max,
+            len_max: len_max.max(1),
             weight: 0,
             weight_max,
             weigh,
-            age,
+            age: HistoryAge::default(),
             appended: 0,
             pins: BTreeMap::new(),
         };
@@ -216,13 +221,17 @@ impl<E> Feed<E> {
     /// Adds to the weight of an event, unless the history has dropped the event meanwhile.
     fn charge(&self, event: &Arc<FeedEvent<E>>, weight: usize) {
         let mut ring = self.ring();
-        let slot =
-            event.number.checked_sub(ring.first).and_then(|at| ring.events.get_mut(at as usize));
-        if let Some(slot) = slot.filter(|slot| Arc::ptr_eq(&slot.event, event)) {
-            slot.charged += weight;
-            ring.weight += weight;
-            ring.trim();
+        let Some(index) = event.number.checked_sub(ring.first) else { return };
+        let Some(slot) = ring.events.get_mut(index as usize) else { return };
+
+        // After a restart, the same number may belong to another event.
+        if !Arc::ptr_eq(&slot.event, event) {
+            return;
         }
+
+        slot.charged += weight;
+        ring.weight += weight;
+        ring.trim();
     }
 
     /// Drops events that are too old. Must be called at least once a second, always with the same
@@ -276,13 +285,14 @@ impl<E> Feed<E> {
         weight_max: usize,
     ) -> Result<Vec<Arc<FeedEvent<E>>>, Gone> {
         let ring = self.ring();
-        // A number after the end is from before a restart.
+
+        // A restart can move the numbers in either direction, so a number after the end is also
+        // from before a restart.
         if !(ring.first..=ring.next()).contains(&from) {
-            return Err(Gone {
-                first: ring.first,
-                replaced: from < ring.began || from > ring.next(),
-            });
+            let replaced = from < ring.began || from > ring.next();
+            return Err(Gone { first: ring.first, replaced });
         }
+
         let mut events = Vec::new();
         let mut weight = 0;
         for slot in ring.events.iter().skip((from - ring.first) as usize).take(max) {
@@ -317,8 +327,10 @@ impl<E> StatePin<E> {
     /// the rest, so the sum over all of them counts each replaced entry once.
     pub fn replaced_weight(&self) -> usize {
         let ring = self.feed.ring();
-        let until =
-            ring.pins.range(self.id + 1..).next().map_or(ring.appended, |(_, appended)| *appended);
+        let until = match ring.pins.range(self.id + 1..).next() {
+            Some((_, appended_at_next_pin)) => *appended_at_next_pin,
+            None => ring.appended,
+        };
         usize::try_from(until - ring.pins[&self.id]).unwrap_or(usize::MAX)
     }
 }
@@ -344,9 +356,16 @@ impl<E> Ring<E> {
     }
 
     fn drop_oldest(&mut self) {
-        let gone = self.events.pop_front().expect("only events have weight");
-        self.weight -= gone.charged;
+        let oldest = self.events.pop_front().expect("only events have weight");
+        debug_assert_eq!(oldest.event.number, self.first, "events are not consecutive");
+
+        self.weight -= oldest.charged;
         self.first += 1;
+        debug_assert!(
+            self.weight == 0 || !self.events.is_empty(),
+            "an empty ring weighs {}",
+            self.weight
+        );
     }
 }
 

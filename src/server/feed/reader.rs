@@ -61,7 +61,7 @@ impl Feed<ChangeSet> {
             notify: Notify::new(),
         });
         let mut readers = self.readers();
-        readers.each(filter, |marks| marks.push(mark.clone()));
+        readers.update_lists(filter, |marks| marks.push(mark.clone()));
         let next = readers.published;
         drop(readers);
 
@@ -96,7 +96,7 @@ impl Reader {
         self.end = next;
         // The filter was not checked against events that were published before.
         if next < readers.published {
-            self.mark.wants(next, 1);
+            self.mark.set(next, 1);
             self.set_unsent(&self.feed.read_within(next, 1, usize::MAX).unwrap_or_default());
         }
     }
@@ -106,10 +106,14 @@ impl Reader {
         if self.next < self.end {
             return;
         }
+
+        // Taking the mark under the lock ensures that it accounts for all events before `end`.
         let readers = self.feed.readers();
-        let first = self.mark.first.swap(NONE, Ordering::AcqRel);
+        let first_wanted = self.mark.first.swap(NONE, Ordering::AcqRel);
         self.end = self.next.max(readers.published);
-        self.next = self.next.max(first.min(self.end));
+
+        // If no event is wanted, the mark is `NONE`, and the reader skips to the end.
+        self.next = self.next.max(first_wanted.min(self.end));
     }
 
     /// Returns up to `max` published events. Not all of them are wanted.
@@ -118,12 +122,12 @@ impl Reader {
         if self.next == self.end {
             return Ok(Vec::new());
         }
-        let events = self.feed.read_within(
-            self.next,
-            max.min((self.end - self.next) as usize),
-            READ_BYTES_MAX,
-        )?;
+
+        // The ring may already have later events, but they are not published yet.
+        let published_len = (self.end - self.next) as usize;
+        let events = self.feed.read_within(self.next, max.min(published_len), READ_BYTES_MAX)?;
         self.next += events.len() as u64;
+        debug_assert!(self.next <= self.end, "read to {}, beyond end {}", self.next, self.end);
         Ok(events)
     }
 
@@ -195,16 +199,16 @@ impl Reader {
         }
         self.mark.notify.notified().await;
         let fan_out = u32::try_from(self.mark.fan_out.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
-        self.pause_ends =
-            Instant::now() + PAUSE_PER_READER.saturating_mul(fan_out).clamp(PAUSE_MIN, PAUSE_MAX);
+        let pause = PAUSE_PER_READER.saturating_mul(fan_out).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.pause_ends = Instant::now() + pause;
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        let mark = &self.mark;
-        self.feed
-            .readers()
-            .each(&self.filter, |marks| marks.retain(|other| !Arc::ptr_eq(other, mark)));
+        let mut readers = self.feed.readers();
+        readers.update_lists(&self.filter, |marks| {
+            marks.retain(|other| !Arc::ptr_eq(other, &self.mark));
+        });
     }
 }
