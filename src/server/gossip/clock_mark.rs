@@ -73,42 +73,36 @@ impl ClockMark {
         wall_ms: u64,
     ) -> Result<(Self, HybridClock), ClockMarkError> {
         let path = directory.join("clock");
-        let io = |error| ClockMarkError::Io { path: path.clone(), error };
-        disk.create_directory(directory).map_err(io)?;
-        let former = match disk.read(&path) {
-            Ok(bytes) => Some(
-                parse(&String::from_utf8_lossy(&bytes))
-                    .ok_or_else(|| ClockMarkError::Malformed { path: path.clone() })?,
-            ),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(io(error)),
-        };
+        let io_error = |error| ClockMarkError::Io { path: path.clone(), error };
+        disk.create_directory(directory).map_err(io_error)?;
+
+        // On its first start, a node has only the wall clock to go by.
         let mut start = HybridClock::time_of(wall_ms);
-        let mut floor = start;
-        if let Some(former) = former {
-            if former.node != node {
-                return Err(ClockMarkError::OtherNode { path, found: former.node, node });
+        let mut durable = start;
+        if let Some(stored) = StoredMark::read(disk, &path)? {
+            if stored.node != node {
+                return Err(ClockMarkError::OtherNode { path, found: stored.node, node });
             }
+
             // A reused incarnation would restart its sequence numbers, and give two grants the same
             // id.
-            if former.incarnation == incarnation {
+            if stored.incarnation == incarnation {
                 return Err(ClockMarkError::IncarnationReused { incarnation });
             }
-            floor = floor.max(former.ahead);
-            if wall_ms < former.wall_ms {
-                start = floor;
-            } else if former.ahead > HybridClock::time_of(wall_ms.saturating_add(FAR_AHEAD_MS)) {
-                let downtime = HybridClock::time_of(wall_ms - former.wall_ms);
-                start = (former.ahead - HybridClock::time_of(AHEAD_MS)).saturating_add(downtime);
-            }
+
+            start = stored.restart_time(wall_ms);
+            durable = durable.max(stored.ahead);
         }
-        let hlc = HybridClock::above(start);
-        let mut mark = Self { path: path.clone(), node, incarnation, durable: floor };
-        match mark.raise(disk, hlc.last(), wall_ms) {
-            Err(error) if !is_disk_full(&error) => Err(io(error)),
-            // `ap` starts even on a full disk, and retries the write later.
-            Ok(()) | Err(_) => Ok((mark, hlc)),
+
+        // `ap` starts even on a full disk, and retries the write later.
+        let clock = HybridClock::above(start);
+        let mut mark = Self { path: path.clone(), node, incarnation, durable };
+        if let Err(error) = mark.raise(disk, clock.last(), wall_ms)
+            && !is_disk_full(&error)
+        {
+            return Err(io_error(error));
         }
+        Ok((mark, clock))
     }
 
     /// Returns the highest timestamp that may be issued.
@@ -139,13 +133,50 @@ struct StoredMark {
     wall_ms: u64,
 }
 
-fn parse(text: &str) -> Option<StoredMark> {
-    let rest = text.strip_prefix("quorate-clock 2 ")?.strip_suffix('\n')?;
-    let mut parts = rest.split(' ').map(|part| u64::from_str_radix(part, 16).ok());
-    let mut next = || parts.next().flatten();
-    let former =
-        StoredMark { node: next()?, incarnation: next()?, ahead: next()?, wall_ms: next()? };
-    parts.next().is_none().then_some(former)
+impl StoredMark {
+    /// Reads the mark, or returns `None` if the file does not exist.
+    fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, ClockMarkError> {
+        let bytes = match disk.read(path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(ClockMarkError::Io { path: path.to_owned(), error }),
+        };
+
+        match Self::parse(&String::from_utf8_lossy(&bytes)) {
+            Some(mark) => Ok(Some(mark)),
+            None => Err(ClockMarkError::Malformed { path: path.to_owned() }),
+        }
+    }
+
+    /// Parses the line that [`ClockMark::raise`] writes: a header, and four hexadecimal numbers.
+    fn parse(text: &str) -> Option<Self> {
+        let numbers = text.strip_prefix("quorate-clock 2 ")?.strip_suffix('\n')?;
+        let mut numbers = numbers.split(' ').map(|number| u64::from_str_radix(number, 16).ok());
+
+        let mut next = || numbers.next().flatten();
+        let mark = Self { node: next()?, incarnation: next()?, ahead: next()?, wall_ms: next()? };
+        numbers.next().is_none().then_some(mark)
+    }
+
+    /// Returns the timestamp from which the hybrid clock continues after a restart.
+    fn restart_time(&self, wall_ms: u64) -> u64 {
+        let wall_time = HybridClock::time_of(wall_ms);
+
+        // The wall clock was set back, so only the mark is known to be past all earlier timestamps.
+        if wall_ms < self.wall_ms {
+            return wall_time.max(self.ahead);
+        }
+
+        // The hybrid clock was far ahead of the wall clock. It continues with the same lead, as if
+        // it had kept running since the mark was written.
+        if self.ahead > HybridClock::time_of(wall_ms.saturating_add(FAR_AHEAD_MS)) {
+            let time_when_written = self.ahead - HybridClock::time_of(AHEAD_MS);
+            let elapsed = HybridClock::time_of(wall_ms - self.wall_ms);
+            return time_when_written.saturating_add(elapsed);
+        }
+
+        wall_time
+    }
 }
 
 #[cfg(test)]

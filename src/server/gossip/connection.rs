@@ -12,7 +12,7 @@ use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
 use crate::net::connection::Connection;
 use crate::net::identity::NextVersion;
-use crate::net::transport::{PeerTransport, Purpose};
+use crate::net::transport::{DialError, PeerTransport, Purpose};
 
 /// Allows for four slow round trips. A lost first packet costs much less, because the transport
 /// starts a new attempt four times a second.
@@ -48,11 +48,15 @@ impl ConnectionTask {
             Channel::Operations => Purpose::Operations,
             Channel::Sync => Purpose::Sync,
         };
+
         let mut pause = REDIAL_FIRST;
         let mut was_connected = false;
         loop {
             self.has_dialled.mark_unchanged();
             let began = Instant::now();
+
+            // A peer that accepts the connection is running, so a starting node waits for its state
+            // even if the handshake is slow (protocol A13).
             let on_accepted = || {
                 if self.channel == Channel::Operations {
                     self.runtime.core().start_waiting_for(self.peer);
@@ -60,10 +64,12 @@ impl ConnectionTask {
             };
             let dialling =
                 self.transport.dial_and_notify(self.peer, &self.addr, purpose, on_accepted);
+
             match timeout(DIAL_TIMEOUT, dialling).await {
                 Ok(Ok(connection)) => {
                     pause = REDIAL_FIRST;
                     was_connected = true;
+
                     let runtime = Arc::clone(&self.runtime);
                     let peer = self.peer;
                     tokio::select! {
@@ -73,27 +79,38 @@ impl ConnectionTask {
                         }
                     }
                 }
-                Ok(Err(error)) => {
-                    tracing::debug!(peer = self.peer, "dialling: {error}");
-                    // Keep waiting after a timeout, because a slow or busy peer may still have
-                    // state to send.
-                    if self.channel == Channel::Operations && error.is_rejection() {
-                        let mut core = self.runtime.core();
-                        core.stop_waiting_for(self.peer);
-                        // Further refusals say nothing new, and a firewall may send them forever.
-                        if std::mem::take(&mut was_connected) {
-                            core.refused(self.peer, self.runtime.now());
-                        }
-                    }
-                }
+                Ok(Err(error)) => self.report_failed_dial(&error, &mut was_connected),
                 Err(_) => tracing::debug!(peer = self.peer, "dialling timed out"),
             }
+
             // Queued messages are stale by the time there is a connection again.
             while self.queue.try_recv().is_ok() {}
+
+            // Back off exponentially, unless the peer shows that it is back by dialling this node.
             tokio::select! {
                 () = sleep_until(began + pause) => pause = REDIAL_LAST.min(pause * 2),
                 Ok(()) = self.has_dialled.changed() => pause = REDIAL_FIRST,
             }
+        }
+    }
+
+    /// Logs a failed dial, and informs the core if the peer has rejected it. `was_connected` is
+    /// true if there has been a connection since the last rejection.
+    fn report_failed_dial(&self, error: &DialError, was_connected: &mut bool) {
+        tracing::debug!(peer = self.peer, "dialling: {error}");
+
+        // Only one of the two connections reports to the core. After a timeout, the core keeps
+        // waiting, because a slow or busy peer may still have state to send.
+        if self.channel != Channel::Operations || !error.is_rejection() {
+            return;
+        }
+        let mut core = self.runtime.core();
+        core.stop_waiting_for(self.peer);
+
+        // The first rejection after a connection shows that the peer is gone (protocol A16).
+        // Further ones say nothing new, and a firewall may send them forever.
+        if std::mem::take(was_connected) {
+            core.refused(self.peer, self.runtime.now());
         }
     }
 
@@ -150,14 +167,17 @@ impl ConnectionTask {
 async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {
-        let due_ms =
-            match runtime.responded_ms(peer).filter(|responded_ms| *responded_ms >= opened_ms) {
-                Some(responded_ms) => responded_ms + STUCK_AFTER_MS,
-                None => opened_ms + FIRST_RESPONSE_TIMEOUT_MS,
-            };
-        match due_ms.saturating_sub(runtime.now().ms) {
-            0 => return,
-            left_ms => sleep(Duration::from_millis(left_ms.min(STUCK_AFTER_MS))).await,
+        // A pong for a ping from before the connection was opened says nothing about it.
+        let due_ms = match runtime.responded_ms(peer) {
+            Some(responded_ms) if responded_ms >= opened_ms => responded_ms + STUCK_AFTER_MS,
+            Some(_) | None => opened_ms + FIRST_RESPONSE_TIMEOUT_MS,
+        };
+        let left_ms = due_ms.saturating_sub(runtime.now().ms);
+        if left_ms == 0 {
+            return;
         }
+
+        // The first pong can bring the due time forward, so never sleep through the long timeout.
+        sleep(Duration::from_millis(left_ms.min(STUCK_AFTER_MS))).await;
     }
 }

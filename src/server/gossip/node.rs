@@ -113,14 +113,14 @@ async fn start_parts(
     let disk = config.env.disk.clone();
     let directory = config.data_dir.join("ap");
     let node = config.node;
-    let opened = config.env.spawn_blocking(move || {
+    let opening = config.env.spawn_blocking(move || {
         ClockMark::open(&*disk, &directory, node, identity.incarnation, wall_ms)
     });
-    let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
+    let (mark, clock) = opening.await.expect("opening a mark does not panic")?;
     let mut peers = config.peers.clone();
     peers.remove(&config.node);
     let incarnation = Incarnation { node: config.node, bits: identity.incarnation };
-    let core = CoreConfig {
+    let core_config = CoreConfig {
         removed: config.removed,
         is_joining: config.is_joining,
         is_open_to_clients: config.is_open_to_clients,
@@ -132,7 +132,7 @@ async fn start_parts(
         bugs: config.bugs,
         ..CoreConfig::new(incarnation, peers.keys().copied().collect())
     };
-    let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
+    let core = Core::new(core_config, clock, Now { ms: 0, wall_ms });
     let feed = Feed::of_events(config.watch_history, config.budget.history());
     let runtime = GossipRuntime::new(core, mark, config.env, feed, config.watch_progress);
     let runtime = Arc::new(runtime);
@@ -196,9 +196,11 @@ impl GossipNode {
 
     /// Acknowledges a conflict record on all nodes. Returns whether there is such a record.
     pub fn acknowledge(&self, id: &RecordId) -> Result<bool, FailureReason> {
-        self.runtime.step(|core, now, _| match core.is_serving() {
-            true => Ok(core.acknowledge(id, now)),
-            false => Err(FailureReason::Starting),
+        self.runtime.step(|core, now, _| {
+            if !core.is_serving() {
+                return Err(FailureReason::Starting);
+            }
+            Ok(core.acknowledge(id, now))
         })
     }
 
@@ -224,21 +226,25 @@ impl GossipNode {
         let confirmed = async {
             loop {
                 let notified = self.runtime.confirmed.notified();
-                let is_behind = {
-                    let core = self.runtime.view();
-                    core.contacts().peers_in_reach().into_iter().any(|peer| core.is_behind(peer))
-                };
-                if !is_behind {
+                if !self.is_any_peer_behind() {
                     return;
                 }
                 notified.await;
             }
         };
         let _ = timeout(CONFIRM_TIMEOUT, confirmed).await;
-        self.end();
+        self.abort();
     }
 
-    fn end(&self) {
+    /// Returns whether a reachable peer has yet to confirm some of this node's operations.
+    fn is_any_peer_behind(&self) -> bool {
+        let core = self.runtime.view();
+        core.contacts().peers_in_reach().into_iter().any(|peer| core.is_behind(peer))
+    }
+
+    /// Ends all watches, closes the connections, and aborts the tasks. This is idempotent.
+    fn abort(&self) {
+        // The flag is set first, so that no connection is opened after the map has been cleared.
         self.runtime.is_stopped.send_replace(true);
         self.runtime.peers.write().expect("no panic while held").clear();
         for task in &self.tasks {
@@ -249,6 +255,6 @@ impl GossipNode {
 
 impl Drop for GossipNode {
     fn drop(&mut self) {
-        self.end();
+        self.abort();
     }
 }

@@ -41,8 +41,14 @@ pub struct GossipRegistry {
     pub(super) admission: TableAdmission,
 }
 
-/// A command's operation, the latest timestamp after it, and its reply.
-type ExecutedCommand = (Option<OpId>, u64, Reply<Outcome>);
+/// A command that the core has executed, and whose reply has not been sent yet.
+struct ExecutedCommand {
+    /// The operation that peers have to confirm, if there is one.
+    operation: Option<OpId>,
+    /// The latest timestamp after the command, which the clock mark has to cover.
+    time: u64,
+    reply: Reply<Outcome>,
+}
 
 /// An inquiry that is abandoned if its request fails or is cancelled.
 struct OpenInquiry<'a> {
@@ -68,66 +74,79 @@ impl Registry for GossipRegistry {
     async fn execute(
         &self,
         action: Action,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
-        self.await_leases(action.lease_bound_to(), call.deadline).await;
+        self.await_leases(action.lease_bound_to(), options.deadline).await;
         let actions = std::slice::from_ref(&action);
         // Clear the old lease in slices, so that other requests can take the lock in between.
         while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
-            && self.if_room(actions, call, |core, now| {
+            && self.step_if_room(actions, options, |core, now| {
                 core.clear_lease(lease, credential.as_ref(), now)
             })?
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
-            if Instant::now() + MARGIN >= call.deadline {
+            if Instant::now() + MARGIN >= options.deadline {
                 return Err(CommandFailure::NotApplied(FailureReason::Timeout));
             }
         }
-        self.await_deleted(actions, call.deadline).await;
-        let (operation, time, mut reply) = match action {
+        self.await_deleted(actions, options.deadline).await;
+        let ExecutedCommand { operation, time, mut reply } = match action {
             // Boxed, so that other commands do not pay for the size of this future.
-            Action::Register { .. } if call.reserves => {
-                Box::pin(self.register(&action, call)).await?
+            Action::Register { .. } if options.reserves => {
+                Box::pin(self.register(&action, options)).await?
             }
-            _ => self.if_room(actions, call, |core, now| {
-                let executed = core.execute(call.by.as_ref(), &action, now);
-                self.executed(core, now, executed, false)
+            _ => self.step_if_room(actions, options, |core, now| {
+                let executed = core.execute(options.by.as_ref(), &action, now);
+                self.complete(core, now, executed, false)
             })?,
         };
         self.runtime.make_durable(time).await;
-        reply.provenance.acks = self.count_acks(operation, call).await;
+        reply.provenance.acks = self.count_acks(operation, options).await;
         Ok(reply)
     }
 
     async fn batch(
         &self,
         actions: Vec<Action>,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.await_deleted(&actions, call.deadline).await;
-        let (operations, time, mut reply) = self.if_room(&actions, call, |core, now| {
-            let executed = actions.iter().map(|action| core.execute(call.by.as_ref(), action, now));
-            let executed = executed.map(|Executed { outcome, operation }| (operation, outcome));
+        self.await_deleted(&actions, options.deadline).await;
+        let (operations, time, mut reply) = self.step_if_room(&actions, options, |core, now| {
+            let executed = actions.iter().map(|action| {
+                let Executed { outcome, operation } =
+                    core.execute(options.by.as_ref(), action, now);
+                (operation, outcome)
+            });
             let (operations, outcomes): (Vec<_>, Vec<_>) = executed.unzip();
             (operations, core.last_stamp(), self.reply(core, now, outcomes))
         })?;
         self.runtime.make_durable(time).await;
         reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
-        reply.provenance.acks = self.count_acks(operations.into_iter().flatten(), call).await;
+        reply.provenance.acks = self.count_acks(operations.into_iter().flatten(), options).await;
         Ok(reply)
     }
 
     fn release_when_replicated(&self, room: WindowPermit) {
+        // Peers apply this node's operations in order, so it is enough to wait for the latest one.
         let last = {
             let core = self.runtime.view();
             core.version().get(core.incarnation())
         };
+
+        // A peer that stalls no longer counts (protocol M7). Nothing announces a stall, so the
+        // check is also repeated periodically.
         let runtime = self.runtime.clone();
         tokio::spawn(async move {
-            let has_arrived =
-                || (!runtime.view().contacts().is_in_transit(last, runtime.now())).then_some(());
-            let next_check = || Instant::now() + MARGIN + STALL_CHECK_PERIOD;
-            while until(&runtime.confirmed, next_check(), has_arrived).await.is_none() {}
+            let has_arrived = || {
+                let is_in_transit = runtime.view().contacts().is_in_transit(last, runtime.now());
+                (!is_in_transit).then_some(())
+            };
+            loop {
+                let next_check = Instant::now() + MARGIN + STALL_CHECK_PERIOD;
+                if wait_for(&runtime.confirmed, next_check, has_arrived).await.is_some() {
+                    break;
+                }
+            }
             drop(room);
         });
     }
@@ -135,10 +154,10 @@ impl Registry for GossipRegistry {
     async fn keep_alive(
         &self,
         keep: KeepAlive,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
-        self.await_leases(&keep.leases, call.deadline).await;
-        let (time, reply) = self.command(|core, now| {
+        self.await_leases(&keep.leases, options.deadline).await;
+        let (time, reply) = self.step_if_serving(|core, now| {
             let results = core.keep_alive(&keep, now);
             (core.last_stamp(), self.reply(core, now, results))
         })?;
@@ -158,21 +177,21 @@ impl Registry for GossipRegistry {
     async fn query(
         &self,
         query: Query,
-        call: &QueryOptions,
+        options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         if !self.runtime.view().is_serving() {
             return Err(QueryFailure(FailureReason::Starting));
         }
-        if let Some(position) = &call.min_revision {
-            self.await_revision(&position.revision, call.deadline).await?;
+        if let Some(position) = &options.min_revision {
+            self.await_revision(&position.revision, options.deadline).await?;
         }
         // The consistency levels of `cp` have already been rejected.
-        if let Consistency::Quorum(nodes @ 2..) = call.consistency {
-            self.catch_up(nodes - 1, call.deadline).await?;
+        if let Consistency::Quorum(nodes @ 2..) = options.consistency {
+            self.catch_up(nodes - 1, options.deadline).await?;
         }
         let core = self.runtime.view();
         let now = self.runtime.now();
-        Ok(self.reply(&core, now, core.query(&query, call.include_hidden, now)))
+        Ok(self.reply(&core, now, core.query(&query, options.include_hidden, now)))
     }
 
     async fn watch(
@@ -189,13 +208,16 @@ impl Registry for GossipRegistry {
         wants: &dyn Fn(&Name) -> bool,
     ) -> Option<HistoryCheck> {
         self.runtime.start_events();
-        let present = {
-            let core = self.runtime.view();
-            // Queries are ahead of the events while the entries of a large lease are being
-            // recounted.
-            (!core.map().has_pending_events()).then(|| core.position())?
-        };
 
+        // Queries are ahead of the events while the entries of a large lease are being recounted.
+        let core = self.runtime.view();
+        if core.map().has_pending_events() {
+            return None;
+        }
+        let present = core.position();
+        drop(core);
+
+        // Event numbers can be compared only within one incarnation (protocol A10).
         let since = since.and_then(|since| RevisionParts::of(&since.revision).position);
         let is_unchanged = since.is_some_and(|since| {
             since.incarnation == present.incarnation
@@ -211,10 +233,7 @@ impl Registry for GossipRegistry {
     }
 
     async fn ready(&self, _deadline: Instant) -> Result<(), FailureReason> {
-        match self.runtime.view().is_serving() {
-            true => Ok(()),
-            false => Err(FailureReason::Starting),
-        }
+        if self.runtime.view().is_serving() { Ok(()) } else { Err(FailureReason::Starting) }
     }
 }
 
@@ -238,25 +257,26 @@ impl GossipRegistry {
     async fn register(
         &self,
         action: &Action,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<ExecutedCommand, CommandFailure> {
         let id = self.runtime.inquiries.next_id();
-        let inquiry = Inquiry::new(id, self.wait_ms(call.deadline), self.runtime.now());
+        let inquiry = Inquiry::new(id, self.wait_ms(options.deadline), self.runtime.now());
         let mut open = OpenInquiry { runtime: &self.runtime, inquiry };
         let mut responses = None;
         loop {
-            let attempt = self.if_room(std::slice::from_ref(action), call, |core, now| {
-                match core.attempt(&mut open.inquiry, call.by.as_ref(), action, now) {
-                    Attempt::Executed { executed, is_reserved } => {
-                        ControlFlow::Break(self.executed(core, now, *executed, is_reserved))
+            let attempt =
+                self.step_if_room(std::slice::from_ref(action), options, |core, now| {
+                    match core.attempt(&mut open.inquiry, options.by.as_ref(), action, now) {
+                        Attempt::Executed { executed, is_reserved } => {
+                            ControlFlow::Break(self.complete(core, now, *executed, is_reserved))
+                        }
+                        Attempt::Pending { until_ms } => {
+                            // Listen under the lock, so that the response cannot come first.
+                            responses.get_or_insert_with(|| self.runtime.inquiries.listen(id));
+                            ControlFlow::Continue(Duration::from_millis(until_ms - now.ms))
+                        }
                     }
-                    Attempt::Pending { until_ms } => {
-                        // Listen under the lock, so that the response cannot come first.
-                        responses.get_or_insert_with(|| self.runtime.inquiries.listen(id));
-                        ControlFlow::Continue(Duration::from_millis(until_ms - now.ms))
-                    }
-                }
-            })?;
+                })?;
             let wait = match attempt {
                 ControlFlow::Break(executed) => return Ok(executed),
                 ControlFlow::Continue(wait) => wait,
@@ -290,7 +310,7 @@ impl GossipRegistry {
         Inquiry::wait_ms(self.runtime.view().contacts(), left.as_millis() as u64)
     }
 
-    fn executed(
+    fn complete(
         &self,
         core: &Core,
         now: Now,
@@ -299,23 +319,23 @@ impl GossipRegistry {
     ) -> ExecutedCommand {
         let mut reply = self.reply(core, now, outcome);
         reply.provenance.is_reserved = grants_name(&reply.value).then_some(is_reserved);
-        (operation, core.last_stamp(), reply)
+        ExecutedCommand { operation, time: core.last_stamp(), reply }
     }
 
     /// Runs `work` for these commands, unless the map has no room for them. Operations from peers
     /// are never rejected (protocol M3).
-    fn if_room<T>(
+    fn step_if_room<T>(
         &self,
         actions: &[Action],
-        call: &CommandOptions,
+        options: &CommandOptions,
         work: impl FnOnce(&mut Core, Now) -> T,
     ) -> Result<T, CommandFailure> {
         let limits = TableLimits::of_memory(self.budget.table());
-        self.command(|core, now| {
+        self.step_if_serving(|core, now| {
             let map = core.map();
             if map.bytes() + actions.len() * COMMAND_GROWTH_MAX >= limits.unreserved() {
                 // The reservation need not be kept, because the work is done under the same lock.
-                let growth = Growth::of(actions, call.by.as_ref(), map);
+                let growth = Growth::of(actions, options.by.as_ref(), map);
                 self.admission
                     .reserve(growth, limits, || map.usage())
                     .map_err(CommandFailure::NotApplied)?;
@@ -324,10 +344,15 @@ impl GossipRegistry {
         })?
     }
 
-    fn command<T>(&self, work: impl FnOnce(&mut Core, Now) -> T) -> Result<T, CommandFailure> {
-        self.runtime.step(|core, now, _| match core.is_serving() {
-            true => Ok(work(core, now)),
-            false => Err(CommandFailure::NotApplied(FailureReason::Starting)),
+    fn step_if_serving<T>(
+        &self,
+        work: impl FnOnce(&mut Core, Now) -> T,
+    ) -> Result<T, CommandFailure> {
+        self.runtime.step(|core, now, _| {
+            if !core.is_serving() {
+                return Err(CommandFailure::NotApplied(FailureReason::Starting));
+            }
+            Ok(work(core, now))
         })
     }
 
@@ -341,41 +366,51 @@ impl GossipRegistry {
     async fn count_acks(
         &self,
         operations: impl IntoIterator<Item = OpId>,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Option<(usize, usize)> {
-        if call.acks <= 1 {
+        if options.acks <= 1 {
             return None;
         }
+
+        // Commands that have changed nothing leave nothing for peers to confirm.
         let wanted: VersionVector = operations
             .into_iter()
             .map(|operation| (operation.incarnation, operation.number))
             .collect();
         if wanted.is_empty() {
-            // Nothing was done, so nothing can be confirmed.
-            return Some((1, call.acks));
+            return Some((1, options.acks));
         }
-        let enough = || {
-            let (holding, hoped) = self.runtime.view().contacts().holders(&wanted);
-            (holding >= call.acks.min(hoped)).then_some(holding)
+
+        // It is pointless to wait for more nodes than have the operations or are reachable.
+        let enough_holders = || {
+            let (holding, possible) = self.runtime.view().contacts().holders(&wanted);
+            (holding >= options.acks.min(possible)).then_some(holding)
         };
-        let incarnation = self.runtime.view().incarnation();
+
         // Peers confirm this incarnation's operations automatically, but must be polled for other
         // operations.
-        while wanted.iter().any(|(of, _)| of != incarnation)
-            && Instant::now() + POLL_PERIOD < call.deadline
+        let incarnation = self.runtime.view().incarnation();
+        while wanted.iter().any(|(origin, _)| origin != incarnation)
+            && Instant::now() + POLL_PERIOD < options.deadline
         {
             self.runtime.step(|core, _, effects| core.contacts().ask_applied(None, effects));
-            if let Some(holding) =
-                until(&self.runtime.confirmed, Instant::now() + POLL_PERIOD, enough).await
+
+            let poll_at = Instant::now() + POLL_PERIOD;
+            if let Some(holding) = wait_for(&self.runtime.confirmed, poll_at, enough_holders).await
             {
-                return Some((holding, call.acks));
+                return Some((holding, options.acks));
             }
         }
-        let holding = until(&self.runtime.confirmed, call.deadline, enough).await;
-        Some((
-            holding.unwrap_or_else(|| self.runtime.view().contacts().holders(&wanted).0),
-            call.acks,
-        ))
+
+        if let Some(holding) =
+            wait_for(&self.runtime.confirmed, options.deadline, enough_holders).await
+        {
+            return Some((holding, options.acks));
+        }
+
+        // Too few confirmations are no failure. The response reports their number (protocol A8).
+        let (holding, _) = self.runtime.view().contacts().holders(&wanted);
+        Some((holding, options.acks))
     }
 
     /// Waits until this node has applied a revision. A watch position is meaningful only to the
@@ -387,46 +422,52 @@ impl GossipRegistry {
     ) -> Result<(), QueryFailure> {
         let RevisionParts { applied, position } = RevisionParts::of(revision);
         let has_applied = match applied {
-            Some(wanted) => self.runtime.has_applied(&wanted, before(deadline)).await,
+            Some(wanted) => self.runtime.has_applied(&wanted, respond_by(deadline)).await,
             None => position
                 .is_some_and(|position| position.incarnation == self.runtime.view().incarnation()),
         };
-        let behind =
-            || QueryFailure(FailureReason::Behind { applied: self.runtime.view().revision() });
-        has_applied.then_some(()).ok_or_else(behind)
+
+        if !has_applied {
+            let applied = self.runtime.view().revision();
+            return Err(QueryFailure(FailureReason::Behind { applied }));
+        }
+        Ok(())
     }
 
     /// Waits until this node has applied everything that `others` peers have currently applied
     /// (protocol A8).
     async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
-        let no_quorum = || QueryFailure(FailureReason::NoQuorum);
         let mut request = self.runtime.quorum_reads.ask();
-        let mut theirs = VersionVector::default();
+        let mut applied_by_peers = VersionVector::default();
         let mut responded = BTreeSet::new();
-        // Retry, because a request is lost if a connection breaks, a link is cut, or the peer is
-        // starting.
+
+        // Collect the peers' version vectors. The request is repeated, because it is lost if a
+        // connection breaks, a link is cut, or the peer is starting.
         while responded.len() < others {
             if self.runtime.view().contacts().peers_in_reach().len() < others
                 || Instant::now() + MARGIN >= deadline
             {
-                return Err(no_quorum());
+                return Err(QueryFailure(FailureReason::NoQuorum));
             }
+
             self.runtime
                 .step(|core, _, effects| core.contacts().ask_applied(Some(request.id), effects));
-            let until = before(deadline).min(Instant::now() + POLL_PERIOD);
+
+            // A peer may respond to several repetitions, but counts only once.
+            let retry_at = respond_by(deadline).min(Instant::now() + POLL_PERIOD);
             while responded.len() < others
-                && let Some((peer, version)) = request.next(until).await
+                && let Some((peer, version)) = request.next(retry_at).await
             {
                 if responded.insert(peer) {
-                    theirs.merge(&version);
+                    applied_by_peers.merge(&version);
                 }
             }
         }
-        self.runtime
-            .has_applied(&theirs, before(deadline))
-            .await
-            .then_some(())
-            .ok_or_else(no_quorum)
+
+        if !self.runtime.has_applied(&applied_by_peers, respond_by(deadline)).await {
+            return Err(QueryFailure(FailureReason::NoQuorum));
+        }
+        Ok(())
     }
 
     /// Waits briefly for unknown leases, which may still be replicating to this node.
@@ -440,35 +481,40 @@ impl GossipRegistry {
         if missing.is_empty() {
             return;
         }
+
+        // A generated id names the node that created the lease, so this node can pull from there.
         self.runtime.step(|core, now, effects| {
-            missing.iter().for_each(|lease| core.look_for(lease, now, effects))
+            for lease in &missing {
+                core.look_for(lease, now, effects);
+            }
         });
+
         let all_decided = || (!missing.iter().any(is_undecided)).then_some(());
-        until(&self.runtime.changed, deadline.min(Instant::now() + LEASE_TIMEOUT), all_decided)
-            .await;
+        let give_up_at = deadline.min(Instant::now() + LEASE_TIMEOUT);
+        wait_for(&self.runtime.changed, give_up_at, all_decided).await;
     }
 }
 
 /// Returns the latest time that still allows sending a response before the deadline.
-fn before(deadline: Instant) -> Instant {
+fn respond_by(deadline: Instant) -> Instant {
     deadline - MARGIN.min(deadline.saturating_duration_since(Instant::now()))
 }
 
 /// Calls the closure after each notification until it returns a value. Returns `None` when the
 /// deadline is near.
-async fn until<T>(
-    notice: &Notify,
+async fn wait_for<T>(
+    changes: &Notify,
     deadline: Instant,
-    respond: impl Fn() -> Option<T>,
+    check: impl Fn() -> Option<T>,
 ) -> Option<T> {
-    let timeout = before(deadline);
+    let timeout = respond_by(deadline);
     loop {
-        let notified = notice.notified();
+        let notified = changes.notified();
         tokio::pin!(notified);
         // Register before checking, so that no notification is missed.
         notified.as_mut().enable();
-        if let Some(response) = respond() {
-            return Some(response);
+        if let Some(value) = check() {
+            return Some(value);
         }
         tokio::time::timeout_at(timeout, notified).await.ok()?;
     }

@@ -178,27 +178,33 @@ impl GossipRuntime {
     /// Queues a message for a peer. A full queue drops it: the requester will retry.
     fn send(&self, to: NodeId, envelope: &Envelope) {
         self.send_over(envelope.message.channel(), to, envelope);
+
         // On a lossy network, one connection often stalls for over a second, but two rarely stall
-        // together. A stall in either direction makes each node consider the other late.
-        if matches!(envelope.message, Message::Ping(_) | Message::Pong { .. })
-            && self
-                .responded_ms(to)
-                .is_none_or(|responded_ms| responded_ms + LATE_AFTER_MS < self.now().ms)
-        {
+        // together, so a late peer gets heartbeats over both (protocol A1). A stall in either
+        // direction makes each node consider the other late.
+        let is_heartbeat = matches!(envelope.message, Message::Ping(_) | Message::Pong { .. });
+        if is_heartbeat && self.is_late(to) {
             self.send_over(Channel::Sync, to, envelope);
         }
     }
 
+    /// Returns whether a peer's next pong is overdue, or the peer has never responded.
+    fn is_late(&self, peer: NodeId) -> bool {
+        let Some(responded_ms) = self.responded_ms(peer) else { return true };
+        responded_ms + LATE_AFTER_MS < self.now().ms
+    }
+
     fn send_over(&self, channel: Channel, to: NodeId, envelope: &Envelope) {
         let peers = self.peers.read().expect("no panic while held");
-        let queue = peers.get(&to).map(|peer| match channel {
+        let Some(peer) = peers.get(&to) else { return };
+        let queue = match channel {
             Channel::Operations => peer.operations.clone(),
             Channel::Sync => peer.sync.clone(),
-        });
+        };
         drop(peers);
-        if let Some(queue) = queue {
-            queue.send(envelope);
-        }
+
+        // Sending encodes the message, which may be large, so the lock is released first.
+        queue.send(envelope);
     }
 
     /// Returns the send time of the last ping that the peer acknowledged directly.
@@ -256,26 +262,34 @@ impl GossipRuntime {
         if !clock_mark::is_due(time, self.durable.load(Ordering::Acquire)) {
             return;
         }
+
+        // Only one write is in progress at a time, so that a hanging disk blocks only one thread.
         let mut since = self.marking_since();
-        if since.is_none() {
-            *since = Some(Instant::now());
-            let runtime = Arc::clone(self);
-            self.env.threads.spawn_blocking(Box::new(move || {
-                runtime.raise_mark(time);
-                *runtime.marking_since() = None;
-            }));
+        if since.is_some() {
+            return;
         }
+        *since = Some(Instant::now());
+
+        let runtime = Arc::clone(self);
+        self.env.threads.spawn_blocking(Box::new(move || {
+            runtime.raise_mark(time);
+            *runtime.marking_since() = None;
+        }));
     }
 
     fn marking_since(&self) -> MutexGuard<'_, Option<Instant>> {
         self.marking_since.lock().expect("no panic while held")
     }
 
+    /// Writes a mark that is ahead of this timestamp. Blocks until the disk has responded.
     fn raise_mark(&self, time: u64) {
+        // Another write may have finished since the caller checked.
         let mut mark = self.mark.lock().expect("no panic while held");
-        if !clock_mark::is_due(time, self.durable.load(Ordering::Acquire)) {
+        let previous = self.durable.load(Ordering::Acquire);
+        if !clock_mark::is_due(time, previous) {
             return;
         }
+
         // `ap` stays available if the write fails. Without a mark, a restarted node relies on its
         // wall clock and its peers.
         let durable = match mark.raise(&*self.env.disk, time, self.now().wall_ms) {
@@ -286,6 +300,7 @@ impl GossipRuntime {
                 clock_mark::ahead(time)
             }
         };
+        debug_assert!(durable > previous, "the mark moves from {previous} to {durable}");
         self.durable.store(durable, Ordering::Release);
     }
 }

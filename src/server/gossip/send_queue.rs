@@ -37,20 +37,16 @@ pub fn send_queue() -> (SendQueue, mpsc::Receiver<QueuedFrame>) {
 impl SendQueue {
     /// Queues a message. A full queue drops it, and the requester will retry.
     pub fn send(&self, envelope: &Envelope) {
-        if let Some((bytes, permits)) = encode(envelope)
-            && let Ok(room) = self.room.clone().try_acquire_many_owned(permits)
-        {
-            let _ = self.sender.try_send(QueuedFrame { bytes, _room: room });
+        let bytes = Bytes::from(envelope.encode());
+        if bytes.len() > FRAME_LEN_MAX {
+            return;
         }
-    }
-}
 
-/// Returns the encoded message and the permits that it needs, or `None` if it is too large for a
-/// frame.
-fn encode(envelope: &Envelope) -> Option<(Bytes, u32)> {
-    let bytes = Bytes::from(envelope.encode());
-    (bytes.len() <= FRAME_LEN_MAX)
-        .then(|| (bytes.clone(), bytes.len().div_ceil(PERMIT_BYTES) as u32))
+        // The semaphore limits the bytes in the queue, and the channel limits the messages.
+        let permits = bytes.len().div_ceil(PERMIT_BYTES) as u32;
+        let Ok(room) = self.room.clone().try_acquire_many_owned(permits) else { return };
+        let _ = self.sender.try_send(QueuedFrame { bytes, _room: room });
+    }
 }
 
 #[cfg(test)]

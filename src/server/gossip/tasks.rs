@@ -27,10 +27,10 @@ pub fn spawn(
 ) -> Vec<AbortHandle> {
     let mut tasks = Vec::new();
     for purpose in [Purpose::Operations, Purpose::Sync] {
-        tasks.push(
-            tokio::spawn(accept_all(Arc::clone(runtime), transport.accept(purpose))).abort_handle(),
-        );
+        let accepting = accept_all(Arc::clone(runtime), transport.accept(purpose));
+        tasks.push(tokio::spawn(accepting).abort_handle());
     }
+
     connect(runtime, peers, transport);
     tasks.push(tokio::spawn(tick_forever(Arc::clone(runtime))).abort_handle());
     tasks
@@ -69,14 +69,11 @@ fn open_connections(
     let mut tasks = Vec::new();
     let mut open = |channel| {
         let (sender, queue) = send_queue();
-        let runtime = Arc::clone(runtime);
-        let transport = transport.clone();
-        let addr = addr.to_owned();
         let task = ConnectionTask {
-            runtime,
-            transport,
+            runtime: Arc::clone(runtime),
+            transport: transport.clone(),
             peer,
-            addr,
+            addr: addr.to_owned(),
             channel,
             queue,
             has_dialled: has_dialled.subscribe(),

@@ -46,8 +46,9 @@ impl OperationWaiters {
     /// Wakes the waiters whose operations this version vector covers.
     pub fn wake(&self, version: &VersionVector) {
         self.lock().retain(|incarnation, of_incarnation| {
-            *of_incarnation =
-                of_incarnation.split_off(&(version.get(*incarnation).saturating_add(1), 0));
+            // The waiters before the split are dropped, which closes their channels and wakes them.
+            let first_missing = version.get(*incarnation).saturating_add(1);
+            *of_incarnation = of_incarnation.split_off(&(first_missing, 0));
             !of_incarnation.is_empty()
         });
     }
@@ -112,7 +113,8 @@ impl<T> PeerRequests<T> {
     /// Begins to collect the responses to a request whose id came from [`Self::next_id`].
     pub fn listen(&self, id: u64) -> PendingPeerRequest<'_, T> {
         let (sender, responses) = mpsc::unbounded_channel();
-        self.lock().insert(id, sender);
+        let replaced = self.lock().insert(id, sender);
+        debug_assert!(replaced.is_none(), "request {id} already has a listener");
         PendingPeerRequest { requests: self, id, responses }
     }
 

@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use quorate_api::{
-    FailureReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    ChangeSet, FailureReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage,
+    WatchRequest,
 };
 use quorate_gossip::{Core, EntryScan, EventPosition, Incarnation, RevisionParts};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::runtime::GossipRuntime;
-use crate::feed::{FollowError, Gone, Reader};
+use crate::feed::{FeedEvent, FollowError, Gone, Reader};
 use crate::registry::{WatchFailure, WatchItem, WatchLag, WatchStream};
 
 /// Maximum number of events per read.
@@ -58,37 +59,32 @@ pub fn begin(
         return Err(WatchFailure::Failed(FailureReason::Starting));
     }
     runtime.start_events();
-    let (present, resumed) = {
+
+    // Find the event with which the watch resumes, if it asks for that and the history allows it.
+    let (present, resume_at) = {
         let core = runtime.view();
-        let resumed = match &request.from {
+        let resume_at = match &request.from {
             WatchFrom::Now => None,
             WatchFrom::After(from) | WatchFrom::Resume(from) => {
-                resume(runtime, &core, &request.filter, &from.revision)
+                first_event_after(runtime, &core, &request.filter, &from.revision)
             }
         };
-        (core.position(), resumed)
+        (core.position(), resume_at)
     };
-    if let (WatchFrom::After(_), None) = (&request.from, resumed) {
+
+    // If the position is lost, `After` fails, whereas `Resume` begins with `resync`.
+    if matches!(request.from, WatchFrom::After(_)) && resume_at.is_none() {
         return Err(WatchFailure::Compacted { oldest: present.revision() });
     }
-    let mut watch = GossipWatch {
-        runtime: Arc::clone(runtime),
-        incarnation: present.incarnation,
-        events: runtime.feed.reader(&request.filter),
-        filter: request.filter,
-        stage: Stage::Following,
-        pending: VecDeque::new(),
-        scan: None,
-        is_sure: None,
-        certainty_changes: runtime.certainty_changes.subscribe(),
-        is_stopped: runtime.is_stopped.subscribe(),
-        progress_due: Instant::now() + runtime.progress_every,
-    };
-    watch.events.seek(resumed.unwrap_or(present.next));
-    if let (WatchFrom::Resume(_), None) = (&request.from, resumed) {
+    let mut watch = GossipWatch::new(runtime, present.incarnation, request.filter);
+    watch.events.seek(resume_at.unwrap_or(present.next));
+    if matches!(request.from, WatchFrom::Resume(_)) && resume_at.is_none() {
         watch.push(WatchEvent::Resync, Some(present.next));
     }
+
+    // The watcher learns whether the node is sure before it gets any entry (protocol A15).
     watch.report_certainty(watch.events.next());
+
     match request.from {
         WatchFrom::Now if request.initial => {
             watch.stage = Stage::Scanning;
@@ -103,17 +99,20 @@ pub fn begin(
 
 /// Returns the number of the first event after a revision, or `None` if this incarnation cannot
 /// know what the watcher has missed.
-fn resume(
+fn first_event_after(
     runtime: &GossipRuntime,
     core: &Core,
     filter: &Filter,
     revision: &Revision,
 ) -> Option<u64> {
     let (first, end) = runtime.feed.bounds();
+
+    // A position is valid only in the incarnation that issued it, and while the history has it.
     if let Some(EventPosition { incarnation, next }) = RevisionParts::of(revision).position {
-        return (incarnation == core.incarnation() && (first..=end).contains(&next))
-            .then_some(next);
+        let is_in_history = incarnation == core.incarnation() && (first..=end).contains(&next);
+        return is_in_history.then_some(next);
     }
+
     // A watcher of a single name has missed nothing if the name's entry still has the given
     // revision.
     let entry = core.map().reported_entry(filter.only_name()?)?;
@@ -121,6 +120,23 @@ fn resume(
 }
 
 impl GossipWatch {
+    /// Returns a watch that follows the events from now on, and has queued no message yet.
+    fn new(runtime: &Arc<GossipRuntime>, incarnation: Incarnation, filter: Filter) -> Self {
+        Self {
+            runtime: Arc::clone(runtime),
+            incarnation,
+            events: runtime.feed.reader(&filter),
+            filter,
+            stage: Stage::Following,
+            pending: VecDeque::new(),
+            scan: None,
+            is_sure: None,
+            certainty_changes: runtime.certainty_changes.subscribe(),
+            is_stopped: runtime.is_stopped.subscribe(),
+            progress_due: Instant::now() + runtime.progress_every,
+        }
+    }
+
     /// Queues a message. `next` is the number of the event at which the watcher can resume then.
     fn push(&mut self, event: WatchEvent, next: Option<u64>) {
         let position = next.map(|next| self.position(next));
@@ -145,7 +161,10 @@ impl GossipWatch {
         self.push(WatchEvent::Overflow, None);
     }
 
+    /// Queues the next page of the initial state, or `synced` after the last one.
     fn push_page(&mut self) {
+        debug_assert!(self.scan.is_some(), "no scan at event {}", self.events.next());
+
         // If the changes after this state have been dropped, its remaining pages would only delay
         // the other watchers, until their changes are dropped too (protocol M4).
         if let Err(Gone { replaced: false, .. }) = self.events.read(0) {
@@ -182,27 +201,39 @@ impl GossipWatch {
             }
         };
         let next = self.events.next();
+
         self.report_certainty(first);
         for event in &events {
-            self.scan.take_if(|scan| event.number >= scan.end());
-            let Some(rest) =
-                self.scan.as_ref().and_then(|scan| scan.rest(event.number, &event.content))
-            else {
-                let wanted = self.events.select(event, || self.position(event.number + 1));
-                self.pending.extend(wanted);
-                continue;
-            };
-            if let Some(wanted) =
-                self.filter.apply(&Arc::new(rest)).filter(|wanted| !wanted.changes.is_empty())
-            {
-                self.push(WatchEvent::Change(wanted), Some(event.number + 1));
-            }
+            self.push_event(event);
         }
+
+        // A progress event advances the position of a watcher whose filter matches nothing.
         if Instant::now() >= self.progress_due {
             self.progress_due = Instant::now() + self.runtime.progress_every;
             self.push(WatchEvent::Progress { quorum: None }, Some(next));
         }
         next == first
+    }
+
+    /// Queues the changes of an event that the watcher wants and does not have yet.
+    fn push_event(&mut self, event: &Arc<FeedEvent<ChangeSet>>) {
+        // No page of the initial state reflects an event from the end of the scan on.
+        self.scan.take_if(|scan| event.number >= scan.end());
+
+        // The pages were read at different times, so they may already show some of these changes.
+        if let Some(scan) = &self.scan
+            && let Some(unseen) = scan.rest(event.number, &event.content)
+        {
+            if let Some(wanted) = self.filter.apply(&Arc::new(unseen))
+                && !wanted.changes.is_empty()
+            {
+                self.push(WatchEvent::Change(wanted), Some(event.number + 1));
+            }
+            return;
+        }
+
+        let wanted = self.events.select(event, || self.position(event.number + 1));
+        self.pending.extend(wanted);
     }
 }
 
