@@ -64,29 +64,22 @@ impl MessageRouter {
         members: impl Fn() -> BTreeMap<NodeId, String> + Send + Sync + 'static,
     ) -> Self {
         let local = Arc::new(LocalDelivery { cp, ap, inboxes: Inboxes::default() });
+
         let receiver = local.clone();
-        let result = move |_: NodeId, bytes: &[u8]| {
-            let taken = receiver.deliver(&postcard::from_bytes(bytes).ok()?);
-            Some(ready(Bytes::from(postcard::to_allocvec(&taken).expect("a number"))))
-        };
-        let receiving = tokio::spawn(rpc::serve(transport.accept(Purpose::Messages), result));
-        let cleaned = local.clone();
-        let cleanup = tokio::spawn(async move {
-            let mut period = interval(CLEANUP_PERIOD);
-            loop {
-                period.tick().await;
-                cleaned.inboxes.remove_unread();
-            }
-        });
+        let respond = move |_: NodeId, request: &[u8]| receiver.respond_to_peer(request).map(ready);
+        let receiving = tokio::spawn(rpc::serve(transport.accept(Purpose::Messages), respond));
+        let cleanup = tokio::spawn(clean_up_forever(local.clone()));
+        let tasks = vec![receiving.abort_handle(), cleanup.abort_handle()];
+
+        // A late response closes the connection, because a message that was delayed by a partition
+        // must not be delivered long afterwards.
         let me = transport.identity().node;
-        // A message that was delayed by a partition must not be delivered long afterwards.
         let peers = RpcClients::new(
             transport,
             Purpose::Messages,
             QUEUE_LEN_MAX,
             LateResponse::ClosesConnection,
         );
-        let tasks = vec![receiving.abort_handle(), cleanup.abort_handle()];
         Self { local, me, members: Box::new(members), peers, tasks }
     }
 
@@ -94,20 +87,20 @@ impl MessageRouter {
     /// that respond in time.
     async fn deliver(&self, message: &RoutedMessage, deadline: Instant) -> u64 {
         let deadline = deadline.min(Instant::now() + PEER_TIMEOUT);
-        let taken_here = self.local.deliver(message);
+        let received_here = self.local.deliver(message);
         let mut members = (self.members)();
         members.remove(&self.me);
         let peers = self.peers.connect(members);
         if peers.is_empty() {
-            return taken_here;
+            return received_here;
         }
         let message = Bytes::from(postcard::to_allocvec(message).expect("a message is plain data"));
         let responses =
             join_all(peers.iter().map(|peer| peer.ask(message.clone(), deadline))).await;
-        let taken = responses
+        let received = responses
             .into_iter()
             .filter_map(|response| postcard::from_bytes::<u64>(&response.ok()?).ok());
-        taken_here + taken.sum::<u64>()
+        received_here + received.sum::<u64>()
     }
 
     async fn send_to_name(
@@ -120,7 +113,7 @@ impl MessageRouter {
         let query = Query::Whereis { name: name.clone(), token: None };
         let reply =
             self.local.query(mode, query, deadline).await.map_err(CommandFailure::NotApplied)?;
-        let taken = match reply.value {
+        let received = match reply.value {
             QueryResult::Entry(entry) => {
                 let receivers = vec![(entry.holder_text().to_owned(), entry.token)];
                 let message = RoutedMessage { mode, to: Recipient::Name(name), text, receivers };
@@ -129,7 +122,7 @@ impl MessageRouter {
             QueryResult::Rejected(_) => None,
             other => return Err(CommandFailure::NotApplied(unexpected(&other))),
         };
-        Ok(Reply { value: taken, revision: reply.revision, provenance: reply.provenance })
+        Ok(Reply { value: received, revision: reply.revision, provenance: reply.provenance })
     }
 
     async fn send_to_group(
@@ -140,36 +133,32 @@ impl MessageRouter {
         deadline: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
         let mut after = None;
-        let mut taken = 0;
-        // After the first page has gone out, a failure no longer means that nothing was sent.
-        let mut failure: fn(FailureReason) -> CommandFailure = CommandFailure::NotApplied;
+        let mut received = 0;
+        let mut to_failure: fn(FailureReason) -> CommandFailure = CommandFailure::NotApplied;
         loop {
             let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
             let query = Query::Members { group: group.clone(), page, node: None };
-            let reply = self.local.query(mode, query, deadline).await.map_err(failure)?;
+            let reply = self.local.query(mode, query, deadline).await.map_err(to_failure)?;
             let QueryResult::Entries { entries, next } = reply.value else {
-                return Err(failure(unexpected(&reply.value)));
+                return Err(to_failure(unexpected(&reply.value)));
             };
-            let receivers =
-                entries.iter().map(|entry| (entry.holder_text().to_owned(), entry.token));
-            let receivers = receivers.collect::<Vec<(String, Token)>>();
+
+            let receivers: Vec<_> =
+                entries.iter().map(|entry| (entry.holder_text().to_owned(), entry.token)).collect();
             if !receivers.is_empty() {
                 let to = Recipient::Group(group.clone());
-                taken += self
-                    .deliver(&RoutedMessage { mode, to, text: text.clone(), receivers }, deadline)
-                    .await;
-                failure = CommandFailure::Unknown;
+                let message = RoutedMessage { mode, to, text: text.clone(), receivers };
+                received += self.deliver(&message, deadline).await;
+
+                // From now on, a failure no longer means that nothing was sent.
+                to_failure = CommandFailure::Unknown;
             }
-            match next {
-                Some(next) => after = Some(next),
-                None => {
-                    return Ok(Reply {
-                        value: Some(taken),
-                        revision: reply.revision,
-                        provenance: reply.provenance,
-                    });
-                }
+
+            if next.is_none() {
+                let Reply { revision, provenance, .. } = reply;
+                return Ok(Reply { value: Some(received), revision, provenance });
             }
+            after = next;
         }
     }
 }
@@ -225,9 +214,17 @@ impl LocalDelivery {
         self.registry(mode).query(query, &options).await.map_err(|QueryFailure(reason)| reason)
     }
 
-    /// Returns how many inboxes received the message.
+    /// Delivers a message that a peer has forwarded, and returns the encoded number of inboxes that
+    /// received it. Returns `None` if the request is malformed, which closes the connection.
+    fn respond_to_peer(&self, request: &[u8]) -> Option<Bytes> {
+        let message = postcard::from_bytes(request).ok()?;
+        let received = self.deliver(&message);
+        Some(Bytes::from(postcard::to_allocvec(&received).expect("a number")))
+    }
+
+    /// Delivers a message to the inboxes of its receivers. Returns how many inboxes received it.
     fn deliver(&self, message: &RoutedMessage) -> u64 {
-        let mut taken = 0;
+        let mut received = 0;
         for (owner, token) in &message.receivers {
             if !self.inboxes.is_read(message.mode, owner) {
                 continue;
@@ -239,10 +236,19 @@ impl LocalDelivery {
                 .holder(owner)
                 .is_none_or(|holder| self.registry(message.mode).has_ended(&holder, *token));
             if !has_ended {
-                taken += self.inboxes.deliver(message.mode, owner, &Arc::new(copy));
+                received += self.inboxes.deliver(message.mode, owner, &Arc::new(copy));
             }
         }
-        taken
+        received
+    }
+}
+
+/// Removes closed inboxes periodically, until the task is aborted.
+async fn clean_up_forever(local: Arc<LocalDelivery>) {
+    let mut period = interval(CLEANUP_PERIOD);
+    loop {
+        period.tick().await;
+        local.inboxes.remove_unread();
     }
 }
 

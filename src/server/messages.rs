@@ -58,7 +58,7 @@ pub struct InboxReader {
 #[derive(Default)]
 pub struct InboxQueue {
     waiting: Mutex<Waiting>,
-    some: Notify,
+    arrived: Notify,
 }
 
 #[derive(Default)]
@@ -101,7 +101,7 @@ impl InboxReader {
             if let Some(delivery) = self.queue.take() {
                 return delivery;
             }
-            self.queue.some.notified().await;
+            self.queue.arrived.notified().await;
         }
     }
 }
@@ -114,18 +114,27 @@ impl InboxQueue {
         if waiting.filter.as_ref().is_some_and(|filter| !filter(&message.to)) {
             return false;
         }
+
+        // A message that does not fit is counted in a gap. Consecutive losses share one gap, so
+        // that gaps cannot fill the queue.
         let fits = waiting.deliveries.len() < INBOX_LEN_MAX
             && waiting.bytes + message.text.len() <= INBOX_BYTES_MAX;
-        match waiting.deliveries.back_mut() {
-            _ if fits => {
-                waiting.bytes += message.text.len();
-                waiting.deliveries.push_back(Delivery::Message(message.clone()));
-            }
-            Some(Delivery::Gap(lost)) => *lost += 1,
-            Some(Delivery::Message(_)) | None => waiting.deliveries.push_back(Delivery::Gap(1)),
+        if fits {
+            waiting.bytes += message.text.len();
+            waiting.deliveries.push_back(Delivery::Message(message.clone()));
+        } else if let Some(Delivery::Gap(lost)) = waiting.deliveries.back_mut() {
+            *lost += 1;
+        } else {
+            waiting.deliveries.push_back(Delivery::Gap(1));
         }
+        debug_assert!(
+            waiting.deliveries.len() <= INBOX_LEN_MAX + 1,
+            "{} deliveries in an inbox",
+            waiting.deliveries.len()
+        );
         drop(waiting);
-        self.some.notify_one();
+
+        self.arrived.notify_one();
         fits
     }
 
@@ -135,6 +144,11 @@ impl InboxQueue {
         if let Delivery::Message(message) = &delivery {
             waiting.bytes -= message.text.len();
         }
+        debug_assert!(
+            waiting.bytes == 0 || !waiting.deliveries.is_empty(),
+            "an empty inbox counts {} bytes",
+            waiting.bytes
+        );
         Some(delivery)
     }
 
