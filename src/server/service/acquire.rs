@@ -18,9 +18,12 @@ use super::requests::{CommandResult, WriteOptions};
 use crate::limits::WindowPermit;
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
+/// The failure of a request that ran out of time, and has left no entry behind.
 const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);
-/// An older copy is ignored, because each poll at a lagging node would otherwise cause writes.
+/// Maximum age of a local copy that is trusted to show a free name. With an older copy, each poll
+/// at a lagging node would cause writes.
 const STALENESS_MS_MAX: u64 = 1_600;
+/// The interval between lookups in the local copy while a linearizable read is in progress.
 const LOCAL_POLL_PERIOD: Duration = Duration::from_millis(20);
 /// The time limit of the revocation after a failed request, which continues after the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,11 +119,14 @@ impl Service {
         else {
             return Ok(None);
         };
+
         let read = QueryOptions {
             forward: options.forward,
             ..QueryOptions::new(options.deadline, Consistency::default_of(mode))
         };
 
+        // In `cp`, the read races against this node's own copy, which may show sooner that the name
+        // is free.
         let query = Query::Whereis { name: name.clone(), token: None };
         let result = tokio::select! {
             biased;
@@ -130,6 +136,8 @@ impl Service {
             }
             result = self.query(caller, mode, query.clone(), &read) => result?,
         };
+
+        // A name that is taken gets the same rejection that the registration would have got.
         Ok(match result {
             Ok(Reply { value: QueryResult::Entry(current), revision, provenance }) => {
                 let rejection = match condition {
@@ -170,6 +178,9 @@ impl Service {
         let revoke = Action::RevokeLease { lease, by: None };
         let registry = self.shared_registry(mode).clone();
         let options = CommandOptions::new(Instant::now() + DISCARD_TIMEOUT);
+
+        // The revocation runs in a task, so that it outlasts the request's deadline. It keeps the
+        // request's room in the window until it ends (protocol M7).
         let revoking = tokio::spawn(async move {
             let _ = timeout_at(options.deadline, registry.execute(revoke, &options)).await;
             drop(room);

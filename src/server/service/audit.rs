@@ -31,10 +31,12 @@ const CLIENTS_MAX: usize = 20;
 /// disconnects.
 pub struct AuditedRequest<'a> {
     caller: &'a Principal,
+    /// The kind of request, which is the message of the log line.
     call: &'static str,
     target: String,
     /// False for an ordinary write, which is logged under [`AUDIT_WRITES`].
     is_notable: bool,
+    /// Remains "unknown" if the request is cancelled before it ends.
     result: String,
 }
 
@@ -84,12 +86,15 @@ impl<'a> AuditedRequest<'a> {
             Action::Leave { token, .. } => ("leave", token.is_none()),
             Action::Join { .. } => ("join", false),
             Action::CreateLease { .. } => ("create lease", false),
-            // Others can revoke only their own leases.
+            // Only an admin can revoke another client's lease.
             Action::RevokeLease { .. } => ("revoke", caller.is_admin()),
         };
+
+        // This is the path of every write, so nothing is formatted unless it will be logged.
         if !is_notable && !tracing::enabled!(target: AUDIT_WRITES, Level::INFO) {
             return None;
         }
+
         let target = match action {
             Action::Register { name, .. } | Action::Unregister { name, .. } => {
                 format!("{mode} name {name}")
@@ -105,10 +110,12 @@ impl<'a> AuditedRequest<'a> {
         Some(Self { caller, call, target, is_notable, result: "unknown".to_owned() })
     }
 
+    /// Completes the record with its result, and logs it.
     pub fn end(mut self, result: impl Display) {
         self.result = result.to_string();
     }
 
+    /// Completes the record with a command's outcome, and logs it.
     pub fn end_command(mut self, result: Result<&Outcome, &CommandFailure>) {
         // Commands that have changed nothing would be a cheap way to flood the log.
         self.is_notable &= !matches!(
@@ -116,6 +123,7 @@ impl<'a> AuditedRequest<'a> {
             Ok(Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before))
                 | Err(CommandFailure::NotApplied(_))
         );
+
         self.end(match result {
             Ok(Outcome::Rejected(_)) => "refused",
             Ok(Outcome::Ended(DeleteOutcome::Before)) => "ended before",
@@ -138,11 +146,13 @@ impl Drop for AuditedRequest<'_> {
         let name = self.caller.name();
         let address = self.caller.address().map(tracing::field::display);
         let credential = name.as_ref().map_or("-", CredentialName::as_str);
+
         // The target is logged in quotes, so that a name cannot forge a log line. The field is
         // called `on`, because JSON logs already have a field `target`.
         let call = self.call;
         let on = self.target.as_str();
         let result = self.result.as_str();
+
         if self.is_notable {
             tracing::info!(target: AUDIT, credential, address, on, result, "{call}");
         } else {
@@ -153,13 +163,16 @@ impl Drop for AuditedRequest<'_> {
 
 /// The clients whose access token was missing, unknown or insufficient since the last summary.
 /// Clones share this state.
+///
+/// There are at most [`CLIENTS_MAX`] counts, and one more for all other clients, so that an
+/// attacker with many addresses can fill neither the memory nor the log.
 #[derive(Clone, Default)]
 pub struct RejectedClients {
     counts: Arc<Mutex<BTreeMap<RejectedClient, u64>>>,
     added: Arc<Notify>,
 }
 
-/// The default stands for all clients that did not fit into a summary.
+/// A client in a summary. The default value stands for all clients that did not fit.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct RejectedClient {
     address: Option<IpAddr>,
@@ -168,6 +181,7 @@ struct RejectedClient {
 }
 
 impl RejectedClients {
+    /// Counts a rejected request for the next summary.
     pub fn add(&self, caller: &Principal) {
         let client = RejectedClient {
             address: caller.address(),

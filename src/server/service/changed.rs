@@ -44,16 +44,22 @@ impl Service {
     }
 }
 
-/// Returns a digest of what a client may read, which is the same on every node.
+/// Returns a digest of what a client may read, which is the same on every node. New permissions can
+/// change the result of a read although no name has changed, so the client compares this too.
 fn scope(caller: &Principal) -> String {
     let mut digest = Context::new(&SHA256);
+
+    // An admin reads everything, as if it had the empty prefix.
     for prefix in caller.readable().chain(caller.is_admin().then_some("")) {
         digest.update(prefix.as_bytes());
         digest.update(b"\n");
     }
+
+    // A different terminator tells an exact name from a prefix with the same text.
     for exact in caller.readable_exact() {
         digest.update(exact.as_bytes());
         digest.update(b"\0");
     }
+
     digest.finish().as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }

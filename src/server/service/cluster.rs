@@ -18,6 +18,7 @@ use crate::registry::{CommandFailure, CommandOptions};
 
 /// Maximum number of conflict records that a node keeps.
 const RECORDS_MAX: usize = 100_000;
+/// Completes "this credential may not" when a self-check is forbidden.
 const SELF_CHECK: &str = "test whether a server can write";
 
 /// A `GET` for another member.
@@ -81,6 +82,7 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<SelfCheckBody, FailureReason>, Forbidden> {
         caller.check_writer(SELF_CHECK)?;
+
         let check = timeout_at(deadline, self.backends.cluster.check_self()).await;
         Ok(check.unwrap_or(Err(FailureReason::Timeout)))
     }
@@ -105,6 +107,9 @@ impl Service {
             drop(room);
             response
         });
+
+        // The three layers are the client's deadline, the task, and the time by which the member is
+        // due.
         match timeout_at(deadline, relaying).await {
             Ok(Ok(Ok(response))) => Ok(response),
             _ => Ok(Err(FailureReason::Timeout)),
@@ -171,6 +176,7 @@ impl Service {
         Ok(result)
     }
 
+    /// Begins a backup of the `cp` table.
     pub async fn backup(
         &self,
         caller: &Principal,
@@ -194,6 +200,9 @@ impl Service {
         wanted: usize,
     ) -> Result<Result<Vec<ConflictRecord>, FailureReason>, Forbidden> {
         caller.check_known()?;
+
+        // A page may consist of records that the client may not read, so one page is not always
+        // enough.
         let mut readable = Vec::new();
         loop {
             let page = match self.backends.cluster.conflicts(after.as_ref(), wanted) {
@@ -220,6 +229,8 @@ impl Service {
     ) -> Result<Result<bool, FailureReason>, Forbidden> {
         caller.check_known()?;
         caller.check_writer("acknowledge a conflict")?;
+
+        // The permission depends on the record's name, which has to be looked up first.
         if !caller.is_admin() {
             let records = match self.backends.cluster.conflicts(None, RECORDS_MAX) {
                 Ok(records) => records,
@@ -235,10 +246,11 @@ impl Service {
             };
             caller.check_write(record.name.as_str())?;
         }
+
         Ok(self.backends.cluster.acknowledge_conflict(id))
     }
 
-    /// Returns the injected faults. None if the node was started without fault injection.
+    /// Returns the injected faults, or `None` if the node was started without fault injection.
     pub fn faults(&self, caller: &Principal) -> Result<Option<Faults>, Forbidden> {
         caller.check_known()?;
         Ok(self.backends.cluster.faults())
@@ -247,6 +259,7 @@ impl Service {
     /// Replaces the injected faults. Returns false if the node was started without fault injection.
     pub fn set_faults(&self, caller: &Principal, faults: Faults) -> Result<bool, Forbidden> {
         caller.check_admin()?;
+
         let audited = AuditedRequest::of_admin(caller, "set faults", "this node");
         let is_set = self.backends.cluster.set_faults(faults);
         audited.end(if is_set { "done" } else { "refused" });

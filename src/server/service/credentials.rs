@@ -31,6 +31,10 @@ const DIGEST_LEN: usize = 4;
 pub type CurrentCredentials = Arc<Trusted<Credentials>>;
 
 /// All credentials that a server accepts, by the hashes of their access tokens.
+///
+/// - No hash appears twice, so an access token has exactly one holder.
+/// - Entries with the same name have the same permissions and share their usage, so that a second
+///   access token does not double a tenant's limits.
 pub struct Credentials {
     entries: Vec<(TokenHash, Principal)>,
     /// A hash of all entries, regardless of their order. It could confirm a guessed access token,
@@ -100,6 +104,7 @@ pub fn create_credential(rights: &Rights) -> NewCredential {
     let mut random = [0; TOKEN_LEN];
     SystemRandom::new().fill(&mut random).expect("the operating system has randomness");
     let token = format!("{TOKEN_PREFIX}{}", HEXLOWER.encode(&random));
+
     let line = Line {
         name: rights.name.clone(),
         sha256: HEXLOWER.encode(&hash(token.as_bytes())),
@@ -239,10 +244,13 @@ fn fingerprint(entries: &[(TokenHash, Principal)]) -> TokenHash {
         let Rights { name, read, write, read_exact, write_exact, read_groups, admin } =
             principal.rights()?;
         let mut prefixes = Vec::from([read, write].map(BTreeSet::from_iter));
-        // Servers of different releases compare their digests, so this encoding is frozen.
+
+        // Servers of different releases compare their digests, so this encoding is frozen. That is
+        // why `read_groups` is left out if it is empty.
         if !read_groups.is_empty() {
             prefixes.push(BTreeSet::from_iter(read_groups));
         }
+
         let exact = [read_exact, write_exact].map(BTreeSet::from_iter);
         Some((token, name.as_str(), prefixes, exact, admin))
     });

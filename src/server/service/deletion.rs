@@ -52,6 +52,8 @@ impl Service {
             // No command has been proposed yet, so even a timeout leaves no doubt.
             Err(QueryFailure(reason)) => return Ok(Err(CommandFailure::NotApplied(reason))),
         };
+
+        // A dry run lists the same page as a real one, and stops before deleting it.
         let Reply { value: Listed { entries, next }, revision, provenance } = listed;
         let (actions, leased): (Vec<_>, Vec<_>) =
             entries.into_iter().map(|entry| (delete(&entry), entry.lease.is_some())).unzip();
@@ -69,6 +71,7 @@ impl Service {
     }
 }
 
+/// Returns the command that deletes an entry only if it still has the listed fencing token.
 fn delete(entry: &Entry) -> Action {
     let token = Some(entry.token);
     match entry.holder.clone() {
@@ -161,10 +164,13 @@ async fn list_members(
         bytes += members.iter().map(|entry| entry.meta.size()).sum::<usize>();
         entries.extend(members);
 
+        // The page is full in the middle of this group.
         if let Some(member) = last_member {
             next = Some(format!("{group}{SEPARATOR}{member}"));
             break;
         }
+
+        // The page is full at the end of this group.
         if entries.len() == PAGE_LIMIT_MAX || bytes >= PAGE_BYTES_MAX {
             next = Some(group.to_string());
             break;

@@ -60,16 +60,18 @@ pub struct Backends {
 
 /// The registries and the cluster of a node, behind the permission check.
 ///
-/// Methods return [`Forbidden`] if the permission check fails, and otherwise the backend's result.
+/// Most methods return two nested results. The outer one is [`Forbidden`] if the permission check
+/// fails, in which case nothing was applied. The inner one is the backend's result.
 pub struct Service {
     backends: Backends,
+    /// `None` if clients need no credential.
     credentials: Option<CurrentCredentials>,
     rejected: RejectedClients,
     connections: Arc<OpenConnections>,
 }
 
 impl Service {
-    /// Returns a service without credentials, at which anybody may do everything.
+    /// Returns a service without credentials, which permits every request.
     pub fn new(backends: Backends) -> Self {
         let connections = OpenConnections::new(backends.meter.clone());
         Self { backends, credentials: None, rejected: RejectedClients::default(), connections }
@@ -109,6 +111,7 @@ impl Service {
         Revocation { credentials: self.credentials.clone(), caller: caller.clone() }
     }
 
+    /// Returns the counts of rejected requests, which the audit log summarises.
     pub fn rejected_clients(&self) -> &RejectedClients {
         &self.rejected
     }

@@ -14,12 +14,16 @@ use crate::limits::{Tenant, Usage};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
     pub name: CredentialName,
+    /// Prefixes that may be read.
     pub read: Vec<String>,
+    /// Prefixes that may be written, and therefore also read.
     pub write: Vec<String>,
-    /// Each covers only the name and the group that equal it, and never an operation on a prefix.
+    /// Exact keys that may be read. Each covers only the name and the group that equal it, and
+    /// never an operation on a prefix.
     pub read_exact: Vec<Name>,
+    /// Exact keys that may be written, and therefore also read.
     pub write_exact: Vec<Name>,
-    /// Prefixes that cover only groups, and not their messages.
+    /// Prefixes under which groups may be read, but neither names nor messages.
     pub read_groups: Vec<String>,
     /// May read and write everything, revoke any lease, change the cluster, and inject faults.
     pub admin: bool,
@@ -41,18 +45,23 @@ impl Rights {
 }
 
 /// The sender of a request: its credential and its source address.
+///
+/// A principal's permissions never change. A stream that outlives a change of the credentials file
+/// therefore has to watch for its [`Revocation`](super::Revocation).
 #[derive(Clone, Debug)]
 pub struct Principal {
     identity: Identity,
     address: Option<IpAddr>,
 }
 
+/// The result of authenticating a client.
 #[derive(Clone, Debug)]
 enum Identity {
     /// The server has no credentials.
     Anybody,
     /// The client has presented no valid credential.
     Unknown,
+    /// The client has a valid credential.
     Known(Arc<Account>),
 }
 
@@ -66,6 +75,7 @@ struct Account {
     token: Option<TokenHash>,
 }
 
+/// The SHA-256 hash of an access token. A server stores no access token itself.
 pub(super) type TokenHash = [u8; 32];
 
 /// The error for a request that the client is not permitted to make. Nothing was applied.
@@ -119,6 +129,7 @@ impl Principal {
         self.account()?.token.as_ref()
     }
 
+    /// Returns whether the client may do everything, as all may on a server without credentials.
     pub fn is_admin(&self) -> bool {
         matches!(self.identity, Identity::Anybody)
             || self.rights().is_some_and(|rights| rights.admin)
@@ -155,6 +166,7 @@ impl Principal {
 
     /// Returns the credential whose leases the client may use, or `None` if it may use all leases.
     pub(super) fn lease_scope(&self) -> Result<Option<CredentialName>, Forbidden> {
+        // An unknown client has no name either, and must not be mistaken for an admin.
         self.check_known()?;
         Ok(if self.is_admin() { None } else { self.name() })
     }
@@ -186,8 +198,11 @@ impl Principal {
     /// permissions tell a client whether a key is absent or hidden from it.
     pub fn describe(&self) -> Result<CredentialBody, Forbidden> {
         self.check_known()?;
+
         let name = self.name().map(String::from);
         let admin = self.is_admin();
+
+        // The empty prefix covers everything, and so describes an admin.
         let (read, write) = match self.rights() {
             Some(rights) if !admin => {
                 (self.readable().map(str::to_owned).collect(), rights.write.clone())
@@ -197,9 +212,12 @@ impl Principal {
         let read_exact = self.readable_exact().map(str::to_owned).collect();
         let write_exact = self.writable_exact().map(str::to_owned).collect();
         let read_groups = self.readable_groups().map(str::to_owned).collect();
+
         Ok(CredentialBody { name, admin, read, write, read_exact, write_exact, read_groups })
     }
 
+    /// Returns whether the client may read the name and the group with this key, and their
+    /// messages.
     pub(super) fn may_read(&self, key: &str) -> bool {
         self.is_admin()
             || self.readable().any(|prefix| key.starts_with(prefix))
@@ -306,6 +324,7 @@ impl Principal {
     }
 }
 
+/// Returns the error "this credential may not `verb` `object`", unless that is allowed.
 fn check(is_allowed: bool, verb: &'static str, object: &str) -> Result<(), Forbidden> {
     if is_allowed { Ok(()) } else { Err(Forbidden(format!("{verb} {object:?}"))) }
 }

@@ -19,9 +19,10 @@ use crate::registry::{
     grants_name,
 };
 
-/// A command without a response may have been applied.
+/// The failure of a command that has no response by its deadline, and may have been applied.
 const NO_RESPONSE: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
 
+/// A registry's response to a command that has passed the permission check.
 pub(super) type CommandResult<T> = Result<Reply<T>, CommandFailure>;
 
 /// The part of [`CommandOptions`] that a client may choose. Which leases it may use is determined
@@ -35,6 +36,7 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
+    /// Adds the credential whose leases the client may use. Rejects an unknown client.
     fn on_behalf_of(self, caller: &Principal) -> Result<CommandOptions, Forbidden> {
         let Self { deadline, forward, acks, reserves } = self;
         Ok(CommandOptions { deadline, forward, acks, reserves, by: caller.lease_scope()? })
@@ -65,6 +67,7 @@ impl Service {
         if result.as_ref().is_ok_and(|reply| reply.provenance.is_reserved == Some(false)) {
             self.meter().unreserved_grants.inc();
         }
+
         if let Some(audited) = audited {
             audited.end_command(result.as_ref().map(|reply| &reply.value));
         }
@@ -257,6 +260,9 @@ impl Service {
 /// Checks the client's permission for a command, and sets its credential in lease commands.
 fn authorize(caller: &Principal, action: &mut Action) -> Result<(), Forbidden> {
     caller.check_action(action)?;
+
+    // The credential comes from the access token and never from the request, so that a client can
+    // neither create nor revoke a lease in another client's name.
     match action {
         Action::CreateLease { credential, .. } => *credential = caller.name(),
         Action::RevokeLease { by, .. } => *by = caller.lease_scope()?,

@@ -23,8 +23,10 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<UsageBody, FailureReason>, Forbidden> {
         caller.check_admin_for("see the usage of all tenants")?;
+
         let cluster = &self.backends.cluster;
         let collecting = async {
+            // The usage of `ap` is reported even while `cp` is still starting.
             let cp = match cluster.usage(Mode::Cp, deadline).await {
                 Err(FailureReason::Starting) => None,
                 result => Some(result?),
@@ -62,12 +64,14 @@ impl Service {
     }
 }
 
+/// Lists one page of a credential's leases, and revokes them concurrently.
 async fn revoke_page(
     registry: &dyn Registry,
     credential: CredentialName,
     page: Page,
     deadline: Instant,
 ) -> Result<Reply<RevokedLeasesBody>, CommandFailure> {
+    // Nothing has been revoked while the leases are listed, so a failure leaves no doubt.
     let consistency = match registry.mode() {
         Mode::Cp => Consistency::Linearizable,
         Mode::Ap => Consistency::Local,
@@ -87,6 +91,7 @@ async fn revoke_page(
     let revoke = |lease| {
         registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, &options)
     };
+
     let mut revoked = 0;
     for result in join_all(leases.into_iter().map(|info| revoke(info.lease))).await {
         // Other leases of the page may have been revoked, so no failure is "not applied".

@@ -13,7 +13,7 @@ use crate::registry::{
     QueryFailure, QueryOptions, Registry, StreamBacklog, WatchItem, WatchLag, WatchStream,
 };
 
-/// A watch that has only what its client may read.
+/// A watch that yields only the entries and changes that its client may read.
 pub struct VisibleWatch {
     messages: Box<dyn WatchStream>,
     caller: Principal,
@@ -75,6 +75,8 @@ pub(super) async fn query(
     options: &QueryOptions,
     caller: &Principal,
 ) -> Result<Reply<QueryResult>, QueryFailure> {
+    // A list of names or groups is assembled from the readable prefixes. Any other query goes to
+    // the registry unchanged.
     let mut prefixes = Vec::from_iter(caller.readable());
     let (page, to_query): (&Page, fn(Page) -> Query) = match &query {
         Query::Names { page } => (page, |page| Query::Names { page }),
@@ -92,10 +94,13 @@ pub(super) async fn query(
             return Ok(reply);
         }
     };
+
     let parts = readable_parts(page, &prefixes, caller);
     list_readable(registry, page, parts, to_query, options).await
 }
 
+/// Rejects the status of another credential's lease, and removes the unreadable entries from the
+/// status of the client's own lease.
 fn hide_foreign_lease(result: &mut QueryResult, caller: &Principal) {
     match result {
         QueryResult::Lease(status) if status.info.credential == caller.name() => {
@@ -118,6 +123,8 @@ fn is_all_visible(event: &WatchEvent, caller: &Principal) -> bool {
         || visible_changes(set, caller).is_some_and(|visible| Arc::ptr_eq(&visible, set))
 }
 
+/// Returns the changes that the client may see: the same `Arc` if that is all of them, and `None`
+/// if there are none.
 fn visible_changes(set: &Arc<ChangeSet>, caller: &Principal) -> Option<Arc<ChangeSet>> {
     ChangeSet::part(set, |subject| may_see(caller, subject))
 }
@@ -127,6 +134,7 @@ fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent
     if caller.is_admin() {
         return Some(event);
     }
+
     match &mut event {
         WatchEvent::State(entries) => entries.retain(|entry| may_read(caller, entry)),
         WatchEvent::Change(set) => *set = visible_changes(set, caller)?,
@@ -333,7 +341,7 @@ fn append(result: &mut QueryResult, page: QueryResult) {
     }
 }
 
-/// Removes every other key from a page, including its `next`.
+/// Removes all keys but `kept` from a page. Also clears `next`, which could reveal another key.
 fn keep_only(result: &mut QueryResult, kept: Option<&str>) {
     match result {
         QueryResult::Entries { entries, next } => {
