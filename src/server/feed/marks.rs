@@ -43,6 +43,10 @@ impl Mark {
 }
 
 /// All readers, indexed by their filters.
+///
+/// - A reader whose filter wants everything is only in `of_all`. Any other reader is in one list
+///   for each key and prefix of its filter.
+/// - The indexes contain no empty list, so that closed watches leave nothing behind.
 #[derive(Debug)]
 pub(super) struct Readers {
     /// The number of the next event to publish.
@@ -52,6 +56,7 @@ pub(super) struct Readers {
     of_groups: KeyIndex,
 }
 
+/// The marks of the readers of names or of groups, by the exact key or the prefix that they want.
 #[derive(Debug, Default)]
 struct KeyIndex {
     keys: HashMap<String, Vec<Arc<Mark>>>,
@@ -116,6 +121,7 @@ impl Readers {
         }
     }
 
+    /// Wakes the readers that want any change of this event.
     pub(super) fn mark(&self, number: u64, event: &ChangeSet) {
         let subjects = event.changes.iter().filter_map(|change| change.subject());
         let lists = subjects.flat_map(|subject| match subject {
@@ -124,8 +130,10 @@ impl Readers {
         });
         let mut lists =
             lists.chain([&self.of_all]).filter(|list| !list.is_empty()).collect::<Vec<_>>();
-        // The changes of one event often belong to the same group.
+
+        // Consecutive changes often belong to the same group, whose readers should count only once.
         lists.dedup_by_key(|list| list.as_ptr());
+
         let fan_out = lists.iter().map(|list| list.len()).sum();
         lists.into_iter().flatten().for_each(|mark| mark.set(number, fan_out));
     }

@@ -28,6 +28,8 @@ pub use self::reader::{FollowError, Reader};
 use crate::registry::EncodedMessage;
 
 /// The history of events. Clones share it.
+///
+/// Code that needs both locks takes `readers` first, so that a writer and a reader cannot deadlock.
 #[derive(Debug)]
 pub struct Feed<E> {
     ring: Arc<Mutex<Ring<E>>>,
@@ -44,6 +46,7 @@ pub struct FeedEvent<E> {
     encoded: OnceLock<Arc<EncodedMessage>>,
 }
 
+/// An event in the ring, with the weight that dropping it frees.
 #[derive(Debug)]
 struct RingSlot<E> {
     event: Arc<FeedEvent<E>>,
@@ -51,6 +54,14 @@ struct RingSlot<E> {
     charged: usize,
 }
 
+/// The ring buffer of events.
+///
+/// - The events are numbered consecutively from `first`, so a number is enough to find an event,
+///   and a reader notices if it has missed one.
+/// - `weight` is the sum of the slots' `charged`.
+/// - Every change leaves the ring within `len_max` and `weight_max` (protocol M1). The exception is
+///   a single event that is too heavy, which readers could otherwise never get.
+/// - `appended` never decreases, even in a restart, so that it can be compared with older `pins`.
 #[derive(Debug)]
 struct Ring<E> {
     events: VecDeque<RingSlot<E>>,
@@ -61,11 +72,12 @@ struct Ring<E> {
     len_max: usize,
     weight: usize,
     weight_max: usize,
+    /// Returns the weight of an event, which for a registry is its size in bytes.
     weigh: fn(&E) -> usize,
     age: HistoryAge,
     /// The total weight of all events that were ever appended.
     appended: u64,
-    /// The value of `appended` at the creation of each [`StatePin`], oldest first.
+    /// The value of `appended` at the creation of each [`StatePin`], by its id. Ids grow with time.
     pins: BTreeMap<u64, u64>,
 }
 
@@ -74,15 +86,16 @@ struct Ring<E> {
 pub struct Gone {
     /// The number of the oldest event.
     pub first: u64,
-    /// True if the history was restarted since then. Otherwise the reader was too slow.
+    /// True if the history was restarted after that event. False if the reader was too slow.
     pub replaced: bool,
 }
 
 /// Maximum number of events that a search examines while it keeps writers waiting.
 const SEARCH_LEN_MAX: u64 = 256;
 
-/// The size of an event without changes, and of a change without metadata.
+/// The size of an event without its changes.
 const EVENT_BYTES: usize = 160;
+/// The size of a change without its metadata.
 const CHANGE_BYTES: usize = 512;
 /// The size of an encoded message without its bytes.
 const ENCODED_BYTES: usize = 192;
@@ -139,6 +152,9 @@ impl Feed<ChangeSet> {
     pub fn is_unchanged(&self, mut numbers: Range<u64>, wants: &dyn Fn(&Name) -> bool) -> bool {
         let is_wanted =
             |change: &Change| matches!(change.subject(), Some(Subject::Name(name)) if wants(name));
+
+        // The lock is released between slices of the search, so that writers can append. They may
+        // drop events meanwhile, so the bounds are checked each time.
         while numbers.start < numbers.end {
             let ring = self.ring();
             if numbers.start < ring.first || numbers.end > ring.next() {
@@ -153,6 +169,7 @@ impl Feed<ChangeSet> {
             }
             numbers.start = end;
         }
+
         // A range that begins after its end comes from a node that is ahead of this one.
         numbers.start == numbers.end
     }
@@ -240,6 +257,8 @@ impl<E> Feed<E> {
         let mut ring = self.ring();
         let next = ring.next();
         let first_young = ring.age.first_young(now_ms, next);
+
+        // A small history is kept regardless of its age (protocol M1).
         while ring.first < first_young && ring.weight > AGELESS_BYTES {
             ring.drop_oldest();
         }
@@ -254,12 +273,17 @@ impl<E> Feed<E> {
     pub fn restart(&self, next: u64) {
         let mut ring = self.ring();
         ring.events.clear();
-        // The new state shares nothing with the copies that watches hold.
+
+        // The new state shares nothing with the copies that watches hold, so every pin has to count
+        // as if all of its entries had been replaced.
         ring.appended += u64::from(u32::MAX);
+
         ring.first = next;
         ring.began = next;
         ring.weight = 0;
         drop(ring);
+
+        // Wake every reader, so that it finds out that its next event is gone.
         let mut readers = self.readers();
         readers.published = next;
         readers.mark_all(0);
@@ -342,6 +366,7 @@ impl<E> Drop for StatePin<E> {
 }
 
 impl<E> Ring<E> {
+    /// Returns the number that the next appended event gets.
     fn next(&self) -> u64 {
         self.first + self.events.len() as u64
     }

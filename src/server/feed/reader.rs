@@ -33,6 +33,11 @@ pub enum FollowError {
 }
 
 /// A reader of the events that a filter wants.
+///
+/// - `next` is never beyond `end`. The reader returns all events between them without skipping,
+///   because its mark records only the first wanted event.
+/// - The mark is in the feed's index for as long as the reader exists, so every wanted event that
+///   is published from `end` on sets it.
 pub struct Reader {
     feed: Feed<ChangeSet>,
     filter: Filter,
@@ -60,6 +65,9 @@ impl Feed<ChangeSet> {
             fan_out: AtomicUsize::new(1),
             notify: Notify::new(),
         });
+
+        // Join the index and choose the first event under one lock, so that no event is published
+        // in between.
         let mut readers = self.readers();
         readers.update_lists(filter, |marks| marks.push(mark.clone()));
         let next = readers.published;
@@ -91,17 +99,21 @@ impl Reader {
         if next == self.next {
             return;
         }
+
         let readers = self.feed.readers();
         self.next = next;
         self.end = next;
-        // The filter was not checked against events that were published before.
+
+        // The mark says nothing about events that were published earlier, so treat the first of
+        // them as wanted.
         if next < readers.published {
             self.mark.set(next, 1);
             self.set_unsent(&self.feed.read_within(next, 1, usize::MAX).unwrap_or_default());
         }
     }
 
-    /// Skips published events that are not wanted, if all events before them were read.
+    /// Moves on to the first wanted event that has been published since the last check, or else to
+    /// the end. Does nothing while events from the last check are unread.
     pub fn skip(&mut self) {
         if self.next < self.end {
             return;
@@ -141,11 +153,14 @@ impl Reader {
             }
             Err(_) => return Err(FollowError::Resync),
         };
+
+        // The watcher has caught up with what it asked for once no older event is left to send.
         self.is_live |= events.first().is_none_or(|oldest| oldest.number >= self.first_live);
         self.set_unsent(&events);
         Ok(events)
     }
 
+    /// Records the events that the watcher is about to send, from which its lag is measured.
     fn set_unsent(&self, events: &[Arc<FeedEvent<ChangeSet>>]) {
         let since = events.first().map(|oldest| oldest.appended_at);
         *self.unsent_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
@@ -177,10 +192,13 @@ impl Reader {
         let is_whole = Arc::ptr_eq(&wanted, &event.content);
         let message =
             || WatchMessage { event: WatchEvent::Change(wanted), position: Some(position()) };
+
+        // A part of an event is specific to this reader's filter, so its encoding cannot be shared.
         if !is_whole {
             return Some(WatchItem::Own(message()));
         }
 
+        // The first reader that wants the whole event encodes it for all others.
         let encoded = event.encoded.get_or_init(|| {
             let message = message();
             // The copy has no spare capacity, which the history would keep without counting it.
@@ -198,6 +216,8 @@ impl Reader {
             sleep_until(self.pause_ends).await;
         }
         self.mark.notify.notified().await;
+
+        // The next call pauses first, so that events accumulate and are sent in one write.
         let fan_out = u32::try_from(self.mark.fan_out.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
         let pause = PAUSE_PER_READER.saturating_mul(fan_out).clamp(PAUSE_MIN, PAUSE_MAX);
         self.pause_ends = Instant::now() + pause;
