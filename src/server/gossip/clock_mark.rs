@@ -24,7 +24,7 @@ pub fn ahead(last: u64) -> u64 {
     last.saturating_add(HybridClock::time_of(AHEAD_MS))
 }
 
-/// Why the mark could not be opened.
+/// The reason why the mark could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ClockMarkError {
     #[error("cannot use {path}: {error}; {}", advice(error))]
@@ -59,6 +59,7 @@ pub struct ClockMark {
     path: PathBuf,
     node: NodeId,
     incarnation: u64,
+    /// The value of the mark. It never decreases, and advances only after a successful write.
     durable: u64,
 }
 
@@ -118,6 +119,7 @@ impl ClockMark {
             "quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n",
             self.node, self.incarnation
         );
+
         disk.replace(&self.path, text.as_bytes())?;
         self.durable = ahead;
         Ok(())
@@ -128,6 +130,7 @@ impl ClockMark {
 struct StoredMark {
     node: NodeId,
     incarnation: u64,
+    /// The value of the mark, a timestamp of the hybrid clock.
     ahead: u64,
     /// The wall clock when the mark was set.
     wall_ms: u64,

@@ -14,22 +14,25 @@ use crate::net::connection::Connection;
 use crate::net::identity::NextVersion;
 use crate::net::transport::{DialError, PeerTransport, Purpose};
 
-/// Allows for four slow round trips. A lost first packet costs much less, because the transport
-/// starts a new attempt four times a second.
+/// The time limit of a dial, which allows for four slow round trips. A lost first packet costs much
+/// less, because the transport starts a new attempt four times a second.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The minimum interval between the starts of two dials. During a partition a dial is therefore
 /// always in progress, and succeeds as soon as the partition heals.
 const REDIAL_FIRST: Duration = Duration::from_millis(50);
+/// The interval up to which repeated failures double the pause between dials.
 const REDIAL_LAST: Duration = Duration::from_secs(1);
 /// A connection is reopened if the peer has not responded to a ping for this long.
 const STUCK_AFTER_MS: u64 = 2_000;
-/// The first pong arrives over the peer's own connection, which may open much later. With a shorter
-/// timeout, two nodes on a slow network could keep closing their connections in turn.
+/// The time that a new connection gets for its first pong. That pong arrives over the peer's own
+/// connection, which may open much later. With a shorter timeout, two nodes on a slow network could
+/// keep closing their connections in turn.
 const FIRST_RESPONSE_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of messages and bytes in one write.
 const WRITE_LEN_MAX: usize = 64;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
+/// The task that owns one outgoing connection to a peer, and writes that connection's queue to it.
 pub struct ConnectionTask {
     pub runtime: Arc<GossipRuntime>,
     pub transport: PeerTransport,
@@ -42,7 +45,7 @@ pub struct ConnectionTask {
 }
 
 impl ConnectionTask {
-    /// Runs until it is aborted.
+    /// Dials the peer, and dials again whenever the connection fails, until the task is aborted.
     pub async fn run(mut self) {
         let purpose = match self.channel {
             Channel::Operations => Purpose::Operations,
@@ -121,9 +124,11 @@ impl ConnectionTask {
             // If this fails, so does the next write.
             let _ = writer.send(&Message::GreetingOfNextVersion.straight().encode()).await;
         }
+
         if self.channel == Channel::Operations {
             self.runtime.step(|core, now, effects| core.connected(self.peer, now, effects));
         }
+
         loop {
             let sent = tokio::select! {
                 frame = self.queue.recv() => match frame {

@@ -4,10 +4,11 @@
 //! module supplies them, and carries out the effects that the core returns. In reading order:
 //!
 //! - [`node`]: starts and stops the registry
-//! - [`registry`]: what clients see; [`waiters`]: the clients that wait for peers
+//! - [`registry`]: executes the requests of clients
+//! - [`waiters`]: the requests that wait for peers
 //! - [`runtime`]: the lock around the core, and its effects
 //! - [`tasks`], [`connection`], [`send_queue`]: the timer, and the connections to peers
-//! - [`watch`]: what watchers get
+//! - [`watch`]: the streams of events for watchers
 //! - [`clock_mark`]: the only state that `ap` keeps on disk
 
 mod clock_mark;

@@ -21,10 +21,12 @@ use crate::feed::Feed;
 use crate::limits::{Budget, MemoryUsed};
 use crate::net::transport::PeerTransport;
 
+/// The default interval between progress events.
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
 /// How long a stopping node waits for its peers to confirm its operations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The settings of a node's `ap` registry.
 #[derive(Clone)]
 pub struct GossipConfig {
     pub node: NodeId,
@@ -76,7 +78,7 @@ impl GossipConfig {
     }
 }
 
-/// Why the `ap` registry could not start.
+/// The reason why the `ap` registry could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipStartError {
     #[error(transparent)]
@@ -107,8 +109,12 @@ async fn start_parts(
     transport: PeerTransport,
 ) -> Result<GossipNode, GossipStartError> {
     let identity = transport.identity().clone();
+
     // Rank grants by the same policy that the handshake compares between nodes.
     let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;
+
+    // The clock mark determines where the hybrid clock starts, so it is read before the core
+    // exists.
     let wall_ms = config.env.clock.wall_ms();
     let disk = config.env.disk.clone();
     let directory = config.data_dir.join("ap");
@@ -117,6 +123,8 @@ async fn start_parts(
         ClockMark::open(&*disk, &directory, node, identity.incarnation, wall_ms)
     });
     let (mark, clock) = opening.await.expect("opening a mark does not panic")?;
+
+    // The core starts empty, and gets the entries from its peers (protocol A13).
     let mut peers = config.peers.clone();
     peers.remove(&config.node);
     let incarnation = Incarnation { node: config.node, bits: identity.incarnation };
@@ -133,10 +141,12 @@ async fn start_parts(
         ..CoreConfig::new(incarnation, peers.keys().copied().collect())
     };
     let core = Core::new(core_config, clock, Now { ms: 0, wall_ms });
+
     let feed = Feed::of_events(config.watch_history, config.budget.history());
     let runtime = GossipRuntime::new(core, mark, config.env, feed, config.watch_progress);
     let runtime = Arc::new(runtime);
     let tasks = tasks::spawn(&runtime, &peers, &transport);
+
     let registry = Arc::new(GossipRegistry {
         runtime: Arc::clone(&runtime),
         budget: config.budget,
@@ -155,6 +165,8 @@ impl GossipNode {
         self.runtime.view().status(self.runtime.now())
     }
 
+    /// Returns the bytes of the live entries, of the watchers' history, and of the operations that
+    /// are kept for peers.
     pub fn memory_used(&self) -> MemoryUsed {
         let core = self.runtime.view();
         let usage = core.map().usage();
@@ -210,6 +222,7 @@ impl GossipNode {
         // Update the core first, so that no connection opens to a peer that the core does not know.
         let ids = members.keys().copied().collect();
         self.runtime.step(|core, now, effects| core.set_members(&ids, &removed, now, effects));
+
         members.remove(&self.transport.identity().node);
         tasks::connect(&self.runtime, &members, &self.transport);
         tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
@@ -225,6 +238,7 @@ impl GossipNode {
     pub async fn stop(&self) {
         let confirmed = async {
             loop {
+                // Subscribe before checking, so that no confirmation is missed.
                 let notified = self.runtime.confirmed.notified();
                 if !self.is_any_peer_behind() {
                     return;
@@ -232,6 +246,8 @@ impl GossipNode {
                 notified.await;
             }
         };
+
+        // A slow peer must not hold up the shutdown (protocol A13).
         let _ = timeout(CONFIRM_TIMEOUT, confirmed).await;
         self.abort();
     }

@@ -35,6 +35,13 @@ const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
 const COMMAND_GROWTH_MAX: usize = 2 * META_LEN_MAX;
 
 /// The `ap` registry of one node.
+///
+/// - Commands, queries and watches fail with `Starting` while the node fetches its peers' state, so
+///   that a restarted node does not present an empty registry (protocol A13).
+/// - A command is admitted and executed under one lock, so concurrent commands cannot be admitted
+///   to the same free space.
+/// - Once a command has been executed, the registry reports no failure for it. It only waits for
+///   the clock mark and for acknowledgements.
 pub struct GossipRegistry {
     pub runtime: Arc<GossipRuntime>,
     pub budget: Budget,
@@ -76,9 +83,12 @@ impl Registry for GossipRegistry {
         action: Action,
         options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
+        // The client may have created its lease through another node a moment ago.
         self.await_leases(action.lease_bound_to(), options.deadline).await;
+
+        // Before the id of an expired lease is reused, its old entries are removed (protocol A2).
+        // That is done in slices, so that other requests can take the lock in between.
         let actions = std::slice::from_ref(&action);
-        // Clear the old lease in slices, so that other requests can take the lock in between.
         while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
             && self.step_if_room(actions, options, |core, now| {
                 core.clear_lease(lease, credential.as_ref(), now)
@@ -89,7 +99,11 @@ impl Registry for GossipRegistry {
                 return Err(CommandFailure::NotApplied(FailureReason::Timeout));
             }
         }
+
         self.await_deleted(actions, options.deadline).await;
+
+        // A registration may have to ask the name's arbiter first (protocol A16). Any other command
+        // takes a single step of the core.
         let ExecutedCommand { operation, time, mut reply } = match action {
             // Boxed, so that other commands do not pay for the size of this future.
             Action::Register { .. } if options.reserves => {
@@ -100,6 +114,9 @@ impl Registry for GossipRegistry {
                 self.complete(core, now, executed, false)
             })?,
         };
+
+        // The command has taken effect. Its response waits for the clock mark, and for as many
+        // copies as the client has asked for.
         self.runtime.make_durable(time).await;
         reply.provenance.acks = self.count_acks(operation, options).await;
         Ok(reply)
@@ -111,6 +128,8 @@ impl Registry for GossipRegistry {
         options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         self.await_deleted(&actions, options.deadline).await;
+
+        // The whole batch is one step of the core, so no other request sees a part of it here.
         let (operations, time, mut reply) = self.step_if_room(&actions, options, |core, now| {
             let executed = actions.iter().map(|action| {
                 let Executed { outcome, operation } =
@@ -121,6 +140,8 @@ impl Registry for GossipRegistry {
             (operations, core.last_stamp(), self.reply(core, now, outcomes))
         })?;
         self.runtime.make_durable(time).await;
+
+        // A batch asks no arbiter, so any name that it grants is unreserved (protocol A16).
         reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
         reply.provenance.acks = self.count_acks(operations.into_iter().flatten(), options).await;
         Ok(reply)
@@ -157,6 +178,8 @@ impl Registry for GossipRegistry {
         options: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         self.await_leases(&keep.leases, options.deadline).await;
+
+        // A keep-alive is never rejected for lack of room (protocol M2).
         let (time, reply) = self.step_if_serving(|core, now| {
             let results = core.keep_alive(&keep, now);
             (core.last_stamp(), self.reply(core, now, results))
@@ -182,13 +205,18 @@ impl Registry for GossipRegistry {
         if !self.runtime.view().is_serving() {
             return Err(QueryFailure(FailureReason::Starting));
         }
+
+        // The client has seen this revision, and must not get an older state (protocol A11).
         if let Some(position) = &options.min_revision {
             self.await_revision(&position.revision, options.deadline).await?;
         }
-        // The consistency levels of `cp` have already been rejected.
+
+        // This node counts as one of the quorum. The consistency levels of `cp` have already been
+        // rejected.
         if let Consistency::Quorum(nodes @ 2..) = options.consistency {
             self.catch_up(nodes - 1, options.deadline).await?;
         }
+
         let core = self.runtime.view();
         let now = self.runtime.now();
         Ok(self.reply(&core, now, core.query(&query, options.include_hidden, now)))
@@ -252,8 +280,8 @@ impl GossipRegistry {
         }
     }
 
-    /// Executes a registration as soon as the name's arbiter allows it, or has had its time
-    /// (protocol A16).
+    /// Executes a registration as soon as the name's arbiter allows it, or the time for asking the
+    /// arbiter has run out (protocol A16).
     async fn register(
         &self,
         action: &Action,
@@ -262,6 +290,8 @@ impl GossipRegistry {
         let id = self.runtime.inquiries.next_id();
         let inquiry = Inquiry::new(id, self.wait_ms(options.deadline), self.runtime.now());
         let mut open = OpenInquiry { runtime: &self.runtime, inquiry };
+
+        // The core decides in each attempt whether to execute the command or to keep waiting.
         let mut responses = None;
         loop {
             let attempt =
@@ -281,6 +311,8 @@ impl GossipRegistry {
                 ControlFlow::Break(executed) => return Ok(executed),
                 ControlFlow::Continue(wait) => wait,
             };
+
+            // Try again when the arbiter responds, or at the time that the core has asked for.
             if let Some(responses) = &mut responses
                 && let Some(response) = responses.next(Instant::now() + wait).await
             {
@@ -299,6 +331,7 @@ impl GossipRegistry {
             }
             core.contacts().peers_in_reach().len()
         };
+
         let until = Instant::now() + Duration::from_millis(self.wait_ms(deadline));
         // Availability comes first, so the delete is executed even if a peer does not respond.
         let _ = Box::pin(self.catch_up(peers, until)).await;
@@ -310,6 +343,8 @@ impl GossipRegistry {
         Inquiry::wait_ms(self.runtime.view().contacts(), left.as_millis() as u64)
     }
 
+    /// Builds the reply to a command. The core must still be locked, so that the revision and the
+    /// timestamp are those right after the command.
     fn complete(
         &self,
         core: &Core,
@@ -332,6 +367,8 @@ impl GossipRegistry {
     ) -> Result<T, CommandFailure> {
         let limits = TableLimits::of_memory(self.budget.table());
         self.step_if_serving(|core, now| {
+            // The exact growth is computed only if the commands could reach the reserve (protocol
+            // M2).
             let map = core.map();
             if map.bytes() + actions.len() * COMMAND_GROWTH_MAX >= limits.unreserved() {
                 // The reservation need not be kept, because the work is done under the same lock.
@@ -344,6 +381,7 @@ impl GossipRegistry {
         })?
     }
 
+    /// Runs `work` as one step of the core, unless the node is still starting.
     fn step_if_serving<T>(
         &self,
         work: impl FnOnce(&mut Core, Now) -> T,
@@ -500,7 +538,7 @@ fn respond_by(deadline: Instant) -> Instant {
     deadline - MARGIN.min(deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Calls the closure after each notification until it returns a value. Returns `None` when the
+/// Calls `check` now and after each notification, until it returns a value. Returns `None` when the
 /// deadline is near.
 async fn wait_for<T>(
     changes: &Notify,
@@ -511,11 +549,13 @@ async fn wait_for<T>(
     loop {
         let notified = changes.notified();
         tokio::pin!(notified);
+
         // Register before checking, so that no notification is missed.
         notified.as_mut().enable();
         if let Some(value) = check() {
             return Some(value);
         }
+
         tokio::time::timeout_at(timeout, notified).await.ok()?;
     }
 }

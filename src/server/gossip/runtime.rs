@@ -26,10 +26,17 @@ use crate::feed::Feed;
 /// overdue.
 const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
 
-/// State shared by the tasks, the registry and the node's handle.
+/// The state that the tasks, the registry and the node's handle share.
+///
+/// - Events are appended to `feed` under the lock of `core`, so both agree on the event numbers.
+/// - Effects are carried out after that lock is released, because some of them read the core.
+/// - `durable` only grows, and a response waits until it covers the command's timestamp. A node
+///   that restarts from the mark is therefore past every write that it has acknowledged, unless the
+///   disk had failed or hung.
 pub struct GossipRuntime {
     core: RwLock<Core>,
     env: Env,
+    /// The reading of the boot clock at which the core's time was zero.
     began_ms: u64,
     /// The connections to the peers.
     pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
@@ -37,6 +44,7 @@ pub struct GossipRuntime {
     pub changed: Notify,
     /// Notified when the core has unfinished work, and must tick again immediately.
     pub unfinished: Notify,
+    /// The reads that wait until this node has applied an operation.
     waiters: OperationWaiters,
     /// Notified when a peer has confirmed operations, or is considered down.
     pub confirmed: Notify,
@@ -44,6 +52,7 @@ pub struct GossipRuntime {
     pub feed: Feed<ChangeSet>,
     /// The interval between progress events.
     pub progress_every: Duration,
+    /// True once the node has stopped, which ends all watches and prevents new connections.
     pub is_stopped: watch::Sender<bool>,
     /// Notified when this node has become sure or unsure.
     pub certainty_changes: watch::Sender<()>,
@@ -53,7 +62,8 @@ pub struct GossipRuntime {
     pub inquiries: PeerRequests<ArbiterResponse>,
     /// Locked only by the single write that `marking_since` tracks.
     mark: Mutex<ClockMark>,
-    /// The highest timestamp that may be issued. The mark on disk is at least this high.
+    /// The highest timestamp that a response may rely on. The mark on disk is at least this high,
+    /// unless its last write has failed.
     durable: AtomicU64,
     /// When the write of the mark began, if one is in progress.
     marking_since: Mutex<Option<Instant>>,
@@ -62,7 +72,9 @@ pub struct GossipRuntime {
 /// The connections to a peer. They are closed when this is dropped.
 pub struct PeerConnections {
     pub addr: String,
+    /// The queue of the connection for [`Channel::Operations`].
     pub operations: SendQueue,
+    /// The queue of the connection for [`Channel::Sync`].
     pub sync: SendQueue,
     /// Notified when the peer has dialled this node, and so is worth dialling again.
     pub has_dialled: watch::Sender<()>,
@@ -105,14 +117,18 @@ impl GossipRuntime {
         }
     }
 
+    /// Locks the core for writing. A change that has effects or events needs [`Self::step`]
+    /// instead.
     pub fn core(&self) -> RwLockWriteGuard<'_, Core> {
         self.core.write().expect("no panic while held")
     }
 
+    /// Locks the core for reading.
     pub fn view(&self) -> RwLockReadGuard<'_, Core> {
         self.core.read().expect("no panic while held")
     }
 
+    /// Returns the time as the core sees it: since this runtime's start, and on the wall clock.
     pub fn now(&self) -> Now {
         Now { ms: self.env.clock.boot_ms() - self.began_ms, wall_ms: self.env.clock.wall_ms() }
     }
@@ -123,6 +139,7 @@ impl GossipRuntime {
         let (result, has_events) = {
             let mut core = self.core();
             let result = core.step(self.now(), &mut effects, work);
+
             let events = core.take_events();
             let has_events = !events.is_empty();
             if has_events {
@@ -131,6 +148,8 @@ impl GossipRuntime {
             }
             (result, has_events)
         };
+
+        // Watchers and peers are notified only now that the core is unlocked.
         if has_events {
             self.feed.publish();
         }
@@ -145,6 +164,8 @@ impl GossipRuntime {
         if self.view().makes_events() {
             return;
         }
+
+        // Check again, because another watch may have taken the write lock first.
         let mut core = self.core();
         if !core.makes_events() {
             core.start_events();
@@ -250,6 +271,9 @@ impl GossipRuntime {
     pub async fn make_durable(self: &Arc<Self>, time: u64) {
         while time > self.durable.load(Ordering::Acquire) {
             self.keep_mark_ahead(time);
+
+            // The timeout counts from the start of the write, so that a hanging disk delays only
+            // the first requests.
             if self.marking_since().is_some_and(|since| since.elapsed() >= MARK_TIMEOUT) {
                 return;
             }

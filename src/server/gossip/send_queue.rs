@@ -29,13 +29,15 @@ pub struct QueuedFrame {
     _room: OwnedSemaphorePermit,
 }
 
+/// Returns both halves of an empty queue.
 pub fn send_queue() -> (SendQueue, mpsc::Receiver<QueuedFrame>) {
     let (sender, queue) = mpsc::channel(LEN_MAX);
     (SendQueue { sender, room: Arc::new(Semaphore::new(BYTES_MAX / PERMIT_BYTES)) }, queue)
 }
 
 impl SendQueue {
-    /// Queues a message. A full queue drops it, and the requester will retry.
+    /// Queues a message without waiting. The message is dropped if it is too large for a frame, or
+    /// if the queue is full, in which case the requester will retry.
     pub fn send(&self, envelope: &Envelope) {
         let bytes = Bytes::from(envelope.encode());
         if bytes.len() > FRAME_LEN_MAX {

@@ -1,4 +1,4 @@
-//! The tasks of a node: connections, and the core's tick.
+//! The background tasks of `ap`, which dial peers, receive their messages, and tick the core.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +17,11 @@ use crate::net::connection::Connection;
 use crate::net::transport::{LEAVE_TIMEOUT, PeerTransport, Purpose};
 use crate::panics::contained;
 
+/// The interval at which the core checks its timers.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Starts all tasks of a node.
+/// Starts all tasks of a node. The returned handles do not include the outgoing connections, whose
+/// tasks belong to their [`PeerConnections`].
 pub fn spawn(
     runtime: &Arc<GossipRuntime>,
     peers: &BTreeMap<NodeId, String>,
@@ -43,10 +45,14 @@ pub fn connect(
     transport: &PeerTransport,
 ) {
     let mut peers = runtime.peers.write().expect("no panic while held");
+
     // Check under the lock, so that no connection outlives the node.
     if *runtime.is_stopped.borrow() {
         return;
     }
+
+    // A peer whose address has changed gets new connections. Peers that are no longer wanted keep
+    // theirs until `disconnect` closes them.
     peers.retain(|node, peer| wanted.get(node).is_none_or(|addr| *addr == peer.addr));
     for (node, addr) in wanted {
         peers.entry(*node).or_insert_with(|| open_connections(runtime, *node, addr, transport));
@@ -59,6 +65,7 @@ pub async fn disconnect(runtime: Arc<GossipRuntime>, removed: BTreeSet<NodeId>) 
     runtime.peers.write().expect("no panic while held").retain(|node, _| !removed.contains(node));
 }
 
+/// Starts one task for each of the two connections to a peer.
 fn open_connections(
     runtime: &Arc<GossipRuntime>,
     peer: NodeId,
@@ -81,6 +88,7 @@ fn open_connections(
         tasks.push(tokio::spawn(task.run()).abort_handle());
         sender
     };
+
     let operations = open(Channel::Operations);
     let sync = open(Channel::Sync);
     PeerConnections { addr: addr.to_owned(), operations, sync, has_dialled, tasks }
@@ -92,17 +100,23 @@ async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Co
     let mut latest = BTreeMap::<NodeId, AbortHandle>::new();
     while let Some(connection) = accepted.recv().await {
         let peer = connection.peer;
+
+        // The peer is evidently running, so this node's own dials need not wait out their backoff.
         if let Some(connections) = runtime.peers.read().expect("no panic while held").get(&peer) {
             connections.has_dialled.send_replace(());
         }
+
         let reader = readers.spawn(contained(read_all(Arc::clone(&runtime), connection)));
         if let Some(older) = latest.insert(peer, reader) {
             older.abort();
         }
+
+        // Finished readers stay in the set until they are joined.
         while readers.try_join_next().is_some() {}
     }
 }
 
+/// Passes a peer's messages to the core, until the connection ends or a message is malformed.
 async fn read_all(runtime: Arc<GossipRuntime>, mut connection: Connection) {
     loop {
         let payload = match connection.reader.recv().await {
@@ -112,6 +126,7 @@ async fn read_all(runtime: Arc<GossipRuntime>, mut connection: Connection) {
                 return;
             }
         };
+
         let Some(envelope) = Envelope::decode(&payload) else {
             tracing::warn!(
                 peer = connection.peer,
@@ -119,10 +134,12 @@ async fn read_all(runtime: Arc<GossipRuntime>, mut connection: Connection) {
             );
             return;
         };
+
         runtime.step(|core, now, effects| core.receive(connection.peer, envelope, now, effects));
     }
 }
 
+/// Ticks the core periodically, and sooner while it has unfinished work.
 async fn tick_forever(runtime: Arc<GossipRuntime>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -132,10 +149,13 @@ async fn tick_forever(runtime: Arc<GossipRuntime>) {
             // The lock is not fair, so without a pause this task would starve the others.
             () = runtime.unfinished.notified() => sleep(Duration::from_millis(1)).await,
         }
+
         let time = runtime.step(|core, now, effects| {
             core.tick(now, effects);
             core.last_stamp()
         });
+
+        // Writing the mark ahead of time means that requests rarely wait for the disk.
         runtime.keep_mark_ahead(time);
         runtime.feed.expire(runtime.now().ms);
     }

@@ -13,6 +13,9 @@ type ByIncarnation = BTreeMap<Incarnation, BTreeMap<(u64, u64), oneshot::Sender<
 
 /// Requests that wait until this node has applied an operation. A change wakes only the affected
 /// waiters.
+///
+/// An incarnation is listed only while it has a waiter. The map is therefore empty when nobody
+/// waits, even after clients have sent revisions with made-up incarnations.
 #[derive(Default)]
 pub struct OperationWaiters {
     waiting: Mutex<ByIncarnation>,
@@ -23,6 +26,7 @@ pub struct OperationWaiters {
 pub struct OperationWaiter<'a> {
     waiters: &'a OperationWaiters,
     incarnation: Incarnation,
+    /// The waiter's key: the operation's number, and a unique id.
     place: (u64, u64),
     woken: oneshot::Receiver<()>,
 }
@@ -32,6 +36,8 @@ impl OperationWaiters {
         self.waiting.lock().expect("no panic while held")
     }
 
+    /// Registers a waiter for an operation. The caller must hold the lock of the core, because the
+    /// operation could otherwise be applied before the waiter exists.
     pub fn add(&self, OpId { incarnation, number }: OpId) -> OperationWaiter<'_> {
         let place = (number, self.last_id.fetch_add(1, Ordering::Relaxed));
         let (sender, woken) = oneshot::channel();
@@ -74,6 +80,9 @@ impl Drop for OperationWaiter<'_> {
 }
 
 /// Pending requests of one kind, each of which may get several responses.
+///
+/// Each request has an id of its own, so that a late response cannot be taken for the response to a
+/// newer request.
 pub struct PeerRequests<T> {
     last_id: AtomicU64,
     open: Mutex<BTreeMap<u64, mpsc::UnboundedSender<T>>>,
@@ -87,8 +96,8 @@ pub struct PendingPeerRequest<'a, T> {
 }
 
 impl<T> PeerRequests<T> {
-    /// `first_id` must be random, so that a response to a previous incarnation cannot match a new
-    /// request.
+    /// Returns an empty set of requests. `first_id` must be random, so that a response to a
+    /// previous incarnation cannot match a new request.
     pub fn new(first_id: u64) -> Self {
         Self { last_id: AtomicU64::new(first_id), open: Mutex::default() }
     }
@@ -102,10 +111,12 @@ impl<T> PeerRequests<T> {
         self.lock().is_empty()
     }
 
+    /// Begins to collect the responses to a new request. The caller sends the request itself.
     pub fn ask(&self) -> PendingPeerRequest<'_, T> {
         self.listen(self.next_id())
     }
 
+    /// Allocates an id, for a request that may turn out not to need a response.
     pub fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed)
     }

@@ -23,6 +23,13 @@ use crate::registry::{WatchFailure, WatchItem, WatchLag, WatchStream};
 const READ_LEN_MAX: usize = 256;
 
 /// One watch at one node.
+///
+/// - `pending` is refilled only when it is empty, so a slow watcher holds at most one page or one
+///   read of events (protocol M4).
+/// - `events` passes no wanted event until the scan is complete, so that no change between two
+///   pages is lost.
+/// - `Unsure` is queued before any entry or event that the node produced while it was unsure
+///   (protocol A15).
 pub struct GossipWatch {
     runtime: Arc<GossipRuntime>,
     incarnation: Incarnation,
@@ -41,16 +48,19 @@ pub struct GossipWatch {
     progress_due: Instant,
 }
 
+/// The source of the next messages of a watch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// The watcher gets the current entries.
     Scanning,
+    /// The watcher gets the events.
     Following,
-    /// The watcher was too slow.
+    /// The watcher was too slow, and the stream ends after `overflow`.
     Over,
 }
 
-/// Begins a watch.
+/// Begins a watch. Fails if the node is still starting, or if the watch must begin after a position
+/// that the history does not have.
 pub fn begin(
     runtime: &Arc<GossipRuntime>,
     request: WatchRequest,
@@ -147,8 +157,8 @@ impl GossipWatch {
         Position::from(EventPosition { incarnation: self.incarnation, next }.revision())
     }
 
-    /// Tells the watcher whether the node has been sure since this event, if that has changed.
-    /// Called between reading and sending events, so that `Unsure` is never late.
+    /// Queues whether the node has been sure since the event `next`, if that differs from the last
+    /// report. This is called between reading and sending events, so that `Unsure` is never late.
     fn report_certainty(&mut self, next: u64) {
         let is_sure = self.runtime.view().is_sure_since(next, self.runtime.now());
         if self.is_sure.replace(is_sure) != Some(is_sure) {
@@ -170,11 +180,13 @@ impl GossipWatch {
         if let Err(Gone { replaced: false, .. }) = self.events.read(0) {
             return self.overflow();
         }
+
         let page = {
             let core = self.runtime.view();
             self.scan.as_mut().and_then(|scan| scan.page(core.map(), core.position().next))
         };
         self.report_certainty(self.events.next());
+
         match page {
             Some(page) if page.is_empty() => {}
             Some(page) => self.push(WatchEvent::State(page), None),
@@ -185,7 +197,7 @@ impl GossipWatch {
         }
     }
 
-    /// Reads the next events. Returns whether there were none.
+    /// Reads the next events, and queues their messages. Returns true if there were none.
     fn follow(&mut self) -> bool {
         let first = self.events.next();
         let events = match self.events.follow(READ_LEN_MAX) {
@@ -248,13 +260,16 @@ impl WatchStream for GossipWatch {
             if let Some(message) = self.pending.pop_front() {
                 return Some(message);
             }
+
             if *self.is_stopped.borrow() {
                 return None;
             }
+
             match self.stage {
                 Stage::Scanning => {
                     self.push_page();
-                    // A page is encoded in the same turn in which it was read (protocol M6).
+                    // Yield only after an empty page, because a page has to be encoded in the same
+                    // turn in which it was read (protocol M6).
                     if self.pending.is_empty() {
                         tokio::task::yield_now().await;
                     }
