@@ -88,12 +88,15 @@ impl MessageRouter {
     async fn deliver(&self, message: &RoutedMessage, deadline: Instant) -> u64 {
         let deadline = deadline.min(Instant::now() + PEER_TIMEOUT);
         let received_here = self.local.deliver(message);
+
+        // An owner may have opened its inbox at any node, so the message goes to all of them.
         let mut members = (self.members)();
         members.remove(&self.me);
         let peers = self.peers.connect(members);
         if peers.is_empty() {
             return received_here;
         }
+
         let message = Bytes::from(postcard::to_allocvec(message).expect("a message is plain data"));
         let responses =
             join_all(peers.iter().map(|peer| peer.ask(message.clone(), deadline))).await;
@@ -103,6 +106,7 @@ impl MessageRouter {
         received_here + received.sum::<u64>()
     }
 
+    /// Sends a message to a name's owner. The reply's value is `None` if the name has no owner.
     async fn send_to_name(
         &self,
         mode: Mode,
@@ -113,6 +117,7 @@ impl MessageRouter {
         let query = Query::Whereis { name: name.clone(), token: None };
         let reply =
             self.local.query(mode, query, deadline).await.map_err(CommandFailure::NotApplied)?;
+
         let received = match reply.value {
             QueryResult::Entry(entry) => {
                 let receivers = vec![(entry.holder_text().to_owned(), entry.token)];
@@ -125,6 +130,7 @@ impl MessageRouter {
         Ok(Reply { value: received, revision: reply.revision, provenance: reply.provenance })
     }
 
+    /// Sends a message to the members of a group, one page of members at a time.
     async fn send_to_group(
         &self,
         mode: Mode,
@@ -204,6 +210,7 @@ impl LocalDelivery {
         }
     }
 
+    /// Executes a query with the mode's default consistency.
     async fn query(
         &self,
         mode: Mode,
@@ -226,11 +233,14 @@ impl LocalDelivery {
     fn deliver(&self, message: &RoutedMessage) -> u64 {
         let mut received = 0;
         for (owner, token) in &message.receivers {
+            // Every node gets the whole list of receivers, including those without an inbox here.
             if !self.inboxes.is_read(message.mode, owner) {
                 continue;
             }
+
             let copy =
                 InboxMessage { to: message.to.clone(), token: *token, text: message.text.clone() };
+
             // The sending node may not know that the owner has given up the name (protocol A12).
             let has_ended = copy
                 .holder(owner)
@@ -260,9 +270,13 @@ fn unexpected(result: &QueryResult) -> FailureReason {
 type OwnerInboxes = BTreeMap<String, Vec<Weak<InboxQueue>>>;
 
 /// The open inboxes on this node.
+///
+/// The references are weak, so that dropping a reader closes its inbox and frees its messages. The
+/// dead reference stays until its owner opens another inbox, or until the next cleanup.
 #[derive(Default)]
 struct Inboxes {
     by_mode: RwLock<BTreeMap<Mode, OwnerInboxes>>,
+    /// The number of inboxes that were ever opened.
     opened: AtomicUsize,
 }
 
@@ -272,6 +286,7 @@ impl Inboxes {
         if self.opened.fetch_add(1, Ordering::Relaxed).is_multiple_of(CLEANUP_AFTER_OPENED) {
             self.remove_unread();
         }
+
         let (inbox, queue) = InboxReader::new();
         let mut inboxes = self.by_mode.write().expect("no panic while held");
         let queues = inboxes.entry(mode).or_default().entry(owner.to_owned()).or_default();
@@ -280,6 +295,7 @@ impl Inboxes {
         inbox
     }
 
+    /// Returns whether an owner may have an open inbox. A closed one counts until the next cleanup.
     fn is_read(&self, mode: Mode, owner: &str) -> bool {
         let inboxes = self.by_mode.read().expect("no panic while held");
         inboxes.get(&mode).is_some_and(|owners| owners.contains_key(owner))
@@ -294,6 +310,7 @@ impl Inboxes {
         queues.iter().filter_map(Weak::upgrade).map(|queue| u64::from(queue.put(message))).sum()
     }
 
+    /// Forgets the inboxes whose readers were dropped, and the owners that have no inbox left.
     fn remove_unread(&self) {
         let mut inboxes = self.by_mode.write().expect("no panic while held");
         for owners in inboxes.values_mut() {

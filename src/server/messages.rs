@@ -45,7 +45,7 @@ pub trait Messaging: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
     Message(Arc<InboxMessage>),
-    /// The number of messages that were lost here, as the reader was too slow.
+    /// The number of messages that were lost at this point, because the reader was too slow.
     Gap(u64),
 }
 
@@ -61,6 +61,11 @@ pub struct InboxQueue {
     arrived: Notify,
 }
 
+/// The deliveries that a reader has not taken yet.
+///
+/// - `bytes` is the total length of the queued texts, and at most [`INBOX_BYTES_MAX`].
+/// - There are at most [`INBOX_LEN_MAX`] deliveries and one final gap. A reader that has stalled
+///   therefore neither blocks senders nor exhausts the memory, and still learns what it has lost.
 #[derive(Default)]
 struct Waiting {
     deliveries: VecDeque<Delivery>,
@@ -72,6 +77,7 @@ struct Waiting {
 type RecipientFilter = Box<dyn Fn(&Recipient) -> bool + Send>;
 
 impl InboxReader {
+    /// Returns both ends of an empty inbox.
     pub fn new() -> (Self, Arc<InboxQueue>) {
         let queue = Arc::<InboxQueue>::default();
         (Self { queue: queue.clone() }, queue)
@@ -84,8 +90,8 @@ impl InboxReader {
         self
     }
 
-    /// Returns a function that measures the queued messages. The function does not keep the inbox
-    /// open.
+    /// Returns a function that estimates the bytes of the queued messages. The function does not
+    /// keep the inbox open.
     pub fn backlog(&self) -> StreamBacklog {
         let queue = Arc::downgrade(&self.queue);
         Arc::new(move || {
@@ -101,6 +107,8 @@ impl InboxReader {
             if let Some(delivery) = self.queue.take() {
                 return delivery;
             }
+
+            // A message that has arrived since the check has left a permit, so it is not missed.
             self.queue.arrived.notified().await;
         }
     }
