@@ -89,15 +89,15 @@ fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_crede
     cluster.keep(2, &live).unwrap();
     cluster.partition(&[&[1], &[2]]);
     cluster.run(10_000);
-    let list =
-        |cluster: &TestCluster, after: Option<String>, of: Option<CredentialName>| match cluster
-            .query(2, &Query::Leases { page: Page { after, ..Page::default() }, of })
-        {
+    let list = |cluster: &TestCluster, after: Option<String>, of: Option<CredentialName>| {
+        let query = Query::Leases { page: Page { after, ..Page::default() }, of };
+        match cluster.query(2, &query) {
             QueryResult::Leases { leases, next } => {
                 (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
             }
             other => panic!("{other:?}"),
-        };
+        }
+    };
     let (first, next) = list(&cluster, None, None);
     assert_eq!((first, next.as_deref()), (vec![], Some("a09999")));
     assert_eq!(list(&cluster, next, None), (vec![live.clone()], None));

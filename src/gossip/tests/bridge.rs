@@ -42,10 +42,10 @@ fn bridged(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
         }
     }
     cluster.run(3_000);
-    match cluster.owners("x").iter().all(Option::is_none) {
-        true => cluster.verdict(),
-        false => Err(format!("seed {seed}: it lives on without being kept alive")),
+    if cluster.owners("x").iter().any(Option::is_some) {
+        return Err(format!("seed {seed}: it lives on without being kept alive"));
     }
+    cluster.verdict()
 }
 
 #[test]

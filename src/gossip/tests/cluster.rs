@@ -18,7 +18,7 @@ use crate::config::CoreConfig;
 use crate::contacts::Liveness;
 use crate::core::Core;
 use crate::crdt::lease_timers::LeaseState;
-use crate::crdt::operation::{Grant, Operation, RemoveReason};
+use crate::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
 use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::effects::{ArbiterResponse, Effect, Effects};
@@ -215,7 +215,7 @@ impl TestCluster {
     pub fn resume(&mut self) {
         self.paused.clear();
         for (from, to, envelope) in std::mem::take(&mut self.blocked) {
-            self.later(1, SimEvent::Message { from, to, envelope });
+            self.schedule(1, SimEvent::Message { from, to, envelope });
         }
     }
 
@@ -271,54 +271,69 @@ impl TestCluster {
 
     /// Returns whether a peer's messages reach a node.
     fn is_linked(&self, at: NodeId, peer: NodeId) -> bool {
-        let up = self.nodes.contains_key(&at)
-            && self.nodes.contains_key(&peer)
-            && !self.block_links.contains(&(peer, at));
-        up && (self.side[&at] == self.side[&peer]
-            || self.bridge == Some(at)
-            || self.bridge == Some(peer))
+        let are_both_up = self.nodes.contains_key(&at) && self.nodes.contains_key(&peer);
+        if !are_both_up || self.block_links.contains(&(peer, at)) {
+            return false;
+        }
+
+        let is_bridged = self.bridge == Some(at) || self.bridge == Some(peer);
+        self.side[&at] == self.side[&peer] || is_bridged
     }
 
     /// Resends the messages that were waiting at a broken link.
     fn release_blocked(&mut self) {
         for (from, to, envelope) in std::mem::take(&mut self.blocked) {
-            let after = self.rng.random_range(1..1_000);
-            self.later(after, SimEvent::Message { from, to, envelope });
+            let after_ms = self.rng.random_range(1..1_000);
+            self.schedule(after_ms, SimEvent::Message { from, to, envelope });
         }
     }
 
-    fn later(&mut self, after_ms: u64, due: SimEvent) {
+    fn schedule(&mut self, after_ms: u64, event: SimEvent) {
         self.sequence += 1;
-        self.due.insert((self.now_ms + after_ms, self.sequence), due);
+        self.due.insert((self.now_ms + after_ms, self.sequence), event);
     }
 
+    /// Hands a message to the network, which may lose, duplicate and delay it. Partitions take
+    /// effect only on delivery, so they also hit the messages that are already in flight.
     fn send(&mut self, from: NodeId, to: NodeId, envelope: Envelope) {
-        if let Message::Pull { id, .. } = envelope.message {
-            self.pulls.insert((from, to), id);
+        // Tests observe what a node tries to send, whether or not the message arrives.
+        let is_own_message = envelope.relay.is_none_or(|relay| relay.from == from);
+        match envelope.message {
+            Message::Pull { id, .. } => {
+                self.pulls.insert((from, to), id);
+            }
+            Message::AskApplied { .. } if is_own_message => {
+                self.askers.insert(from);
+            }
+            _ => {}
         }
-        if let (Message::AskApplied { .. }, true) =
-            (&envelope.message, envelope.relay.is_none_or(|way| way.from == from))
-        {
-            self.askers.insert(from);
-        }
+
         if self.rng.random_bool(self.config.loss) {
             return;
         }
+
         // Every message is encoded and decoded, as between processes.
         let bytes = envelope.encode();
         self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len());
-        let link_ms = self.speed.map_or(0, |speed| {
-            let idle_ms = self.idle_ms.entry((from, to)).or_default();
-            *idle_ms = self.now_ms.max(*idle_ms) + bytes.len() as u64 / speed.bytes_per_ms;
-            *idle_ms - self.now_ms + speed.round_trip_ms / 2
-        });
-        for _ in 0..1 + u64::from(self.rng.random_bool(self.config.twice)) {
-            let page_ms =
-                if matches!(envelope.message, Message::State(_)) { self.page_ms } else { 0 };
-            let after = link_ms + page_ms + self.rng.random_range(1..=self.config.delay_ms_max);
+        let link_ms = self.occupy_link(from, to, bytes.len());
+        let page_ms = if matches!(envelope.message, Message::State(_)) { self.page_ms } else { 0 };
+
+        // Each copy gets a random delay of its own, which reorders the messages.
+        let copies = if self.rng.random_bool(self.config.twice) { 2 } else { 1 };
+        for _ in 0..copies {
+            let after_ms = link_ms + page_ms + self.rng.random_range(1..=self.config.delay_ms_max);
             let envelope = Box::new(Envelope::decode(&bytes).expect("what was encoded"));
-            self.later(after, SimEvent::Message { from, to, envelope });
+            self.schedule(after_ms, SimEvent::Message { from, to, envelope });
         }
+    }
+
+    /// Queues a message behind the earlier ones on its link, and returns the time until it arrives.
+    fn occupy_link(&mut self, from: NodeId, to: NodeId, bytes: usize) -> u64 {
+        let Some(speed) = self.speed else { return 0 };
+
+        let idle_ms = self.idle_ms.entry((from, to)).or_default();
+        *idle_ms = self.now_ms.max(*idle_ms) + bytes as u64 / speed.bytes_per_ms;
+        *idle_ms - self.now_ms + speed.round_trip_ms / 2
     }
 
     /// Calls a node's core, and carries out its effects.
@@ -337,14 +352,14 @@ impl TestCluster {
         }
         self.events.entry(node).or_default().extend(events);
         if effects.contains(&Effect::Changed) {
-            self.collect(node);
+            self.record_operations(node);
         }
         for effect in effects {
             match effect {
                 Effect::Send { to, relay, message } => {
                     self.send(node, to, Envelope { relay, message })
                 }
-                Effect::Unfinished => self.later(1, SimEvent::Tick(node)),
+                Effect::Unfinished => self.schedule(1, SimEvent::Tick(node)),
                 Effect::Reserved { inquiry, response } => {
                     self.responses.insert(inquiry, response);
                 }
@@ -357,35 +372,46 @@ impl TestCluster {
         result
     }
 
-    /// Records the node's new operations, and checks those that withdraw a grant.
-    fn collect(&mut self, node: NodeId) {
+    /// Records the node's new operations, and checks those that resolve a conflict.
+    fn record_operations(&mut self, node: NodeId) {
         let core = &self.nodes[&node];
-        for (incarnation, last) in
-            core.version().iter().filter(|(incarnation, _)| incarnation.node == node)
-        {
+        let own_incarnations =
+            core.version().iter().filter(|(incarnation, _)| incarnation.node == node);
+
+        for (incarnation, last) in own_incarnations {
+            // Only the operations after the last recorded one are new.
             for number in (1..=last).rev() {
                 let id = OpId { incarnation, number };
                 if self.made.contains_key(&id) {
                     break;
                 }
                 let Some(operation) = core.kept_operation(id).cloned() else { break };
+
                 if let Operation::Remove { reason: RemoveReason::Conflict(defeat), .. } = &operation
+                    && let Err(error) = self.check_defeat(defeat)
                 {
-                    let rank = |token| match self.made.get(&OpId::of(token)) {
-                        Some(Operation::Add(grant)) => Some(Rank::of(self.config.policy, grant)),
-                        _ => None,
-                    };
-                    let loser = rank(&defeat.loser.1);
-                    let winner = rank(&defeat.winner.1);
-                    if loser.is_none() || winner.is_none() {
-                        self.wrong.push(format!("{id}: a conflict refers to an unknown grant"));
-                    } else if loser < winner {
-                        self.wrong.push(format!("{id}: the better-ranked grant was removed"));
-                    }
+                    self.wrong.push(format!("{id}: {error}"));
                 }
                 self.made.insert(id, operation);
             }
         }
+    }
+
+    /// Checks that the better-ranked grant has won a conflict (protocol A4).
+    fn check_defeat(&self, defeat: &Defeat) -> Result<(), &'static str> {
+        let rank = |token| match self.made.get(&OpId::of(token)) {
+            Some(Operation::Add(grant)) => Some(Rank::of(self.config.policy, grant)),
+            _ => None,
+        };
+        let (Some(loser), Some(winner)) = (rank(&defeat.loser.1), rank(&defeat.winner.1)) else {
+            return Err("a conflict refers to an unknown grant");
+        };
+
+        // The smaller rank is the better one.
+        if loser < winner {
+            return Err("the better-ranked grant was removed");
+        }
+        Ok(())
     }
 
     /// Advances time.
@@ -396,8 +422,8 @@ impl TestCluster {
             while let Some(entry) = self.due.first_entry()
                 && entry.key().0 <= self.now_ms
             {
-                let due = entry.remove();
-                self.deliver(due);
+                let event = entry.remove();
+                self.handle(event);
             }
             for node in 1..=self.size {
                 if (self.now_ms + node * 7).is_multiple_of(50) && self.is_running(node) {
@@ -422,23 +448,33 @@ impl TestCluster {
             && cores().zip(cores().skip(1)).all(|(a, b)| a.version() == b.version())
     }
 
-    fn deliver(&mut self, due: SimEvent) {
-        match due {
-            SimEvent::Message { from, to, envelope } => {
-                if self.is_linked(to, from) && self.paused.contains(&to) {
-                    self.blocked.push((from, to, envelope));
-                } else if self.is_linked(to, from) {
-                    self.with(to, |core, now, effects| core.receive(from, *envelope, now, effects));
-                } else if self.config.blocked > 0.0 && self.rng.random_bool(self.config.blocked) {
-                    self.blocked.push((from, to, envelope));
-                }
-            }
+    fn handle(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Message { from, to, envelope } => self.deliver(from, to, envelope),
             SimEvent::Tick(node) => {
                 if self.is_running(node) {
                     self.with(node, |core, now, effects| core.tick(now, effects));
                 }
             }
         }
+    }
+
+    fn deliver(&mut self, from: NodeId, to: NodeId, envelope: Box<Envelope>) {
+        // A broken link loses the message, or holds it as a socket's buffer would.
+        if !self.is_linked(to, from) {
+            if self.config.blocked > 0.0 && self.rng.random_bool(self.config.blocked) {
+                self.blocked.push((from, to, envelope));
+            }
+            return;
+        }
+
+        // A paused process loses nothing, and reads its messages when it resumes.
+        if self.paused.contains(&to) {
+            self.blocked.push((from, to, envelope));
+            return;
+        }
+
+        self.with(to, |core, now, effects| core.receive(from, *envelope, now, effects));
     }
 
     pub fn execute(&mut self, node: NodeId, action: Action) -> Outcome {

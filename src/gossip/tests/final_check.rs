@@ -2,55 +2,61 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::{Entry, NodeId};
+use quorate_api::{ConflictRecord, Entry, NodeId};
 
 use super::cluster::TestCluster;
+use crate::core::Core;
 use crate::crdt::operation::{MetaChange, Operation, RemoveReason, TimerEnd};
-use crate::crdt::version_vector::OpId;
+use crate::crdt::version_vector::{OpId, VersionVector};
 
-impl TestCluster {
-    /// Checks that everything matches the model. Call it some time after a heal.
-    pub fn verdict(&self) -> Result<(), String> {
-        if let Some(wrong) = self.wrong.first() {
-            return Err(wrong.clone());
-        }
-        let (first_node, first) = self.nodes.first_key_value().expect("a node is up");
-        let version = first.version();
-        let known =
-            self.made.iter().filter(|(id, _)| version.covers(**id)).map(|(_, operation)| operation);
-        let mut standing = BTreeSet::new();
-        let mut gone = BTreeSet::new();
+/// The state that a set of operations must produce. It is computed with plain sets, and shares no
+/// logic with the replicated map that it checks.
+struct Model<'a> {
+    /// The grants and timers that were added and never removed.
+    live: BTreeSet<OpId>,
+    /// The ids of the conflict records, which are those of the losing grants (protocol A6).
+    losers: BTreeSet<String>,
+    /// The latest change of each grant's metadata.
+    metas: BTreeMap<OpId, &'a MetaChange>,
+}
+
+impl<'a> Model<'a> {
+    /// Builds the model from the operations that `version` covers. Any others were lost with the
+    /// node that made them.
+    fn new(made: &'a BTreeMap<OpId, Operation>, version: &VersionVector) -> Self {
+        let mut added = BTreeSet::new();
+        let mut removed = BTreeSet::new();
         let mut losers = BTreeSet::new();
         let mut metas = BTreeMap::<OpId, &MetaChange>::new();
-        for operation in known {
+
+        for (_, operation) in made.iter().filter(|(id, _)| version.covers(**id)) {
             match operation {
                 Operation::Add(grant) => {
-                    standing.insert(grant.id);
-                    gone.extend(&grant.takes);
+                    added.insert(grant.id);
+                    removed.extend(&grant.takes);
                 }
                 Operation::Remove { grants, reason, .. } => {
-                    gone.extend(grants);
+                    removed.extend(grants);
                     if let RemoveReason::Conflict(_) = reason {
                         losers.extend(grants.iter().map(OpId::to_string));
                     }
                 }
                 Operation::StartTimer(timer) => {
-                    standing.insert(timer.id);
+                    added.insert(timer.id);
                 }
                 Operation::EndTimers { timers, reason, .. } => {
-                    gone.extend(timers);
+                    removed.extend(timers);
                     if let TimerEnd::Revoked { grants } = reason {
-                        gone.extend(grants);
+                        removed.extend(grants);
                     }
                 }
-                Operation::RemoveUnseen { grant, .. } => {
-                    let come = self.made.get(&grant.id);
-                    gone.extend(
-                        come.is_some_and(
-                            |come| matches!(come, Operation::Add(come) if grant.is(come)),
-                        )
-                        .then_some(grant.id),
-                    );
+                Operation::RemoveUnseen { grant: unseen, .. } => {
+                    // The fencing token may be forged, and then removes nothing (protocol T5).
+                    if let Some(Operation::Add(grant)) = made.get(&unseen.id)
+                        && unseen.is(grant)
+                    {
+                        removed.insert(unseen.id);
+                    }
                 }
                 Operation::SetMeta { grant, change } => {
                     if metas.get(grant).is_none_or(|known| known.stamp < change.stamp) {
@@ -60,41 +66,74 @@ impl TestCluster {
                 Operation::Acknowledge { .. } | Operation::CloseRuns { .. } => {}
             }
         }
-        let standing = standing.difference(&gone).copied().collect::<BTreeSet<_>>();
-        let records = first.conflicts(None, 100_000);
-        for (node, core) in &self.nodes {
-            if core.version() != version {
-                return Err(format!("node {node} has not applied what the others have"));
-            }
-            let snapshot = core.map().snapshot();
-            let here = snapshot.fresh.iter().map(|(grant, _)| grant.id);
-            let here =
-                here.chain(snapshot.timers.iter().map(|timer| timer.id)).collect::<BTreeSet<_>>();
-            if let Some(back) = here.difference(&standing).next() {
-                return Err(format!("node {node} shows {back}, which has ended"));
-            }
-            if let Some(lost) = standing.difference(&here).next() {
-                return Err(format!("node {node} has lost {lost}"));
-            }
-            let is_wrong = |id, change: Option<&MetaChange>| change != metas.get(&id).copied();
-            if let Some((grant, _)) =
-                snapshot.fresh.iter().find(|(grant, change)| is_wrong(grant.id, change.as_ref()))
-            {
+
+        // Subtracting only at the end makes the order of the operations irrelevant.
+        let live = added.difference(&removed).copied().collect();
+        Self { live, losers, metas }
+    }
+
+    /// Checks that a node stores exactly the live grants and timers, with their latest metadata.
+    fn check_state(&self, node: NodeId, core: &Core) -> Result<(), String> {
+        let snapshot = core.map().snapshot();
+        let grants = snapshot.fresh.iter().map(|(grant, _)| grant.id);
+        let timers = snapshot.timers.iter().map(|timer| timer.id);
+        let stored = grants.chain(timers).collect::<BTreeSet<_>>();
+
+        if let Some(revived) = stored.difference(&self.live).next() {
+            return Err(format!("node {node} shows {revived}, which has ended"));
+        }
+        if let Some(lost) = self.live.difference(&stored).next() {
+            return Err(format!("node {node} has lost {lost}"));
+        }
+
+        for (grant, change) in &snapshot.fresh {
+            if change.as_ref() != self.metas.get(&grant.id).copied() {
                 return Err(format!("node {node} lacks the latest metadata of {}", grant.id));
             }
-            let ids = core
-                .conflicts(None, 100_000)
-                .into_iter()
-                .map(|record| record.id.to_string())
-                .collect::<Vec<_>>();
-            if ids.iter().cloned().collect::<BTreeSet<_>>() != losers || ids.len() != losers.len() {
-                return Err(format!(
-                    "node {node} has {} records for {} losers",
-                    ids.len(),
-                    losers.len()
-                ));
+        }
+        Ok(())
+    }
+
+    /// Checks that a node has exactly one conflict record for each losing grant.
+    fn check_records(&self, node: NodeId, records: &[ConflictRecord]) -> Result<(), String> {
+        let ids = records.iter().map(|record| record.id.to_string()).collect::<BTreeSet<_>>();
+
+        // The set alone would hide a duplicate record.
+        if ids != self.losers || records.len() != self.losers.len() {
+            return Err(format!(
+                "node {node} has {} records for {} losers",
+                records.len(),
+                self.losers.len()
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl TestCluster {
+    /// Checks that everything matches the model. Call it some time after a heal.
+    pub fn verdict(&self) -> Result<(), String> {
+        if let Some(wrong) = self.wrong.first() {
+            return Err(wrong.clone());
+        }
+
+        // All nodes must have converged, so any of them can serve as the reference.
+        let (first_node, first) = self.nodes.first_key_value().expect("a node is up");
+        let model = Model::new(&self.made, first.version());
+        let first_records = first.conflicts(None, 100_000);
+
+        for (node, core) in &self.nodes {
+            if core.version() != first.version() {
+                return Err(format!("node {node} has not applied what the others have"));
             }
-            if core.conflicts(None, 100_000) != records {
+
+            let records = core.conflicts(None, 100_000);
+            model.check_state(*node, core)?;
+            model.check_records(*node, &records)?;
+
+            // The model knows neither the contents of the records nor which entries are visible,
+            // but the nodes must agree on both.
+            if records != first_records {
                 return Err(format!("node {node} has other records"));
             }
             if self.shown(*node) != self.shown(*first_node)
@@ -103,16 +142,15 @@ impl TestCluster {
                 return Err(format!("node {node} shows something else"));
             }
         }
+
         self.has_one_owner_for_each_name()
     }
 
     /// Returns all entries that a node shows.
     fn shown(&self, node: NodeId) -> Vec<Entry> {
         let grants = &self.nodes[&node].map().grants;
-        let slots = grants
-            .names()
-            .values()
-            .chain(grants.groups().values().flat_map(|members| members.slots.values()));
+        let members = grants.groups().values().flat_map(|members| members.slots.values());
+        let slots = grants.names().values().chain(members);
         slots.filter_map(|slot| grants.entry(&slot.all()[0].grant.holder)).collect()
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use quorate_api::{Holder, Meta, UnixMillis};
+use quorate_api::{Holder, LeaseId, Meta, UnixMillis};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::crdt::lease_timers::LeaseTimer;
@@ -19,49 +19,74 @@ const INCARNATIONS: usize = 3;
 /// Returns a map in which the timers of all incarnations are active.
 fn empty_map() -> ReplicatedMap {
     let mut map = ReplicatedMap::new(Default::default());
-    (1..=INCARNATIONS as u64)
-        .for_each(|node| _ = map.hide_timers(Incarnation { node, bits: 9 }, 0));
+    for node in 1..=INCARNATIONS as u64 {
+        map.hide_timers(Incarnation { node, bits: BITS }, 0);
+    }
     map
 }
 
-/// Generates operations of a few incarnations. Each may refer to any earlier operation of any
-/// incarnation.
+/// The id of every incarnation here. Incarnations differ only in their node.
+const BITS: u64 = 9;
+
+/// Generates an operation for each choice, which consists of an incarnation, a kind of operation,
+/// and a number that picks the target. An operation may refer to any earlier one.
 fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
-    let mut made: Vec<Operation> = Vec::new();
+    let mut made = Vec::new();
     let mut numbers = [0; INCARNATIONS];
-    for (at, (incarnation, kind, pick)) in choices.iter().enumerate() {
-        numbers[*incarnation] += 1;
-        let id = OpId {
-            incarnation: Incarnation { node: *incarnation as u64 + 1, bits: 9 },
-            number: numbers[*incarnation],
-        };
+    for (at, &(writer, kind, pick)) in choices.iter().enumerate() {
+        numbers[writer] += 1;
+        let incarnation = Incarnation { node: writer as u64 + 1, bits: BITS };
+        let id = OpId { incarnation, number: numbers[writer] };
         let stamp = Stamp { hlc: at as u64 + 1, id };
-        let pick = usize::from(*pick);
-        let grants = made.iter().filter_map(|made| match made {
-            Operation::Add(grant) => Some(Arc::clone(grant)),
-            _ => None,
-        });
-        let grants = grants.collect::<Vec<_>>();
-        let defeats = made.iter().filter_map(|made| match made {
-            Operation::Remove { grants, reason: RemoveReason::Conflict(_), stamp } => {
-                Some((grants[0], stamp.id))
+
+        made.push(Targets::of(&made).operation(stamp, kind, usize::from(pick)));
+    }
+    made
+}
+
+/// The results of earlier operations, which the next operation can refer to.
+#[derive(Default)]
+struct Targets {
+    grants: Vec<Arc<Grant>>,
+    /// Each losing grant, with the operation that created its conflict record.
+    defeats: Vec<(OpId, OpId)>,
+    timers: Vec<Arc<LeaseTimer>>,
+    /// Each timer whose lease has moved on, with the lease's next timer.
+    moved: Vec<(OpId, Arc<LeaseTimer>)>,
+}
+
+impl Targets {
+    fn of(operations: &[Operation]) -> Self {
+        let mut targets = Self::default();
+        for operation in operations {
+            match operation {
+                Operation::Add(grant) => targets.grants.push(Arc::clone(grant)),
+                Operation::Remove { grants, reason: RemoveReason::Conflict(_), stamp } => {
+                    targets.defeats.push((grants[0], stamp.id));
+                }
+                Operation::StartTimer(timer) => targets.timers.push(Arc::clone(timer)),
+                _ => {}
             }
-            _ => None,
-        });
-        let defeats = defeats.collect::<Vec<_>>();
-        let timers = made.iter().filter_map(|made| match made {
-            Operation::StartTimer(timer) => Some(Arc::clone(timer)),
-            _ => None,
-        });
-        let timers = timers.collect::<Vec<_>>();
-        // A lease's later timer replaces the earlier one.
-        let moved = timers.iter().enumerate().filter_map(|(at, older)| {
-            let newer = timers[at + 1..].iter().find(|newer| newer.lease == older.lease)?;
-            Some((older.id, Arc::clone(newer)))
-        });
-        let moved = moved.collect::<Vec<_>>();
-        let some = (!grants.is_empty()).then(|| &grants[pick % grants.len().max(1)]);
-        made.push(match (kind % 12, some) {
+        }
+
+        for (at, older) in targets.timers.iter().enumerate() {
+            let later = &targets.timers[at + 1..];
+            if let Some(newer) = later.iter().find(|newer| newer.lease == older.lease) {
+                targets.moved.push((older.id, Arc::clone(newer)));
+            }
+        }
+        targets
+    }
+
+    /// Returns an operation of this kind, or a new grant if the kind has no target yet.
+    fn operation(&self, stamp: Stamp, kind: u8, pick: usize) -> Operation {
+        let Self { grants, defeats, timers, moved } = self;
+        let at = stamp.hlc - 1;
+        let grant = if grants.is_empty() { None } else { Some(&grants[pick % grants.len()]) };
+
+        match (kind, grant) {
+            // A takeover, which removes the grant that it replaces.
+            (2, Some(grant)) => add(stamp, pick, vec![grant.id]),
             (3, Some(grant)) => Operation::SetMeta {
                 grant: grant.id,
                 change: MetaChange { stamp, meta: format!("{{\"at\":{at}}}").parse().unwrap() },
@@ -70,38 +95,38 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 Operation::Remove { stamp, grants: vec![grant.id], reason: RemoveReason::Given }
             }
             (5, Some(grant)) => {
-                let owner = "o".parse().unwrap();
-                let loser = ("l".parse().unwrap(), grant.token());
-                let winner = (owner, id.token(at as u64));
-                let name = "n".parse().unwrap();
-                let at = UnixMillis(at as u64);
-                let defeat = Defeat { name, loser, lease: grant.lease.clone(), winner, at };
-                Operation::Remove {
-                    stamp,
-                    grants: vec![grant.id],
-                    reason: RemoveReason::Conflict(Box::new(defeat)),
-                }
+                let defeat = Defeat {
+                    name: "n".parse().unwrap(),
+                    loser: ("l".parse().unwrap(), grant.token()),
+                    lease: grant.lease.clone(),
+                    winner: ("o".parse().unwrap(), stamp.id.token(at)),
+                    at: UnixMillis(at),
+                };
+                let reason = RemoveReason::Conflict(Box::new(defeat));
+                Operation::Remove { stamp, grants: vec![grant.id], reason }
             }
             (6, _) if !defeats.is_empty() => {
                 let (loser, record) = defeats[pick % defeats.len()];
                 Operation::Acknowledge { stamp, loser, record }
             }
-            // Requested with a token whose Add had not arrived: the real token, or a forged one.
-            (7, Some(grant)) if pick % 2 == 0 => {
+
+            // A removal by a fencing token whose grant had not arrived. Half of them are forged.
+            (7, Some(grant)) if pick.is_multiple_of(2) => {
                 let hlc = grant.hlc + pick as u64 / 2 % 2;
                 let grant = UnseenGrant { id: grant.id, hlc, key: GrantKey::of(&grant.holder) };
                 Operation::RemoveUnseen { stamp, grant }
             }
-            // A Remove that overtakes its Add, or another operation with that number.
+
+            // A removal that overtakes its grant, or that names an operation of another kind.
             (7, _) => {
                 let unseen = OpId {
-                    incarnation: Incarnation { node: (pick % INCARNATIONS) as u64 + 1, bits: 9 },
+                    incarnation: Incarnation { node: (pick % INCARNATIONS) as u64 + 1, bits: BITS },
                     number: pick as u64 % 9 + 1,
                 };
                 Operation::Remove { stamp, grants: vec![unseen], reason: RemoveReason::Given }
             }
             (8, _) => Operation::StartTimer(Arc::new(LeaseTimer {
-                id,
+                id: stamp.id,
                 hlc: stamp.hlc,
                 lease: format!("l{}", pick % 2).parse().unwrap(),
                 ttl_ms: 1_000 * (1 + pick as u64 % 3),
@@ -113,47 +138,51 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 timers: vec![timers[pick % timers.len()].id],
                 reason: TimerEnd::Expired { others: Vec::new() },
             },
+
+            // This expiry names the lease's next timer, and may overtake the start of that timer.
             (10, _) if !moved.is_empty() => {
                 let (older, newer) = moved[pick % moved.len()].clone();
-                Operation::EndTimers {
-                    stamp,
-                    timers: vec![older],
-                    reason: TimerEnd::Expired { others: vec![newer] },
-                }
+                let reason = TimerEnd::Expired { others: vec![newer] };
+                Operation::EndTimers { stamp, timers: vec![older], reason }
             }
-            (11, _) if !timers.is_empty() => {
-                let lease = &timers[pick % timers.len()].lease;
-                let of_lease =
-                    timers.iter().filter(|timer| timer.lease == *lease).map(|timer| timer.id);
-                let bound = grants
-                    .iter()
-                    .filter(|grant| grant.lease.as_ref() == Some(lease))
-                    .map(|grant| grant.id);
-                let reason = TimerEnd::Revoked { grants: bound.collect() };
-                Operation::EndTimers { stamp, timers: of_lease.collect(), reason }
-            }
-            (kind, some) => Operation::Add(Arc::new(Grant {
-                id,
-                hlc: stamp.hlc,
-                lineage: None,
-                holder: match pick % 2 {
-                    0 => Holder::Owner(
-                        format!("n{}", pick % 3).parse().unwrap(),
-                        format!("o{incarnation}").parse().unwrap(),
-                    ),
-                    _ => Holder::Member(
-                        "g".parse().unwrap(),
-                        format!("m{}", pick % 3).parse().unwrap(),
-                    ),
-                },
-                lease: (pick % 3 != 0).then(|| format!("l{}", pick % 2).parse().unwrap()),
-                meta: Meta::empty(),
-                since: UnixMillis(0),
-                takes: if let (2, Some(grant)) = (kind, some) { vec![grant.id] } else { vec![] },
-            })),
-        });
+            (11, _) if !timers.is_empty() => self.revoke(stamp, &timers[pick % timers.len()].lease),
+            _ => add(stamp, pick, Vec::new()),
+        }
     }
-    made
+
+    /// Returns the operation that ends all timers and grants of a lease.
+    fn revoke(&self, stamp: Stamp, lease: &LeaseId) -> Operation {
+        let timers = self.timers.iter().filter(|timer| timer.lease == *lease);
+        let grants = self.grants.iter().filter(|grant| grant.lease.as_ref() == Some(lease));
+        Operation::EndTimers {
+            stamp,
+            timers: timers.map(|timer| timer.id).collect(),
+            reason: TimerEnd::Revoked { grants: grants.map(|grant| grant.id).collect() },
+        }
+    }
+}
+
+/// Returns a new grant. There are only a few keys and leases, so that grants often collide.
+fn add(stamp: Stamp, pick: usize, takes: Vec<OpId>) -> Operation {
+    let Stamp { hlc, id } = stamp;
+    let holder = if pick.is_multiple_of(2) {
+        let owner = format!("o{}", id.incarnation.node - 1);
+        Holder::Owner(format!("n{}", pick % 3).parse().unwrap(), owner.parse().unwrap())
+    } else {
+        Holder::Member("g".parse().unwrap(), format!("m{}", pick % 3).parse().unwrap())
+    };
+    let has_lease = !pick.is_multiple_of(3);
+
+    Operation::Add(Arc::new(Grant {
+        id,
+        hlc,
+        lineage: None,
+        holder,
+        lease: has_lease.then(|| format!("l{}", pick % 2).parse().unwrap()),
+        meta: Meta::empty(),
+        since: UnixMillis(0),
+        takes,
+    }))
 }
 
 /// Returns a map that has applied a prefix of each incarnation's operations, interleaved at random.
@@ -210,7 +239,7 @@ fn merged(receiver: &ReplicatedMap, sender: &ReplicatedMap) -> ReplicatedMap {
 fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to_come() {
     let stamp = |node, number| Stamp {
         hlc: node * 10 + number,
-        id: OpId { incarnation: Incarnation { node, bits: 9 }, number },
+        id: OpId { incarnation: Incarnation { node, bits: BITS }, number },
     };
     let timer = |lease: &str, origin @ Stamp { hlc, id }| {
         Arc::new(LeaseTimer {

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
-    Action, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query,
-    QueryResult, Rejection,
+    Action, Change, ChangeSet, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome,
+    Query, QueryResult, Rejection,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -71,15 +71,22 @@ struct Storm {
 
 /// Clients.
 impl Storm {
+    /// Returns the indexes of the clients that still send keep-alives.
+    fn renewing_clients(&self) -> Vec<usize> {
+        (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect()
+    }
+
+    /// Lets a random client take a random action, or adds a client.
     fn act(&mut self) {
         let Some(node) = pick(&self.cluster.serving(), &mut self.rng) else { return };
-        let renewing =
-            (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>();
-        let Some(at) =
-            pick(&renewing, &mut self.rng).filter(|_| self.rng.random_range(0..6) < renewing.len())
-        else {
+
+        // The fewer clients renew, the likelier a new one is. With six of them, none is added.
+        let renewing = self.renewing_clients();
+        let Some(at) = pick(&renewing, &mut self.rng) else { return self.add_client(node) };
+        if self.rng.random_range(0..6) >= renewing.len() {
             return self.add_client(node);
-        };
+        }
+
         match self.rng.random_range(0..20) {
             // Every third client goes on for as long as its lease lives.
             _ if at % 3 == 0 => self.write(at),
@@ -157,29 +164,27 @@ impl Storm {
         let tokens = client.entries.iter().map(|entry| entry.token).collect();
         let keep = KeepAlive { leases: vec![client.lease.clone()], tokens, ..KeepAlive::default() };
         client.node = node;
-        let reply =
-            match self.cluster.with(node, |core, now, _| core.keep_alive(&keep, now)).remove(0) {
-                Ok(reply) => reply,
-                Err(rejection) => {
-                    client.is_renewing &= rejection == Rejection::LeaseUnknown
-                        && !client.has_expired(self.cluster.now_ms);
-                    return Vec::new();
-                }
-            };
+
+        let mut replies = self.cluster.with(node, |core, now, _| core.keep_alive(&keep, now));
+        let reply = match replies.remove(0) {
+            Ok(reply) => reply,
+            Err(rejection) => {
+                // A lease that this node does not know may still be live on another node.
+                let may_be_live = rejection == Rejection::LeaseUnknown
+                    && !client.has_expired(self.cluster.now_ms);
+                client.is_renewing &= may_be_live;
+                return Vec::new();
+            }
+        };
         client.kept_ms = self.cluster.now_ms;
-        let lost = reply
-            .lost
-            .iter()
-            .map(|record| record.loser.token)
-            .chain(reply.ended)
-            .collect::<Vec<_>>();
-        client.entries.retain(|entry| !lost.contains(&entry.token));
-        client
-            .entries
-            .iter()
-            .filter(|entry| !reply.unconfirmed.contains(&entry.token))
-            .cloned()
-            .collect()
+
+        let lost = reply.lost.iter().map(|record| record.loser.token);
+        let gone = lost.chain(reply.ended).collect::<Vec<_>>();
+        client.entries.retain(|entry| !gone.contains(&entry.token));
+
+        // The client keeps an unconfirmed entry, but cannot expect the nodes to show it.
+        let is_confirmed = |entry: &&Entry| !reply.unconfirmed.contains(&entry.token);
+        client.entries.iter().filter(is_confirmed).cloned().collect()
     }
 
     /// Advances time a little, and sends the keep-alives that are due.
@@ -187,16 +192,19 @@ impl Storm {
         let served = self.cluster.serving();
         self.cluster.run(self.rng.random_range(1..150));
         self.check_expired_leases(&served);
+
         let serving = self.cluster.serving();
-        for at in 0..self.clients.len() {
+        for at in self.renewing_clients() {
             let client = &self.clients[at];
-            if client.is_renewing && self.cluster.now_ms >= client.kept_ms + client.ttl_ms / 3 {
-                let stays = serving.contains(&client.node) && !self.rng.random_bool(self.moves);
-                if let Some(node) =
-                    if stays { Some(client.node) } else { pick(&serving, &mut self.rng) }
-                {
-                    self.keep(at, node);
-                }
+            if self.cluster.now_ms < client.kept_ms + client.ttl_ms / 3 {
+                continue;
+            }
+
+            // A client fails over if its node does not serve, and sometimes moves without a reason.
+            let stays = serving.contains(&client.node) && !self.rng.random_bool(self.moves);
+            let node = if stays { Some(client.node) } else { pick(&serving, &mut self.rng) };
+            if let Some(node) = node {
+                self.keep(at, node);
             }
         }
     }
@@ -215,63 +223,81 @@ impl Storm {
     /// Checks the events and records of the last step. `served` lists the nodes that were serving
     /// before it.
     fn check_expired_leases(&mut self, served: &[NodeId]) {
-        let now_ms = self.cluster.now_ms;
-        for (node, core) in &self.cluster.nodes {
-            let events = std::mem::take(self.cluster.events.get_mut(node).unwrap());
-            for change in events.iter().flat_map(|event| &event.changes) {
-                let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else {
-                    continue;
-                };
-                let client = self
-                    .clients
-                    .iter()
-                    .find(|client| entry.lease.as_ref() == Some(&client.lease))
-                    .unwrap();
-                let was_gone =
-                    client.known_at.contains(&core.incarnation()) && !client.live_at.contains(node);
-                if served.contains(node) && was_gone && client.must_not_reappear(now_ms) {
-                    self.violations
-                        .push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
-                }
+        for node in Vec::from_iter(self.cluster.nodes.keys().copied()) {
+            // A process that is still starting shows nothing to clients.
+            let events = std::mem::take(self.cluster.events.get_mut(&node).unwrap());
+            if served.contains(&node) {
+                self.check_no_lease_reappears(node, &events);
             }
-            for record in core
-                .map()
-                .records
-                .all()
-                .values()
-                .filter(|record| self.losers.insert(record.loser()))
-            {
-                let winner =
-                    &self.clients[record.defeat.winner.0.as_str()[1..].parse::<usize>().unwrap()];
-                if winner.has_expired(now_ms) {
-                    self.violations
-                        .push(format!("{now_ms} ms: {} had expired and won a name", winner.lease));
-                }
-            }
+            self.check_no_expired_lease_wins(node);
         }
-        for client in &mut self.clients {
-            let is_live =
-                |node: &NodeId| self.cluster.lease_state(*node, &client.lease) == LeaseState::Live;
-            client.live_at = self.cluster.nodes.keys().copied().filter(is_live).collect();
-            let knowing = self
-                .cluster
-                .nodes
-                .values()
-                .filter(|core| !core.map().timers.of(&client.lease).is_empty());
-            client.known_at.extend(knowing.map(|core| core.incarnation()));
+
+        self.record_lease_states();
+    }
+
+    /// Checks that no event brings back an entry of a lease that expired long ago (protocol A2).
+    fn check_no_lease_reappears(&mut self, node: NodeId, events: &[ChangeSet]) {
+        let now_ms = self.cluster.now_ms;
+        let incarnation = self.cluster.nodes[&node].incarnation();
+
+        for change in events.iter().flat_map(|event| &event.changes) {
+            let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else {
+                continue;
+            };
+            let has_entry = |client: &&Client| entry.lease.as_ref() == Some(&client.lease);
+            let client = self.clients.iter().find(has_entry).unwrap();
+
+            let was_gone =
+                client.known_at.contains(&incarnation) && !client.live_at.contains(&node);
+            if was_gone && client.must_not_reappear(now_ms) {
+                self.violations
+                    .push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
+            }
         }
     }
 
+    /// Checks that the winner of each new conflict record has not expired (protocol A5).
+    fn check_no_expired_lease_wins(&mut self, node: NodeId) {
+        let now_ms = self.cluster.now_ms;
+        for record in self.cluster.nodes[&node].map().records.all().values() {
+            // A record is checked only when it first appears, because its winner may expire later.
+            if !self.losers.insert(record.loser()) {
+                continue;
+            }
+
+            // An owner is named "c", followed by the index of its client.
+            let at = record.defeat.winner.0.as_str()[1..].parse::<usize>().unwrap();
+            let winner = &self.clients[at];
+            if winner.has_expired(now_ms) {
+                self.violations
+                    .push(format!("{now_ms} ms: {} had expired and won a name", winner.lease));
+            }
+        }
+    }
+
+    /// Records where each lease is live and where it is known, for the checks of the next step.
+    fn record_lease_states(&mut self) {
+        for client in &mut self.clients {
+            client.live_at.clear();
+            for (node, core) in &self.cluster.nodes {
+                if self.cluster.lease_state(*node, &client.lease) == LeaseState::Live {
+                    client.live_at.insert(*node);
+                }
+                if !core.map().timers.of(&client.lease).is_empty() {
+                    client.known_at.insert(core.incarnation());
+                }
+            }
+        }
+    }
+
+    /// Checks that each lease that was renewed within its TTL is live on all nodes.
     fn check_live_leases(&mut self) {
         for client in self.clients.iter().filter(|client| client.is_renewing) {
             let is_valid = self.cluster.now_ms < client.kept_ms + client.ttl_ms;
-            if is_valid
-                && self
-                    .cluster
-                    .nodes
-                    .keys()
-                    .any(|node| self.cluster.lease_state(*node, &client.lease) != LeaseState::Live)
-            {
+            let is_live =
+                |node: &NodeId| self.cluster.lease_state(*node, &client.lease) == LeaseState::Live;
+
+            if is_valid && !self.cluster.nodes.keys().all(is_live) {
                 self.violations.push(format!(
                     "{} lives, and is shown only at {:?}",
                     client.lease, client.live_at
@@ -280,10 +306,9 @@ impl Storm {
         }
     }
 
+    /// Checks that all nodes show each entry that a keep-alive confirms to its client.
     fn check_owners(&mut self) {
-        for at in
-            (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>()
-        {
+        for at in self.renewing_clients() {
             for Entry { holder, token, .. } in self.keep(at, self.clients[at].node) {
                 let query = match holder.clone() {
                     Holder::Owner(name, _) => Query::Whereis { name, token: None },
@@ -312,9 +337,10 @@ impl Storm {
             let grants = &core.map().grants;
             let stored =
                 grants.names().len() + grants.groups().len() + core.map().timers.leases().len();
-            if status.names + status.members + status.leases > 0
-                || (stored > 0 && self.cluster.nodes.len() as u64 == self.size)
-            {
+
+            let shown = status.names + status.members + status.leases;
+            let are_all_up = self.cluster.nodes.len() as u64 == self.size;
+            if shown > 0 || (stored > 0 && are_all_up) {
                 self.violations
                     .push(format!("node {node} keeps leases that nobody renews: {status:?}"));
             }

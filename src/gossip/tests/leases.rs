@@ -294,13 +294,14 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
         assert_eq!(join(name("b")), Outcome::Rejected(Rejection::LeaseForeign));
         assert!(matches!(join(name("a")), Outcome::Granted { .. } | Outcome::Held { .. }));
     }
-    let list = |of| match cluster
-        .query(1, &Query::Leases { page: Page { limit: 1, ..Page::default() }, of })
-    {
-        QueryResult::Leases { leases, next } => {
-            (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
+    let list = |of| {
+        let query = Query::Leases { page: Page { limit: 1, ..Page::default() }, of };
+        match cluster.query(1, &query) {
+            QueryResult::Leases { leases, next } => {
+                (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
+            }
+            other => panic!("{other:?}"),
         }
-        other => panic!("{other:?}"),
     };
     assert_eq!(list(name("a")), (vec![lease.clone()], None), "other leases are not revealed");
     assert_eq!(list(name("b")), (Vec::new(), None));

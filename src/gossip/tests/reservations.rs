@@ -177,7 +177,9 @@ fn a_node_that_does_not_wait_for_its_arbiter_is_detected() {
     let config = SimConfig { bugs: InjectedBug::IgnoreWait.into(), ..SimConfig::default() };
     find_seed(0, |seed| {
         let (conflicts, responses) = contest_without_faults(seed, config.clone());
-        conflicts > 0 && responses.iter().all(|it| it.granted.is_none() || it.is_reserved)
+        let are_all_reserved =
+            responses.iter().all(|response| response.granted.is_none() || response.is_reserved);
+        conflicts > 0 && are_all_reserved
     });
 }
 

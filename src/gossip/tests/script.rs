@@ -5,7 +5,10 @@ use std::error::Error;
 use std::path::Path;
 
 use goldenscript::{Command as Line, Context, Runner};
-use quorate_api::{Action, Change, EndReason, Entry, KeepAlive, NodeId, Outcome, Rejection};
+use quorate_api::{
+    Action, Change, ConflictRecord, EndReason, Entry, KeepAlive, KeepAliveReply, NodeId, Outcome,
+    Rejection,
+};
 
 use super::cluster::{SimConfig, TestCluster, unregister};
 
@@ -83,7 +86,7 @@ impl Runner for Script {
 impl Script {
     fn execute(&mut self, command: ScriptCommand) -> Result<String, Box<dyn Error>> {
         let cluster = &mut self.0;
-        Ok(match command {
+        let result = match command {
             ScriptCommand::Cut(sides) => {
                 let side = |nodes: &String| {
                     nodes.split(' ').map(str::parse).collect::<Result<Vec<NodeId>, _>>()
@@ -108,6 +111,7 @@ impl Script {
                 cluster.run(ms);
                 String::new()
             }
+
             ScriptCommand::Register { node, name, owner, lease: None } => {
                 outcome_text(&cluster.register(node, &name, &owner))
             }
@@ -116,13 +120,6 @@ impl Script {
             }
             ScriptCommand::Unregister { node, name } => {
                 outcome_text(&cluster.execute(node, unregister(&name, None)))
-            }
-            ScriptCommand::Owners(name) => {
-                let nodes = cluster.nodes.keys().zip(cluster.owners(&name));
-                let owners = nodes.map(|(node, owner)| {
-                    format!("{node}: {}", owner.as_deref().unwrap_or("nobody"))
-                });
-                owners.collect::<Vec<_>>().join(", ")
             }
             ScriptCommand::Lease { node, id, ttl } => {
                 let create =
@@ -134,38 +131,48 @@ impl Script {
                 let seen = records.into_iter().map(|record| record.id).collect();
                 let keep = KeepAlive { leases: vec![id.parse()?], seen, ..KeepAlive::default() };
                 match cluster.keep_all(node, &keep).remove(0) {
-                    Ok(reply) => {
-                        let lost = reply.lost.iter().map(|record| {
-                            format!(", lost {} to {}", record.name, record.winner.owner)
-                        });
-                        format!("{} ms left{}", reply.expires_in_ms, lost.collect::<String>())
-                    }
+                    Ok(reply) => keep_alive_text(&reply),
                     Err(rejection) => rejection_text(&rejection),
                 }
             }
+
+            ScriptCommand::Owners(name) => owners_text(cluster, &name),
             ScriptCommand::Conflicts(node) => {
-                let records = cluster.nodes[&node].conflicts(None, 100);
-                let records = records.iter().map(|record| {
-                    let seen = if record.acknowledged { " (seen)" } else { "" };
-                    format!(
-                        "{}: {} lost to {}{seen}",
-                        record.name, record.loser.owner, record.winner.owner
-                    )
-                });
-                list(records)
+                list(cluster.nodes[&node].conflicts(None, 100).iter().map(record_text))
             }
             ScriptCommand::Events(node) => {
                 let events =
                     std::mem::take(cluster.events.get_mut(&node).ok_or("the node is down")?);
                 list(events.iter().flat_map(|event| &event.changes).map(change_text))
             }
-        })
+        };
+        Ok(result)
     }
 }
 
 fn list(items: impl Iterator<Item = String>) -> String {
     let items = items.collect::<Vec<_>>();
     if items.is_empty() { "nothing".to_owned() } else { items.join("; ") }
+}
+
+fn owners_text(cluster: &TestCluster, name: &str) -> String {
+    let nodes = cluster.nodes.keys().zip(cluster.owners(name));
+    let owners =
+        nodes.map(|(node, owner)| format!("{node}: {}", owner.as_deref().unwrap_or("nobody")));
+    owners.collect::<Vec<_>>().join(", ")
+}
+
+fn keep_alive_text(reply: &KeepAliveReply) -> String {
+    let lost = reply
+        .lost
+        .iter()
+        .map(|record| format!(", lost {} to {}", record.name, record.winner.owner));
+    format!("{} ms left{}", reply.expires_in_ms, lost.collect::<String>())
+}
+
+fn record_text(record: &ConflictRecord) -> String {
+    let seen = if record.acknowledged { " (seen)" } else { "" };
+    format!("{}: {} lost to {}{seen}", record.name, record.loser.owner, record.winner.owner)
 }
 
 fn outcome_text(outcome: &Outcome) -> String {

@@ -103,7 +103,7 @@ pub fn command(
     } else {
         format!("o{node}-{}", rng.random_range(0..2))
     };
-    let token = (!tokens.is_empty()).then(|| tokens[rng.random_range(0..tokens.len())].clone());
+    let token = pick(tokens, rng);
     let member = format!("m{}", rng.random_range(0..3)).parse().unwrap();
     let group = format!("g{}", rng.random_range(0..2)).parse().unwrap();
     let meta = format!("{{\"at\":{}}}", rng.random_range(0..3)).parse().unwrap();

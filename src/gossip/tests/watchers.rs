@@ -27,47 +27,61 @@ struct Clients {
 }
 
 impl Clients {
-    fn call(&mut self, cluster: &mut TestCluster, node: NodeId) {
+    /// Takes one random action at a node.
+    fn act(&mut self, cluster: &mut TestCluster, node: NodeId) {
         let rng = &mut self.rng;
         let name = format!("n{}", rng.random_range(0..3));
         let owner = text(&format!("o{}", rng.random_range(0..3)));
         let group = text("g");
         let member = text(&format!("m{}", rng.random_range(0..3)));
         let meta = text(&format!("{{\"at\":{}}}", rng.random_range(0..3)));
-        let lease = self
-            .leases
-            .choose(rng)
-            .filter(|_| rng.random_bool(0.8))
-            .map(|(lease, _)| lease.clone());
-        let token = self.tokens.iter().rfind(|(of, _)| *of == name).map(|(_, token)| *token);
+        let lease = match self.leases.choose(rng) {
+            Some((lease, _)) if rng.random_bool(0.8) => Some(lease.clone()),
+            _ => None,
+        };
+        let token = self.tokens.iter().rfind(|(key, _)| *key == name).map(|(_, token)| *token);
+
         let action = match (rng.random_range(0..20), lease) {
             (0..=1, _) if self.leases.len() < 4 => {
-                return self
-                    .leases
-                    .push((cluster.lease(node, rng.random_range(1_000..3_000)), node));
+                let lease = cluster.lease(node, rng.random_range(1_000..3_000));
+                self.leases.push((lease, node));
+                return;
             }
+
+            // A lease is revoked, or is no longer renewed and expires.
             (2, Some(lease)) if rng.random_bool(0.5) => Action::RevokeLease { lease, by: None },
-            (2, Some(lease)) => return self.leases.retain(|(kept, _)| *kept != lease),
-            (3, Some(lease)) => {
-                return self
-                    .leases
-                    .iter_mut()
-                    .filter(|(kept, _)| *kept == lease)
-                    .for_each(|(_, at)| *at = node);
+            (2, Some(lease)) => {
+                self.leases.retain(|(kept, _)| *kept != lease);
+                return;
             }
+
+            // A lease is renewed at this node from now on.
+            (3, Some(lease)) => {
+                for (kept, at) in &mut self.leases {
+                    if *kept == lease {
+                        *at = node;
+                    }
+                }
+                return;
+            }
+
             (4, _) => unregister(&name, token.filter(|_| rng.random())),
             (5, _) => Action::Leave { group, member, token: None },
             (6..=11, lease) => Action::Join { group, member, meta, lease },
-            (dice, lease) => Action::register(text(&name), owner, meta, lease).with_condition(
-                match (dice, token) {
+            (dice, lease) => {
+                let condition = match (dice, token) {
                     (12, _) => Condition::Takeover,
                     (13, Some(token)) => Condition::Token(token),
                     _ => Condition::Free,
-                },
-            ),
+                };
+                Action::register(text(&name), owner, meta, lease).with_condition(condition)
+            }
         };
-        let is_name = matches!(action, Action::Register { .. });
-        if let (Outcome::Granted { entry, .. }, true) = (cluster.execute(node, action), is_name) {
+
+        let is_registration = matches!(action, Action::Register { .. });
+        if let Outcome::Granted { entry, .. } = cluster.execute(node, action)
+            && is_registration
+        {
             self.tokens.push((name, entry.token));
         }
     }
@@ -85,7 +99,7 @@ impl Clients {
             self.leases
                 .retain(|(lease, node)| up.contains(node) && cluster.keep(*node, lease).is_ok());
             if let Some(node) = up.choose(&mut self.rng) {
-                self.call(cluster, *node);
+                self.act(cluster, *node);
             }
         }
     }
@@ -113,8 +127,10 @@ fn watched_storm(seed: u64, bugs: InjectedBugs) -> Watchers {
             0..=2 => cluster.partition(&[&a, &b]),
             3 => cluster.partition_with_bridge(node, &[&a, &b]),
             4 => cluster.kill(node),
-            5 => cluster
-                .restart((1..=size).find(|node| !cluster.nodes.contains_key(node)).unwrap_or(node)),
+            5 => {
+                let dead = (1..=size).find(|node| !cluster.nodes.contains_key(node));
+                cluster.restart(dead.unwrap_or(node));
+            }
             _ => cluster.heal(),
         }
     }
@@ -291,14 +307,11 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
     let mut lists = Vec::new();
     let mut list = |cluster: &TestCluster| {
         let core = &cluster.nodes[&2];
-        let position = core
-            .revision()
-            .to_string()
-            .split_once('~')
-            .map(|(_, position)| OpId::parse(position).unwrap());
-        lists.extend(
-            position.map(|position| (listed(core, cluster.now(2)), position.number as usize)),
-        );
+        // A position follows the tilde of a revision.
+        if let Some((_, position)) = core.revision().to_string().split_once('~') {
+            let next = OpId::parse(position).unwrap().number as usize;
+            lists.push((listed(core, cluster.now(2)), next));
+        }
     };
     list(&cluster);
     while !cluster.nodes[&2].map().grants.is_stale() {

@@ -101,16 +101,15 @@ impl Registry for Reference {
         }
         let table = self.table();
         let revision = Revision::Cp(table.revision());
-        match call.min_revision.as_ref().map(|position| &position.revision) {
-            Some(Revision::Cp(least)) if *least > table.revision() => {
-                Err(QueryFailure(FailureReason::Behind { applied: revision }))
-            }
-            Some(_) | None => Ok(Reply {
-                value: table.query(&query),
-                revision,
-                provenance: Provenance::default(),
-            }),
+
+        // No other node could be ahead of this one, so the read does not wait for a revision.
+        if let Some(Position { revision: Revision::Cp(least), .. }) = &call.min_revision
+            && *least > table.revision()
+        {
+            return Err(QueryFailure(FailureReason::Behind { applied: revision }));
         }
+
+        Ok(Reply { value: table.query(&query), revision, provenance: Provenance::default() })
     }
 
     async fn batch(
@@ -226,15 +225,15 @@ impl WatchStream for MemoryWatch {
                     position: None,
                 }));
             };
-            match events.first() {
-                Some(event) => {
-                    if let Some(item) =
-                        self.reader.select(event, || event.content.revision.clone().into())
-                    {
-                        return Some(item);
-                    }
-                }
-                None => self.reader.changed().await,
+            let Some(event) = events.first() else {
+                self.reader.changed().await;
+                continue;
+            };
+
+            // The watch's filter may leave nothing of the event.
+            let position = || event.content.revision.clone().into();
+            if let Some(item) = self.reader.select(event, position) {
+                return Some(item);
             }
         }
     }

@@ -94,23 +94,25 @@ impl Cluster {
         for transport in bound {
             cluster.start_node(transport).await;
         }
+
+        cluster.wait("every node serves and sees all others", Self::is_connected).await;
         cluster
-            .wait("every node serves and sees all others", |cluster| async move {
-                for node in cluster.nodes.values() {
-                    if node.gossip.registry.ready(soon()).await.is_err() {
-                        return false;
-                    }
-                    let reply = cluster.query(node, names(), Consistency::Local).await.unwrap();
-                    if reply.provenance.peers
-                        != Some((cluster.addrs.len() - 1, cluster.addrs.len() - 1))
-                    {
-                        return false;
-                    }
-                }
-                true
-            })
-            .await;
-        cluster
+    }
+
+    /// Returns whether every node serves requests and reaches all its peers.
+    async fn is_connected(&self) -> bool {
+        let peers = self.addrs.len().saturating_sub(1);
+        for node in self.nodes.values() {
+            if node.gossip.registry.ready(soon()).await.is_err() {
+                return false;
+            }
+
+            let reply = self.query(node, names(), Consistency::Local).await.unwrap();
+            if reply.provenance.peers != Some((peers, peers)) {
+                return false;
+            }
+        }
+        true
     }
 
     pub async fn start_node(&mut self, transport: PeerTransport) {

@@ -275,17 +275,19 @@ pub async fn change_members(
 ) -> ChangeResult {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        match change(cluster, through, wanted.clone()).await {
-            Ok(Err(
-                MembershipRejection::Behind { .. }
+        let outcome = change(cluster, through, wanted.clone()).await;
+        let may_be_temporary = matches!(
+            outcome,
+            Ok(Err(MembershipRejection::Behind { .. }
                 | MembershipRejection::UnderWay
-                | MembershipRejection::CannotLead { .. },
-            ))
-            | Err(CommandFailure::NotApplied(FailureReason::NoLeader))
-            | Err(CommandFailure::Unknown(_))
-                if Instant::now() < deadline => {}
-            outcome => return outcome,
+                | MembershipRejection::CannotLead { .. }))
+                | Err(CommandFailure::NotApplied(FailureReason::NoLeader))
+                | Err(CommandFailure::Unknown(_))
+        );
+        if !may_be_temporary || Instant::now() >= deadline {
+            return outcome;
         }
+
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

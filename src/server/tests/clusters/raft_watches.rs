@@ -145,10 +145,10 @@ impl Reader {
             }
             expected += 1;
         }
+
         if expected != last + 1 {
-            Err(format!("received up to {}, not {last}", expected - 1))
-        } else {
-            Ok(())
+            return Err(format!("received up to {}, not {last}", expected - 1));
         }
+        Ok(())
     }
 }
