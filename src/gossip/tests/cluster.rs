@@ -6,19 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::injected_bugs::InjectedBugs;
-use quorate_api::{
-    Action, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId, Meta,
-    NodeId, Outcome, Query, QueryResult, Rejection, Token,
-};
+use quorate_api::{Action, ChangeSet, Condition, Entry, Meta, NodeId, Outcome, Query, Token};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::views::Watchers;
 use crate::clock::{HybridClock, Now};
 use crate::config::CoreConfig;
-use crate::contacts::Liveness;
 use crate::core::Core;
-use crate::crdt::lease_timers::LeaseState;
-use crate::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
+use crate::crdt::operation::{Defeat, Operation, RemoveReason};
 use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::effects::{ArbiterResponse, Effect, Effects};
@@ -475,130 +470,6 @@ impl TestCluster {
         }
 
         self.with(to, |core, now, effects| core.receive(from, *envelope, now, effects));
-    }
-
-    pub fn execute(&mut self, node: NodeId, action: Action) -> Outcome {
-        self.with(node, |core, now, _| core.execute(None, &action, now)).outcome
-    }
-
-    pub fn register(&mut self, node: NodeId, name: &str, owner: &str) -> Outcome {
-        self.execute(node, register(name, owner, Condition::Free))
-    }
-
-    /// Creates a lease and returns its id.
-    pub fn lease(&mut self, node: NodeId, ttl_ms: u64) -> LeaseId {
-        let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
-        match self.execute(node, create) {
-            Outcome::LeaseCreated { lease, .. } => lease,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    /// Keeps a lease alive through a node.
-    pub fn keep(&mut self, node: NodeId, lease: &LeaseId) -> Result<KeepAliveReply, Rejection> {
-        let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
-        self.keep_all(node, &keep).remove(0)
-    }
-
-    /// Advances time, and keeps a lease alive through a node every 250 ms.
-    pub fn run_keeping(&mut self, ms: u64, node: NodeId, lease: &LeaseId) {
-        for _ in 0..ms / 250 {
-            self.keep(node, lease).expect("the lease lives");
-            self.run(250);
-        }
-    }
-
-    /// Keeps leases alive through a node, which first looks for those that it does not know.
-    pub fn keep_all(
-        &mut self,
-        node: NodeId,
-        keep: &KeepAlive,
-    ) -> Vec<Result<KeepAliveReply, Rejection>> {
-        let is_decided = |cluster: &Self| {
-            keep.leases.iter().all(|lease| cluster.nodes[&node].leases().is_decided(lease))
-        };
-        if !is_decided(self) {
-            self.with(node, |core, now, effects| {
-                keep.leases.iter().for_each(|lease| core.look_for(lease, now, effects))
-            });
-            let until_ms = self.now_ms + 200;
-            while self.now_ms < until_ms && !is_decided(self) {
-                self.run(1);
-            }
-        }
-        self.with(node, |core, now, _| core.keep_alive(keep, now))
-    }
-
-    pub fn register_with(
-        &mut self,
-        node: NodeId,
-        name: &str,
-        owner: &str,
-        lease: &LeaseId,
-    ) -> Outcome {
-        let name = name.parse().unwrap();
-        let owner = owner.parse().unwrap();
-        let lease = Some(lease.clone());
-        self.execute(
-            node,
-            Action::Register {
-                name,
-                owner,
-                meta: Meta::empty(),
-                lease,
-                condition: Condition::Free,
-            },
-        )
-    }
-
-    pub fn liveness(&self, at: NodeId, peer: NodeId) -> Liveness {
-        self.nodes[&at].contacts().liveness(peer)
-    }
-
-    pub fn lease_state(&self, node: NodeId, lease: &LeaseId) -> LeaseState {
-        self.nodes[&node].map().timers.state(lease)
-    }
-
-    pub fn status(&self, node: NodeId) -> ApStatus {
-        self.nodes[&node].status(self.now(node))
-    }
-
-    pub fn query(&self, node: NodeId, query: &Query) -> QueryResult {
-        self.nodes[&node].query(query, false, self.now(node))
-    }
-
-    /// Runs a query that includes hidden entries.
-    pub fn query_hidden(&self, node: NodeId, query: &Query) -> QueryResult {
-        self.nodes[&node].query(query, true, self.now(node))
-    }
-
-    pub fn owner(&self, node: NodeId, name: &str) -> Option<Entry> {
-        match self.query(node, &whereis(name, None)) {
-            QueryResult::Entry(entry) => Some(entry),
-            _ => None,
-        }
-    }
-
-    pub fn owners(&self, name: &str) -> Vec<Option<String>> {
-        let entries = self.nodes.keys().map(|node| self.owner(*node, name));
-        entries.map(|entry| entry.map(|entry| entry.holder_text().to_owned())).collect()
-    }
-
-    pub fn grant(&self, token: Token) -> &Grant {
-        let Token::Ap(token) = token else { panic!("an ap token") };
-        match &self.made[&OpId::of(&token)] {
-            Operation::Add(grant) => grant,
-            other => panic!("no grant: {other:?}"),
-        }
-    }
-
-    /// Returns the losers of all conflict records at a node.
-    pub fn losers(&self, node: NodeId) -> Vec<String> {
-        self.nodes[&node]
-            .conflicts(None, 1_000)
-            .into_iter()
-            .map(|record| record.loser.owner.to_string())
-            .collect()
     }
 
     pub fn is_buggy(&self) -> bool {
