@@ -48,13 +48,17 @@ fn charged_and_measured(shape: Shape) -> Vec<(usize, usize)> {
     // The operation log and the events have their own shares of the budget.
     let config = SimConfig { kept_operations: 1, ..SimConfig::default() };
     let mut cluster = TestCluster::new(1, shape.timers.max(2), config);
+
     let leases = Vec::from_iter((0..shape.leases).map(|at| add_lease(&mut cluster, shape, at)));
     cluster.run(3_000);
+
+    // A keep-alive at another node starts another timer there.
     for node in 2..=shape.timers {
         leases.iter().for_each(|lease| drop(cluster.keep(node, lease).unwrap()));
     }
     cluster.run(3_000);
 
+    // A core is measured by dropping it, so nothing else may share its allocations.
     let nodes = std::mem::take(&mut cluster.nodes);
     drop((cluster, leases));
     let sizes = nodes.into_values().map(|core| {
@@ -66,7 +70,9 @@ fn charged_and_measured(shape: Shape) -> Vec<(usize, usize)> {
 
 #[test]
 fn the_charges_cover_the_measured_memory_on_every_node() {
+    // The memory of an empty core is not charged.
     let (_, empty) = charged_and_measured(Shape { leases: 0, ..PRESENCE })[0];
+
     let shapes = [
         PRESENCE,
         Shape { members_per_lease: 0, ..PRESENCE },
@@ -78,6 +84,7 @@ fn the_charges_cover_the_measured_memory_on_every_node() {
         // At this size, the hash trie of the leases' states takes the most memory for each lease.
         Shape { leases: 1_500, text_len: 9, ..PRESENCE },
     ];
+
     for shape in shapes {
         for (charged, measured) in charged_and_measured(shape) {
             let measured = measured - empty;

@@ -2,6 +2,16 @@
 //! are cut, and nodes are paused, killed and restarted.
 //!
 //! The simulation records every operation, so it knows which entries must exist in the end.
+//!
+//! A test is a sequence of requests and faults, with calls of [`TestCluster::run`] in between. Time
+//! passes only in `run`, and a request reaches the other nodes only then. These durations explain
+//! most of the numbers in the tests:
+//!
+//! - By default, a message takes up to 5 ms, so 50 ms are ample to replicate a write.
+//! - A node pings every 200 ms, and marks a peer as down after 1.5 s of silence (protocol A1).
+//! - A lease's timer ends 0.5 s after the TTL on its own node (protocol A2).
+//! - Other nodes hide the lease when that node has been silent for the TTL plus 1 s (protocol A1).
+//! - Anti-entropy runs once a second, so a few seconds let the nodes converge after a heal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +29,19 @@ use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::effects::{ArbiterResponse, Effect, Effects};
 use crate::message::{BATCH_BYTES_MAX, Envelope, Message};
 
+/// The settings of the network and the nodes. The default network loses and duplicates nothing.
 #[derive(Clone, Debug)]
 pub struct SimConfig {
     pub policy: RankPolicy,
-    /// The fractions of messages that are lost and that are duplicated.
+    /// The fraction of messages that are lost.
     pub loss: f64,
+    /// The fraction of messages that are duplicated.
     pub twice: f64,
+    /// Each message is delayed by a random time between 1 ms and this.
     pub delay_ms_max: u64,
+    /// The length of each node's operation log. A peer that lags further gets a state transfer.
     pub kept_operations: usize,
+    /// The size of a page of a state, and of a batch of operations in the response to a pull.
     pub page_bytes: usize,
     /// The fraction of messages that wait at a broken link until it heals, as in a socket's buffer.
     pub blocked: f64,
@@ -65,22 +80,41 @@ enum SimEvent {
     Tick(NodeId),
 }
 
+/// A cluster of cores with a simulated network and clock.
+///
+/// The tests rely on these rules:
+///
+/// - All randomness derives from `seed`, and all maps are ordered, so that a seed reproduces a run.
+/// - Every step of a core goes through [`TestCluster::with`], so that no message or event is
+///   missed.
+/// - `made` has the operations of dead processes too. They are read from a node's log after each
+///   step, so the log must hold all operations of one step if a test compares with the model.
+/// - Each process has an incarnation that no earlier process had, as after a real restart.
 pub struct TestCluster {
     pub seed: u64,
     config: SimConfig,
     rng: StdRng,
     pub now_ms: u64,
+    /// The number of events scheduled so far. It orders the events that are due at the same time.
     sequence: u64,
+
     /// How long the network takes for a page of a state.
     pub page_ms: u64,
+    /// The speed of all links. Without one, their bandwidth is unlimited.
     pub speed: Option<LinkSpeed>,
     /// When each link will have sent its queued messages, by sender and receiver.
     idle_ms: BTreeMap<(NodeId, NodeId), u64>,
     /// If set, a new process waits for [`Core::open_to_clients`].
     pub starts_slowly: bool,
+
+    /// The processes that exist, including paused ones. A killed node is absent.
     pub nodes: BTreeMap<NodeId, Core>,
+    /// The number of members. Their ids count from 1.
     size: u64,
+
+    /// The scheduled events, by their time and sequence number.
     due: BTreeMap<(u64, u64), SimEvent>,
+    /// Each node's side of the partition. All nodes have the same side if there is no partition.
     side: BTreeMap<NodeId, usize>,
     /// A node that stays connected to all sides of a partition.
     bridge: Option<NodeId>,
@@ -89,22 +123,25 @@ pub struct TestCluster {
     paused: BTreeSet<NodeId>,
     /// Messages that wait at a cut link or a paused node: from, to, and the message.
     blocked: Vec<(NodeId, NodeId, Box<Envelope>)>,
+
     /// When each node's process started. Its monotonic clock counts from there.
     began_ms: BTreeMap<NodeId, u64>,
     /// How many messages were sent, and their bytes.
     pub sent: (usize, usize),
     /// The nodes that have asked a peer what it has applied.
     pub askers: BTreeSet<NodeId>,
+    /// The number of processes started so far, which is also the id of the latest incarnation.
     incarnations: u64,
     /// How far each node's wall clock is off.
     skew_ms: BTreeMap<NodeId, i64>,
+
     /// Every operation ever made.
     pub made: BTreeMap<OpId, Operation>,
     /// The events that each node's current process has made for watchers.
     pub events: BTreeMap<NodeId, Vec<ChangeSet>>,
     /// If set, a watcher follows each process, and is compared with it after each step.
     pub watchers: Option<Watchers>,
-    /// The last pull for each pair of nodes.
+    /// The id of the last pull, by its sender and receiver.
     pub pulls: BTreeMap<(NodeId, NodeId), u64>,
     /// The arbiters' responses that have not been passed to their inquiries yet.
     pub responses: BTreeMap<u64, ArbiterResponse>,
@@ -112,9 +149,11 @@ pub struct TestCluster {
     pub wrong: Vec<String>,
 }
 
+/// The wall clock at the start of a simulation.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 impl TestCluster {
+    /// Starts a cluster, and runs it for three seconds so that the nodes connect and serve.
     pub fn new(seed: u64, size: u64, config: SimConfig) -> Self {
         let mut cluster = Self {
             seed,
@@ -146,18 +185,21 @@ impl TestCluster {
             responses: BTreeMap::new(),
             wrong: Vec::new(),
         };
+
         for node in 1..=size {
             cluster.start(node, false);
         }
         cluster.run(3_000);
+
         cluster
     }
 
-    /// Jumps one node's wall clock.
+    /// Sets how far one node's wall clock is ahead of the true time.
     pub fn skew(&mut self, node: NodeId, by_ms: i64) {
         self.skew_ms.insert(node, by_ms);
     }
 
+    /// Returns the time as a node's current process sees it.
     pub fn now(&self, node: NodeId) -> Now {
         let skew = self.skew_ms.get(&node).copied().unwrap_or(0);
         Now {
@@ -176,7 +218,10 @@ impl TestCluster {
         self.incarnations += 1;
         self.paused.remove(&node);
         self.began_ms.insert(node, self.now_ms);
+
+        // The messages that waited in the previous process's sockets are lost with it.
         self.blocked.retain(|(from, ..)| *from != node);
+
         let core_config = CoreConfig {
             incarnation: Incarnation { node, bits: self.incarnations },
             peers: (1..=self.size).filter(|peer| *peer != node).collect(),
@@ -190,13 +235,17 @@ impl TestCluster {
             seed: self.seed ^ self.incarnations,
             bugs: self.config.bugs,
         };
+
         let mut core = Core::new(core_config, HybridClock::default(), self.now(node));
         core.start_events();
         self.nodes.insert(node, core);
         self.events.insert(node, Vec::new());
+
+        // The messages that waited for this node can now reach its new process.
         self.release_blocked();
     }
 
+    /// Ends a process abruptly. Its state is lost, and its links are broken until it restarts.
     pub fn kill(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
@@ -207,6 +256,7 @@ impl TestCluster {
         self.paused.insert(node);
     }
 
+    /// Resumes all paused processes, and delivers their queued messages in order.
     pub fn resume(&mut self) {
         self.paused.clear();
         for (from, to, envelope) in std::mem::take(&mut self.blocked) {
@@ -257,6 +307,7 @@ impl TestCluster {
         self.partition(sides);
     }
 
+    /// Restores all links. Dead nodes stay dead, and paused nodes stay paused.
     pub fn heal(&mut self) {
         self.bridge = None;
         self.block_links.clear();
@@ -275,7 +326,8 @@ impl TestCluster {
         self.side[&at] == self.side[&peer] || is_bridged
     }
 
-    /// Resends the messages that were waiting at a broken link.
+    /// Resends the waiting messages at random times within the next second, so that old messages
+    /// arrive among new ones. A message whose link is still broken may wait again.
     fn release_blocked(&mut self) {
         for (from, to, envelope) in std::mem::take(&mut self.blocked) {
             let after_ms = self.rng.random_range(1..1_000);
@@ -341,14 +393,18 @@ impl TestCluster {
         let core = self.nodes.get_mut(&node).expect("the node is up");
         let mut effects = Effects::new();
         let result = core.step(now, &mut effects, work);
+
         let events = core.take_events();
         if let Some(watchers) = &mut self.watchers {
             watchers.follow(core, &events, &effects, now);
         }
         self.events.entry(node).or_default().extend(events);
+
+        // The log is bounded, so new operations must be copied before later steps displace them.
         if effects.contains(&Effect::Changed) {
             self.record_operations(node);
         }
+
         for effect in effects {
             match effect {
                 Effect::Send { to, relay, message } => {
@@ -358,6 +414,8 @@ impl TestCluster {
                 Effect::Reserved { inquiry, response } => {
                     self.responses.insert(inquiry, response);
                 }
+
+                // A server wakes waiting requests with these effects. The tests poll instead.
                 Effect::Changed
                 | Effect::Confirmed
                 | Effect::Certainty
@@ -409,17 +467,20 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Advances time.
+    /// Advances time, one millisecond after the other.
     pub fn run(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while self.now_ms < until {
             self.now_ms += 1;
+
             while let Some(entry) = self.due.first_entry()
                 && entry.key().0 <= self.now_ms
             {
                 let event = entry.remove();
                 self.handle(event);
             }
+
+            // Each node ticks every 50 ms. The offset keeps the nodes from ticking in lockstep.
             for node in 1..=self.size {
                 if (self.now_ms + node * 7).is_multiple_of(50) && self.is_running(node) {
                     self.with(node, |core, now, effects| core.tick(now, effects));
@@ -428,7 +489,8 @@ impl TestCluster {
         }
     }
 
-    /// Waits up to a minute. With tiny pages, each lost message delays a whole transfer.
+    /// Waits up to a minute until all nodes have caught up. That can take long with tiny pages,
+    /// because each lost message delays a whole transfer.
     pub fn run_until_all_have_caught_up(&mut self) {
         for _ in 0..60 {
             if !self.have_all_caught_up() {
@@ -437,6 +499,7 @@ impl TestCluster {
         }
     }
 
+    /// Returns whether all processes serve, and have applied the same operations.
     pub fn have_all_caught_up(&self) -> bool {
         let cores = || self.nodes.values();
         cores().all(|core| core.is_serving() && !core.contacts().is_catching_up())
@@ -491,6 +554,7 @@ pub fn whereis(name: &str, token: Option<Token>) -> Query {
     Query::Whereis { name: name.parse().unwrap(), token }
 }
 
+/// Returns the granted entry, and panics on any other outcome.
 pub fn granted(outcome: Outcome) -> Entry {
     match outcome {
         Outcome::Granted { entry, .. } => entry,

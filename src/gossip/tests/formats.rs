@@ -158,6 +158,7 @@ fn messages() -> Vec<(&'static str, Message)> {
 #[test]
 fn messages_have_their_golden_bytes() {
     let mut golden = Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+
     let relayed = Envelope {
         relay: Some(Relay { from: 2, to: 3 }),
         message: Message::Confirmed { last: id(9) },
@@ -168,6 +169,7 @@ fn messages_have_their_golden_bytes() {
         Envelope::encode,
         Envelope::decode,
     );
+
     golden.parts(operations());
     golden.parts(variants!(RemoveReason {
         Given => RemoveReason::Given,

@@ -22,24 +22,33 @@ use crate::message::{
 };
 use crate::validate::is_possible;
 
+/// The node from which all false messages claim to come.
 const LIAR: NodeId = 3;
 
-/// Generates false messages for one receiver.
+/// A generator of false messages for one receiver.
+///
+/// Purely random values would fail the receiver's first check. Most values are therefore close to
+/// the truth, and the others are extreme.
 struct Liar<'a> {
     rng: &'a mut StdRng,
     /// The operations that the receiver has applied. It accepts a lie that is consistent with them.
     version: VersionVector,
+    /// The receiver's incarnation.
     me: Incarnation,
+    /// The time on the receiver's monotonic clock.
     now_ms: u64,
+    /// The id of the receiver's last pull from the liar, which a response must repeat.
     pull: u64,
 }
 
 impl Liar<'_> {
+    /// Returns a number at one of the edges where arithmetic or validation may go wrong.
     fn any(&mut self) -> u64 {
         let odd = [0, 1, 2, 5_000, 1 << 40, 1 << 62, (1 << 62) + 1, u64::MAX - 1, u64::MAX];
         odd[self.rng.random_range(0..odd.len())]
     }
 
+    /// Returns the receiver's incarnation, one that it knows, or an invented one.
     fn incarnation(&mut self) -> Incarnation {
         let known = self.version.iter().map(|(incarnation, _)| incarnation).collect::<Vec<_>>();
         match self.rng.random_range(0..8) {
@@ -51,6 +60,7 @@ impl Liar<'_> {
         }
     }
 
+    /// Returns an id that is usually just before or just after the last one that the receiver has.
     fn id(&mut self) -> OpId {
         let incarnation = self.incarnation();
         let last = self.version.get(incarnation);
@@ -82,6 +92,7 @@ impl Liar<'_> {
         }
     }
 
+    /// Returns up to three items.
     fn many<T>(&mut self, one: impl Fn(&mut Self) -> T) -> Vec<T> {
         (0..self.rng.random_range(0..4)).map(|_| one(self)).collect()
     }
@@ -163,6 +174,7 @@ impl Liar<'_> {
         }
     }
 
+    /// Returns the receiver's version vector or an empty one, with a few false entries added.
     fn version(&mut self) -> VersionVector {
         let truth =
             if self.rng.random_bool(0.5) { self.version.clone() } else { VersionVector::default() };
@@ -194,8 +206,9 @@ impl Liar<'_> {
                 by: liar.id(),
             }),
         };
+
         if self.rng.random_bool(0.8) {
-            // Make the state self-consistent.
+            // Most states agree with their own version vector, so that they pass validation.
             let MapDelta { version, fresh, timers, early_timers, early_removes, .. } = &mut state;
             fresh.retain(|(grant, _)| version.covers(grant.id));
             timers.retain(|timer| version.covers(timer.id));
@@ -230,6 +243,7 @@ impl Liar<'_> {
     fn message(&mut self) -> Message {
         let id = if self.rng.random_bool(0.8) { self.pull } else { self.any() };
         let read = self.rng.random_bool(0.5).then_some(id);
+
         match self.rng.random_range(0..20) {
             0..=3 => Message::Push { operations: self.many(Self::operation) },
             4 => Message::Applied {
@@ -283,6 +297,8 @@ impl Liar<'_> {
         }
     }
 
+    /// Returns a message that sometimes claims to be relayed, possibly for a node that is no
+    /// member.
     fn envelope(&mut self) -> Envelope {
         let relay = self
             .rng
@@ -292,11 +308,14 @@ impl Liar<'_> {
     }
 }
 
+/// Delivers one false message to a node.
 fn lie(cluster: &mut TestCluster, rng: &mut StdRng, to: NodeId) {
     let core = &cluster.nodes[&to];
     let version = core.version().clone();
     let me = core.incarnation();
     let pull = cluster.pulls.get(&(to, LIAR)).copied().unwrap_or(1);
+
+    // The message is encoded and decoded, so that it contains only what a real peer could send.
     let bytes = Liar { rng, version, me, now_ms: cluster.now(to).ms, pull }.envelope().encode();
     let envelope = Envelope::decode(&bytes).expect("it is well formed");
     cluster.with(to, |core, now, effects| core.receive(LIAR, envelope, now, effects));
@@ -308,6 +327,7 @@ fn works(cluster: &mut TestCluster, node: NodeId, round: u64) {
     let lease = cluster.lease(node, 5_000);
     granted(cluster.register(node, &name, "honest"));
     granted(cluster.register_with(node, &format!("{name}-leased"), "honest", &lease));
+
     assert_eq!(cluster.owner(node, &name).unwrap().holder_text(), "honest");
     assert_eq!(cluster.owner(node, &format!("{name}-leased")).unwrap().holder_text(), "honest");
     cluster.keep(node, &lease).unwrap();
@@ -320,16 +340,19 @@ fn t2_a_lying_member_cannot_crash_or_stall_a_node() {
         let mut cluster = TestCluster::new(seed, 3, SimConfig::default());
         cluster.watchers = Some(Watchers::default());
         let mut rng = StdRng::seed_from_u64(seed);
+
         for round in 0..12 {
             for _ in 0..150 {
                 let to = rng.random_range(1..LIAR);
                 lie(&mut cluster, &mut rng, to);
                 cluster.run(rng.random_range(0..3));
             }
+
             cluster.run(100);
             works(&mut cluster, 1, round);
             works(&mut cluster, 2, round);
         }
+
         assert_eq!(
             cluster.watchers.unwrap().wrong,
             None,
@@ -344,12 +367,14 @@ fn t2_a_lying_member_cannot_keep_a_node_from_starting() {
         let mut cluster = TestCluster::new(seed, 3, SimConfig::default());
         let mut rng = StdRng::seed_from_u64(seed);
         cluster.restart(1);
+
         let began = cluster.now_ms;
         while !cluster.nodes[&1].is_serving() {
             lie(&mut cluster, &mut rng, 1);
             cluster.run(5);
             assert!(cluster.now_ms < began + 5_000, "seed {seed}: it does not serve");
         }
+
         works(&mut cluster, 1, 0);
     }
 }
@@ -372,6 +397,7 @@ fn t2_a_state_built_for_a_newer_version_vector_is_rejected() {
     {
         cluster.run(1);
     }
+
     // A node that had applied all of this would know x. To this node, x would look removed.
     let sender = &cluster.nodes[&1];
     let state = sender.map().page_for(sender.version(), None, usize::MAX);
@@ -443,13 +469,16 @@ fn a8_a_process_that_is_still_starting_ignores_quorum_reads() {
             })
         })
     };
+
     assert!(responses(&mut cluster));
+
     cluster.restart(2);
     assert!(!responses(&mut cluster));
 }
 
 #[test]
 fn t2_no_frame_nests() {
+    // If a relayed message could contain another one, decoding this would overflow the stack.
     let frame = [1, 3, 1].repeat(100_000);
     assert_eq!(Envelope::decode(&frame), None);
 }
@@ -458,6 +487,9 @@ fn t2_no_frame_nests() {
 fn t2_a_peer_cannot_know_of_an_operation_that_this_incarnation_has_not_created() {
     let me = Incarnation { node: 1, bits: 1 };
     let other = Incarnation { node: 2, bits: 1 };
+
+    // The receiver has made five operations. It cannot tell how many its peer has made, but it
+    // rejects a number that no incarnation can reach.
     for (incarnation, number, expected) in
         [(me, 5, true), (me, 6, false), (other, 6, true), (other, u64::MAX, false)]
     {
@@ -473,6 +505,7 @@ fn t2_a_peer_cannot_know_of_an_operation_that_this_incarnation_has_not_created()
             Message::Operations(page)
         };
         let delta = Box::new(MapDelta { version: version(), ..MapDelta::default() });
+
         for message in [
             Message::Push { operations: operations() },
             Message::Confirmed { last: id },
@@ -498,9 +531,13 @@ fn t2_a_peer_cannot_know_of_an_operation_that_this_incarnation_has_not_created()
 #[test]
 fn t2_a_node_relays_only_a_peers_own_messages_and_only_to_a_member() {
     let mut cluster = TestCluster::new(1, 3, SimConfig::default());
+
+    // Only the first message is relayed. The second claims another sender, and the third is
+    // addressed to a node that is no member.
     for (from, to, is_relayed) in [(LIAR, 2, true), (2, LIAR, false), (LIAR, 9, false)] {
         let relay = Some(Relay { from, to });
         let envelope = Envelope { relay, message: Message::Compare { hash: 7 } };
+
         let has_sent = cluster.with(1, |core, now, effects| {
             core.receive(LIAR, envelope, now, effects);
             effects.iter().any(|effect| {

@@ -188,11 +188,15 @@ fn add(stamp: Stamp, pick: usize, takes: Vec<OpId>) -> Operation {
 /// Returns a map that has applied a prefix of each incarnation's operations, interleaved at random.
 fn partial_map(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
     let mut map = empty_map();
+
+    // Each incarnation's prefix has a random length.
     let parts = [(); INCARNATIONS].map(|()| rng.random_range(0..=operations.len() as u64));
     let mut left = operations
         .iter()
         .filter(|op| op.id().number <= parts[op.id().incarnation.node as usize - 1])
         .collect::<Vec<_>>();
+
+    // An operation that comes too early reports a gap, and is tried again later.
     while !left.is_empty() {
         let at = rng.random_range(0..left.len());
         match map.apply(left[at]) {
@@ -224,6 +228,7 @@ fn merged(receiver: &ReplicatedMap, sender: &ReplicatedMap) -> ReplicatedMap {
     loop {
         let page = sender.page_for(&receiver.version, after, 1);
         let page = postcard::from_bytes::<MapDelta>(&postcard::to_stdvec(&page).unwrap()).unwrap();
+
         after = page.upto.clone();
         merged.merge_page(page);
         if after.is_none() {
@@ -251,6 +256,9 @@ fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to
             origin,
         })
     };
+
+    // Both nodes have the old timers. Only the sender has the new ones, and the end of the new
+    // timer of lease a.
     let old = [timer("a", stamp(1, 1)), timer("b", stamp(1, 2))];
     let new = [timer("a", stamp(2, 1)), timer("b", stamp(2, 2))];
     let end =
@@ -265,11 +273,14 @@ fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to
     new.iter().for_each(|timer| _ = sender.apply(&Operation::StartTimer(Arc::clone(timer))));
     sender.apply(&end(stamp(2, 3), &new[..1], &old[..1]));
 
+    // The first page covers only lease a, so the end of the old timers arrives after the page of a,
+    // and before the page of b.
     let first = sender.page_for(&receiver.version, None, 1);
     let rest = sender.page_for(&receiver.version, first.upto.clone(), usize::MAX);
     receiver.merge_page(first);
     assert_eq!(receiver.apply(&end(stamp(1, 3), &old, &new)), ApplyResult::Now);
     assert_eq!(receiver.timers.of(&new[1].lease), &new[1..], "b is never without a timer");
+
     receiver.merge_page(rest);
     receiver.finish_merge(&sender.version);
     assert_eq!(
@@ -296,17 +307,20 @@ proptest! {
         let a = partial_map(&operations, rng);
         let b = partial_map(&operations, rng);
         let c = partial_map(&operations, rng);
+
         prop_assert_eq!(
             a.snapshot(),
             applied_in_order(&operations, &a.version),
             "the order does not matter"
         );
+
         let ab = merged(&a, &b);
         prop_assert_eq!(
             ab.snapshot(),
             applied_in_order(&operations, &ab.version),
             "the route does not matter"
         );
+
         prop_assert_eq!(ab.snapshot(), merged(&b, &a).snapshot(), "commutative");
         prop_assert_eq!(
             merged(&ab, &c).snapshot(),
@@ -314,6 +328,7 @@ proptest! {
             "associative"
         );
         prop_assert_eq!(merged(&ab, &b).snapshot(), ab.snapshot(), "idempotent");
+
         let totals = ab.grants.totals();
         let mut afresh = empty_map();
         afresh.merge(ab.snapshot());
@@ -330,15 +345,18 @@ proptest! {
         let mut a = partial_map(&operations, rng);
         let b = partial_map(&operations, rng);
         let state = b.page_for(&a.version, None, usize::MAX);
+
         // More operations have arrived in the meantime.
         for operation in &operations {
             if rng.random_bool(0.5) {
                 a.apply(operation);
             }
         }
+
         a.merge(state);
         prop_assert_eq!(a.snapshot(), applied_in_order(&operations, &a.version));
     }
+
     #[test]
     fn pages_of_a_changing_map_plus_later_operations_give_the_whole_state(
         choices in prop::collection::vec((0..INCARNATIONS, 0u8..12, any::<u16>()), 1..40),
@@ -350,6 +368,8 @@ proptest! {
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut receiver = partial_map(&operations, rng);
         let mut sender = partial_map(&operations, rng);
+
+        // While the sender builds its pages, both maps keep applying operations.
         let first = sender.version.clone();
         let asked = receiver.version.clone();
         let mut pages = Vec::new();
@@ -371,6 +391,9 @@ proptest! {
                 break;
             }
         }
+
+        // The receiver merges the pages in parts of random sizes, and applies operations in
+        // between.
         pages.reverse();
         while let Some(mut page) = pages.pop() {
             pages.extend(receiver.split_page(&mut page, rng.random_range(1..400)));
@@ -380,9 +403,12 @@ proptest! {
             });
         }
         receiver.finish_merge(&first);
+
+        // The operations that the sender has applied since the first page must fit without a gap.
         for operation in since {
             prop_assert_ne!(receiver.apply(operation), ApplyResult::Gap);
         }
+
         prop_assert!(receiver.version.covers_all(&sender.version));
         prop_assert_eq!(receiver.snapshot(), applied_in_order(&operations, &receiver.version));
     }

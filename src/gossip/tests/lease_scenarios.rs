@@ -44,10 +44,12 @@ pub fn differs_within(
     None
 }
 
+/// Returns how many grants of a lease a node stores, whether or not they are visible.
 pub fn bound(cluster: &TestCluster, node: NodeId, lease: &LeaseId) -> usize {
     cluster.nodes[&node].map().grants.bound_to(lease).count()
 }
 
+/// Returns the nodes that run a timer for a lease, as far as `node` knows.
 pub fn timers(cluster: &TestCluster, node: NodeId, lease: &LeaseId) -> Vec<NodeId> {
     cluster.nodes[&node]
         .map()
@@ -63,9 +65,12 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
     let mut cluster = healthy_cluster(3, None);
     let lease = bound_lease(&mut cluster, 3_000, 2);
     cluster.run(1_000);
+
     cluster.kill(1);
     cluster.keep(2, &lease).unwrap();
     assert_eq!(timers(&cluster, 2, &lease), [1, 2], "the node starts a timer of its own");
+
+    // The entry never goes missing while the holder alternates between the remaining nodes.
     for through in [3, 2, 3, 2, 3] {
         assert_eq!(differs_within(&mut cluster, 2_000, &[2, 3], "x", Some("o")), None);
         cluster.keep(through, &lease).unwrap();
@@ -75,8 +80,12 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
         None,
         "the lease lives a full TTL after the last keep-alive"
     );
+
+    // Without keep-alives, the lease expires.
     cluster.run(1_000);
     assert_eq!(cluster.owners("x"), [None, None]);
+
+    // Node 1's next incarnation does not bring the lease back, and the garbage is collected.
     cluster.restart(1);
     assert_eq!(differs_within(&mut cluster, 8_000, &[1, 2, 3], "x", None), None);
     assert_eq!(timers(&cluster, 1, &lease), Vec::<NodeId>::new());
@@ -84,19 +93,22 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
     cluster.holds();
 }
 
-/// One stray keep-alive reaches the other side of a partition, while the lease's own side keeps it
-/// alive.
+/// Lets one stray keep-alive reach the other side of a partition, while the lease's own side keeps
+/// it alive. Returns a time if the entry goes missing on its own side.
 fn stray(bug: Option<InjectedBug>) -> Option<u64> {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
+
     cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(3_000);
     cluster.keep(1, &lease).unwrap();
     cluster.keep(2, &lease).unwrap();
+
     let mut differs = None;
     for at in 0..10 {
         cluster.keep(1, &lease).unwrap_or_else(|rejection| panic!("{rejection:?}"));
+
         // The other side's timer expires during this loop. Then the partition heals.
         if at == 8 {
             cluster.heal();
@@ -106,6 +118,8 @@ fn stray(bug: Option<InjectedBug>) -> Option<u64> {
             return differs;
         }
     }
+
+    // Only the timer on the lease's own side is left.
     cluster.run(3_000);
     assert_eq!(timers(&cluster, 3, &lease), [1]);
     assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3]);
@@ -123,11 +137,14 @@ fn a2_two_timers_of_one_lease_expire_independently() {
     let mut cluster = healthy_cluster(3, None);
     let lease = bound_lease(&mut cluster, 6_000, 1);
     cluster.run(50);
+
+    // Each side renews the lease once, so that node 2's timer ends 2.5 s before node 1's.
     cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(3_000);
     cluster.keep(2, &lease).unwrap();
     cluster.run(2_500);
     cluster.keep(1, &lease).unwrap();
+
     cluster.heal();
     assert_eq!(
         differs_within(&mut cluster, 5_990, &[1, 2, 3], "x", Some("o")),
@@ -135,18 +152,20 @@ fn a2_two_timers_of_one_lease_expire_independently() {
         "the lease lives a full TTL after the last keep-alive"
     );
     assert_eq!(timers(&cluster, 3, &lease), [1], "node 2's timer has expired");
+
     cluster.run(1_100);
     assert_eq!(cluster.owners("x"), [None, None, None]);
     cluster.run(10_000);
     cluster.holds();
 }
 
-/// One side of a partition keeps a lease alive that has expired on the side with its original
-/// timer.
+/// Lets one side of a partition keep a lease alive that has expired on the side with its original
+/// timer. Returns what went wrong, if anything.
 fn kept_alive_across_a_partition(bug: Option<InjectedBug>) -> Option<String> {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(50);
+
     cluster.partition(&[&[1], &[2, 3]]);
     for _ in 0..10 {
         cluster.keep(2, &lease).unwrap();
@@ -158,6 +177,8 @@ fn kept_alive_across_a_partition(bug: Option<InjectedBug>) -> Option<String> {
         Err(Rejection::LeaseUnknown),
         "and it may live on the other side"
     );
+
+    // The entry must have survived on node 1, so that it reappears after the heal.
     cluster.heal();
     for _ in 0..4 {
         cluster.keep(2, &lease).unwrap();
@@ -167,6 +188,8 @@ fn kept_alive_across_a_partition(bug: Option<InjectedBug>) -> Option<String> {
         return Some("an entry that the other side kept alive was removed".into());
     }
     assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3]);
+
+    // When the keep-alives stop, the entry expires and is removed.
     cluster.run(6_000);
     assert_eq!(cluster.owners("x"), [None, None, None]);
     for node in 1..=3 {
@@ -189,20 +212,23 @@ fn a3_nothing_is_removed_while_an_unreachable_member_may_keep_the_lease_alive() 
     );
 }
 
-/// One side keeps a lease alive. A second timer, from the other side, expires where both timers are
-/// known.
+/// Lets one side keep a lease alive, while a second timer expires on the other side, which knows of
+/// both timers. Returns whether the lease survives the heal.
 fn expiry_of_one_of_two(bug: Option<InjectedBug>) -> bool {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
+
     cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(2_000);
+
     // Node 2 knows of both timers, and its own runs out.
     cluster.keep(2, &lease).unwrap();
     for _ in 0..8 {
         cluster.keep(1, &lease).unwrap();
         cluster.run(1_000);
     }
+
     cluster.heal();
     cluster.run(500);
     let kept = cluster.keep(1, &lease).is_ok();
@@ -219,11 +245,13 @@ fn a2_an_expiring_timer_ends_no_other_timer() {
     );
 }
 
-/// Node 4 considers the node with the timer down, and hears of it only through two other nodes.
+/// Connects four nodes in a chain, so that node 4 considers the node with the timer down, and hears
+/// of it only through two other nodes. Returns a time if the entry goes missing anywhere.
 fn chained(bug: Option<InjectedBug>) -> Option<u64> {
     let mut cluster = healthy_cluster(4, bug);
     let lease = bound_lease(&mut cluster, 2_000, 1);
     cluster.run(50);
+
     cluster.partition_to_chain();
     let differs = (0..8).find_map(|_| {
         cluster.keep(1, &lease).unwrap();
@@ -237,7 +265,8 @@ fn chained(bug: Option<InjectedBug>) -> Option<u64> {
 fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
     assert_eq!(chained(None), None);
     assert!(chained(Some(InjectedBug::HideWithContact)).is_some(), "the injected bug is detected");
-    // A bridge between the sides.
+
+    // The same holds across a bridge, wherever the keep-alives arrive.
     let mut cluster = healthy_cluster(5, None);
     let lease = bound_lease(&mut cluster, 8_000, 1);
     cluster.run(50);
@@ -254,8 +283,10 @@ fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_h
     let lease = bound_lease(&mut cluster, 3_000, 2);
     cluster.run(1_000);
     cluster.keep(1, &lease).unwrap();
+
     let partition_ms = cluster.now_ms;
     cluster.partition(&[&[1], &[2, 3]]);
+
     // The grant's home is on the other side, but only the lease's timer matters.
     while cluster.now_ms < partition_ms + 12_000 {
         cluster.keep(1, &lease).unwrap();
@@ -268,16 +299,19 @@ fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_h
         }
         assert!(cluster.owner(1, "x").is_some(), "its own side keeps it alive");
     }
-    // The name is free on this side, and the reply says so.
+
+    // The name is free on this side, and the response names the hidden owner.
     let Outcome::Granted { hides, .. } = cluster.register(3, "x", "next") else {
         panic!("it is free here")
     };
     assert_eq!(hides.unwrap().owner.as_str(), "o");
+
     cluster.heal();
     for _ in 0..40 {
         cluster.keep(1, &lease).unwrap();
         cluster.run(100);
     }
+
     assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3], "the older grant wins");
     assert_eq!(cluster.losers(2), ["next"]);
     cluster.holds();
@@ -292,11 +326,14 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
     granted(cluster.register(1, "free", "o"));
     cluster.run(200);
     let before = cluster.made.len();
+
     cluster.partition(&[&[1], &[2, 3]]);
     for _ in 0..15 {
         cluster.keep(1, &lease).unwrap();
         cluster.run(1_000);
     }
+
+    // The majority hides the entry that has a lease, and no node has made an operation.
     assert_eq!(cluster.owners("x"), [Some("o".to_owned()), None, None]);
     assert_eq!(cluster.owners("free"), vec![Some("o".to_owned()); 3]);
     assert_eq!(
@@ -306,6 +343,8 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
         cluster.made.iter().skip(before).collect::<Vec<_>>()
     );
     assert_eq!(bound(&cluster, 2, &lease), 1, "hidden, and still there");
+
+    // The entry reappears, again without an operation.
     cluster.heal();
     for _ in 0..3 {
         cluster.keep(1, &lease).unwrap();
@@ -318,7 +357,7 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
     cluster.holds();
 }
 
-/// A lease is kept alive on its own side of a partition, and revoked there just before the
+/// Keeps a lease alive on its own side of a partition, and revokes it there just before the
 /// partition heals. Meanwhile, the other side has granted its name to another owner.
 fn revoked_across(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
     let bugs = InjectedBugs::from_iter(bug);
@@ -326,18 +365,23 @@ fn revoked_across(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
         TestCluster::new(seed, 2, SimConfig { delay_ms_max: 100, bugs, ..SimConfig::default() });
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(200);
+
+    // Node 2 hides the lease, and then grants its name again.
     cluster.partition(&[&[1], &[2]]);
     for _ in 0..8 {
         cluster.keep(1, &lease).unwrap();
         cluster.run(1_000);
     }
     granted(cluster.register(2, "x", "c2"));
+
+    // Node 2 will hear node 1's heartbeats before it has the revocation.
     assert_eq!(
         cluster.execute(1, Action::RevokeLease { lease, by: None }),
         Outcome::Ended(DeleteOutcome::Now)
     );
     cluster.heal();
     cluster.run(8_000);
+
     cluster.verdict()?;
     match (cluster.losers(2).len(), cluster.owners("x") == vec![Some("c2".to_owned()); 2]) {
         (0, true) => Ok(()),
@@ -350,6 +394,7 @@ fn a5_a_lease_revoked_during_a_partition_wins_no_conflict_afterwards() {
     for seed in 0..20 {
         revoked_across(seed, None).unwrap();
     }
+
     let hasty = |seed| revoked_across(seed, Some(InjectedBug::CountOnContact)).is_err();
     assert!((0..20).any(hasty), "the injected bug is detected");
 }
@@ -360,6 +405,8 @@ fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
     let first = cluster.lease(1, 20_000);
     let second = cluster.lease(2, 20_000);
     cluster.run(50);
+
+    // Both sides grant the name, and the older grant wins after the heal.
     cluster.partition(&[&[1], &[2, 3]]);
     granted(cluster.register_with(1, "x", "first", &first));
     cluster.run(10);
@@ -369,12 +416,16 @@ fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
     cluster.run(4_000);
     cluster.holds();
     assert_eq!(cluster.losers(3), ["second"]);
+
+    // Only the loser is notified, by every node and with every keep-alive.
     assert!(cluster.keep(1, &first).unwrap().lost.is_empty());
     for node in [2, 3, 1] {
         let lost = cluster.keep(node, &second).unwrap().lost;
         assert_eq!(lost.len(), 1, "reported again");
         assert_eq!(lost[0].winner.owner.as_str(), "first");
     }
+
+    // An acknowledgement at one node ends the notifications at the others too.
     let id = cluster.keep(3, &second).unwrap().lost[0].id.clone();
     let keep = KeepAlive { leases: vec![second.clone()], seen: vec![id], ..KeepAlive::default() };
     assert!(cluster.keep_all(3, &keep).remove(0).unwrap().lost.is_empty());
@@ -391,6 +442,8 @@ fn a_removed_member_does_not_block_garbage_collection() {
     granted(cluster.register_with(1, "x", "o", &mine));
     granted(cluster.register_with(1, "y", "o", &other));
     cluster.run(500);
+
+    // Both leases expire, but their entries have to wait for the dead member.
     cluster.kill(3);
     cluster.run(8_000);
     assert_eq!((cluster.owner(1, "x"), cluster.owner(1, "y")), (None, None));
@@ -399,6 +452,8 @@ fn a_removed_member_does_not_block_garbage_collection() {
         (1, 1),
         "node 3 may keep both alive"
     );
+
+    // A removed node cannot return, so nothing waits for it any longer.
     for node in [1, 2] {
         cluster.with(node, |core, now, effects| {
             core.set_members(&[1, 2].into(), &[3].into(), now, effects)
@@ -428,12 +483,16 @@ fn hidden_behind_a_competitor() -> (TestCluster, LeaseId) {
 #[test]
 fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_lives() {
     let (mut cluster, lease) = hidden_behind_a_competitor();
+
+    // Nodes 2 and 3 cannot tell whether the lease is live, so they must not revive it.
     assert_eq!(cluster.keep(2, &lease), Err(Rejection::LeaseUnknown));
     assert_eq!(
         cluster.register_with(3, "y", "o", &lease),
         Outcome::Rejected(Rejection::LeaseUnknown)
     );
     assert_eq!(differs_within(&mut cluster, 500, &[2, 3], "x", Some("competitor")), None);
+
+    // The lease was live all along, so its older grant wins.
     cluster.heal();
     cluster.run(500);
     cluster.keep(2, &lease).unwrap();
@@ -447,6 +506,7 @@ fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_
 fn a1_the_status_counts_a_lease_only_while_it_is_live() {
     let (mut cluster, _) = hidden_behind_a_competitor();
     assert_eq!([1, 2].map(|node| cluster.status(node).leases), [1, 0]);
+
     cluster.heal();
     cluster.run(500);
     assert_eq!([1, 2].map(|node| cluster.status(node).leases), [1, 1]);
@@ -455,6 +515,7 @@ fn a1_the_status_counts_a_lease_only_while_it_is_live() {
 #[test]
 fn a5_a_hidden_name_that_its_owner_has_released_does_not_reappear() {
     let (mut cluster, _) = hidden_behind_a_competitor();
+
     cluster.execute(1, unregister("x", None));
     cluster.heal();
     assert_eq!(differs_within(&mut cluster, 2_000, &[2, 3], "x", Some("competitor")), None);
@@ -464,11 +525,16 @@ fn a5_a_hidden_name_that_its_owner_has_released_does_not_reappear() {
 
 #[test]
 fn a5_a_lease_that_expired_across_a_partition_is_not_revived_by_its_old_operations() {
+    // With tiny batches, the start of the timer arrives well before its end.
     let mut cluster = TestCluster::new(1, 3, SimConfig { page_bytes: 1, ..SimConfig::default() });
+
+    // The lease is created and expires while node 1 is isolated.
     cluster.partition(&[&[1], &[2, 3]]);
     let lease = bound_lease(&mut cluster, 2_000, 1);
     cluster.run(5_000);
     granted(cluster.register(2, "x", "competitor"));
+
+    // At no moment of the catch-up may node 2 accept a keep-alive, or emit an event.
     cluster.events.get_mut(&2).unwrap().clear();
     cluster.heal();
     for _ in 0..1_000 {
@@ -490,17 +556,25 @@ fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lea
     let write = |cluster: &mut TestCluster, names: std::ops::Range<u32>| {
         names.for_each(|name| _ = granted(cluster.register(1, &format!("n{name}"), "o")));
     };
+
     // Heartbeats are passed on beyond one hop only for a process that has timers.
     cluster.lease(1, 60_000);
     cluster.partition_to_chain();
+
+    // Node 4 misses 1,600 operations, so its catch-up takes many seconds.
     cluster.partition(&[&[1, 2, 3], &[4]]);
     cluster.run(5_000);
     write(&mut cluster, 0..1_600);
     cluster.run(2_000);
     cluster.partition(&[&[1, 2, 3, 4]]);
     cluster.run(1_500);
+
+    // A lease begins and expires during the catch-up. The 100 writes separate the start of its
+    // timer from the end.
     let lease = bound_lease(&mut cluster, 3_000, 1);
     write(&mut cluster, 1_600..1_700);
+
+    // Stop when node 4 has the lease's entry, but not yet the end of its timer.
     assert!((0..2_000).any(|_| {
         cluster.run(10);
         cluster.nodes[&4].map().grants.bound_to(&lease).count() > 0
@@ -509,6 +583,8 @@ fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lea
         [1, 4].map(|node| cluster.lease_state(node, &lease)),
         [LeaseState::Absent, LeaseState::Hidden]
     );
+
+    // Node 4 has recently heard of node 1, but that must not make the lease look live.
     cluster.partition(&[&[1, 2, 3], &[4]]);
     assert_eq!(differs_within(&mut cluster, 5_000, &[4], "x", None), None);
 }
@@ -533,11 +609,15 @@ fn h1_a_write_that_died_with_its_node_is_unconfirmed_and_not_ended() {
     let mut cluster = healthy_cluster(3, None);
     let lease = cluster.lease(1, 10_000);
     cluster.run(50);
+
+    // The grant never leaves node 1. No other node can say whether it still exists.
     cluster.partition(&[&[1], &[2, 3]]);
     let token = granted(cluster.register_with(1, "x", "o", &lease)).token;
     assert_eq!(ask_about(&mut cluster, 1, &lease, token), (false, false));
     cluster.kill(1);
     assert_eq!(ask_about(&mut cluster, 2, &lease, token), (false, true));
+
+    // The holder restores its name. Only a removal that the node knows of counts as an end.
     let token = granted(cluster.register_with(2, "x", "o", &lease)).token;
     assert_eq!(ask_about(&mut cluster, 2, &lease, token), (false, false));
     cluster.execute(3, unregister("x", Some(token)));
@@ -551,11 +631,15 @@ fn a6_an_owner_whose_home_stays_dead_wins_after_a_partition_and_the_loser_is_not
     let lease = cluster.lease(1, 3_000);
     let token = granted(cluster.register_with(1, "x", "a", &lease)).token;
     cluster.run(50);
+
+    // The grant's home dies, and its holder renews at node 2. Node 3 is isolated, hides the lease,
+    // and grants the name again.
     cluster.kill(1);
     cluster.partition(&[&[2], &[3]]);
     cluster.run_keeping(5_000, 2, &lease);
     let competitor = cluster.lease(3, 3_000);
     let competitors_token = granted(cluster.register_with(3, "x", "b", &competitor)).token;
+
     cluster.heal();
     cluster.run_keeping(1_000, 2, &lease);
     cluster.holds();
@@ -563,6 +647,7 @@ fn a6_an_owner_whose_home_stays_dead_wins_after_a_partition_and_the_loser_is_not
         (cluster.owners("x"), cluster.losers(2)),
         (vec![Some("a".to_owned()); 2], vec!["b".to_owned()])
     );
+
     assert_eq!(ask_about(&mut cluster, 2, &lease, token), (false, false));
     assert_eq!(ask_about(&mut cluster, 3, &competitor, competitors_token), (true, false));
 }
@@ -570,16 +655,23 @@ fn a6_an_owner_whose_home_stays_dead_wins_after_a_partition_and_the_loser_is_not
 #[test]
 fn h1_a_grant_behind_a_winner_that_may_have_ended_is_unconfirmed_until_that_is_known() {
     let mut cluster = healthy_cluster(3, None);
+
+    // The older grant's only timer is on a dead node, but stays active for a few more seconds.
     cluster.partition(&[&[1, 2], &[3]]);
     bound_lease(&mut cluster, 6_000, 1);
     cluster.run(50);
     cluster.kill(1);
     cluster.run(2_000);
+
+    // Node 3 grants the name too. After the heal, the older grant outranks this one, but cannot
+    // remove it (protocol A5).
     let lease = cluster.lease(3, 60_000);
     let token = granted(cluster.register_with(3, "x", "next", &lease)).token;
     cluster.heal();
     cluster.run(1_000);
     assert_eq!(ask_about(&mut cluster, 3, &lease, token), (false, true));
+
+    // Once the older lease is hidden, the newer grant owns the name without having lost.
     cluster.run(4_500);
     assert_eq!(ask_about(&mut cluster, 3, &lease, token), (false, false));
     assert_eq!(cluster.losers(3), Vec::<String>::new());

@@ -25,6 +25,7 @@ const TTL_MS_MAX: u64 = 3_000;
 /// needs a second and a half to notice. The remainder allows for lost messages.
 const EXPIRY_MARGIN_MS: u64 = 3_000;
 
+/// A client with one lease, and what the checks know about that lease.
 struct Client {
     lease: LeaseId,
     ttl_ms: u64,
@@ -44,6 +45,7 @@ struct Client {
 }
 
 impl Client {
+    /// Returns whether the lease has certainly expired, allowing for delays.
     fn has_expired(&self, now_ms: u64) -> bool {
         now_ms > self.kept_ms + self.ttl_ms + EXPIRY_MARGIN_MS
     }
@@ -57,6 +59,7 @@ impl Client {
     }
 }
 
+/// A cluster with its clients, and the violations found so far.
 struct Storm {
     cluster: TestCluster,
     size: u64,
@@ -90,6 +93,8 @@ impl Storm {
         match self.rng.random_range(0..20) {
             // Every third client goes on for as long as its lease lives.
             _ if at % 3 == 0 => self.write(at),
+
+            // The client dies, and its lease expires.
             0..=2 => self.clients[at].is_renewing = false,
             3 => {
                 self.clients[at].is_renewing = false;
@@ -123,6 +128,7 @@ impl Storm {
             live_at: Default::default(),
             known_at: Default::default(),
         });
+
         self.write(self.clients.len() - 1);
     }
 
@@ -135,6 +141,7 @@ impl Storm {
         let lease = Some(client.lease.clone());
         let meta = format!("{{\"at\":{}}}", rng.random_range(0..3)).parse().unwrap();
         let name = format!("n{}", rng.random_range(0..6)).parse().unwrap();
+
         let action = match rng.random_bool(0.8) {
             true => Action::Register {
                 name,
@@ -150,6 +157,7 @@ impl Storm {
                 lease,
             },
         };
+
         if self.cluster.serving().contains(&client.node)
             && let Outcome::Granted { entry, .. } = self.cluster.execute(client.node, action)
         {
@@ -209,6 +217,7 @@ impl Storm {
         }
     }
 
+    /// Advances time by at least `ms`, and calls `after_step` after each step.
     fn run(&mut self, ms: u64, mut after_step: impl FnMut(&mut Self)) {
         let until_ms = self.cluster.now_ms + ms;
         while self.cluster.now_ms < until_ms {
@@ -316,6 +325,7 @@ impl Storm {
                         Query::Membership { group, member, token: None }
                     }
                 };
+
                 let shows = |node: &NodeId| {
                     matches!(
                         self.cluster.query(*node, &query),
@@ -359,7 +369,11 @@ impl Storm {
             if rng.random_bool(0.7) {
                 bridge = partition_at_random(cluster, self.size, rng);
             }
+
             let node = rng.random_range(1..=self.size);
+
+            // Dead nodes usually return while there is a bridge, so that their peers hear of the
+            // new incarnation only indirectly.
             restart_dead(cluster, self.size, if bridge.is_some() { 0.8 } else { 0.2 }, rng);
             match rng.random_range(0..8) {
                 0..=2 if kills && cluster.nodes.len() > 1 => cluster.kill(node),
@@ -367,6 +381,7 @@ impl Storm {
                 4 => cluster.pause(node),
                 _ => {}
             }
+
             let ms = rng.random_range(300..8_000);
             self.run(ms, |storm| {
                 if storm.rng.random_bool(0.5) {
@@ -392,11 +407,13 @@ impl Storm {
 fn storm(seed: u64, kills: bool, kept_operations: usize, bugs: InjectedBugs) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
+
     let cluster = TestCluster::new(
         seed,
         size,
         SimConfig { kept_operations, ..lossy_config(RankPolicy::Oldest, bugs) },
     );
+
     let moves = if rng.random_bool(0.5) { 0.02 } else { 0.3 };
     let mut storm = Storm {
         cluster,
@@ -407,7 +424,10 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, bugs: InjectedBugs) -> 
         losers: BTreeSet::new(),
         violations: vec![],
     };
+
     let bridge = storm.inject_faults(kills);
+
+    // The storm ends, but some nodes may stay dead. A bridge stays in place if its node is alive.
     restart_dead(&mut storm.cluster, size, 0.5, &mut storm.rng);
     if kills && storm.cluster.nodes.len() > 2 && storm.rng.random_bool(0.4) {
         storm.cluster.kill(storm.rng.random_range(1..=size));
@@ -416,19 +436,27 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, bugs: InjectedBugs) -> 
         storm.cluster.heal();
     }
     storm.run(2_000, |_| {});
+
     // From here on no new timer begins, and the old ones end or are hidden.
     storm.moves = 0.0;
     storm.cluster.stop_losing();
     storm.catch_up();
+
+    // Every lease that is renewed must be live everywhere, for longer than any TTL.
     storm.run(1_000, |_| {});
     storm.run(TTL_MS_MAX + 1_000, Storm::check_live_leases);
+
+    // Each owner is either visible or notified, and the nodes match the model.
     storm.catch_up();
     storm.check_owners();
     storm.violations.extend(storm.cluster.verdict().err());
+
+    // All clients stop, so everything must expire.
     storm.clients.iter_mut().for_each(|client| client.is_renewing = false);
     storm.run(TTL_MS_MAX + 3_000, |_| {});
     storm.check_nothing_is_left();
     storm.violations.extend(storm.cluster.verdict().err());
+
     storm.violations.dedup();
     storm.violations
 }
@@ -457,6 +485,7 @@ fn leases_survive_a_very_short_operation_log() {
     assert_storms_hold(seeds(4_000, 20), true, 40);
 }
 
+/// Asserts that some storm detects these bugs, with a violation that contains `symptom`.
 fn assert_detected(first_seed: u64, bugs: InjectedBugs, symptom: &str) {
     find_seed(first_seed, |seed| {
         storm(seed, true, 10_000, bugs).iter().any(|violation| violation.contains(symptom))

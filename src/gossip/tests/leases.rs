@@ -35,10 +35,13 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
         let mut cluster = healthy_cluster(3);
         let lease = cluster.lease(1, 3_000);
         cluster.run(50);
+
         // An entry can be bound at any node.
         granted(cluster.register_with(2, "x", "o", &lease));
         granted(cluster.register_with(1, "y", "o", &lease));
         cluster.run(2_000);
+
+        // Wherever the keep-alive arrives, all nodes show the entries for a whole TTL.
         let sent_ms = cluster.now_ms;
         let kept = cluster.keep(kept_at, &lease).unwrap();
         assert_eq!((kept.expires_in_ms, kept.lost.len()), (3_000, 0));
@@ -53,6 +56,8 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
             }
             cluster.run(10);
         }
+
+        // A second later, the entries are gone and every use of the lease is rejected.
         cluster.run(1_000);
         for name in ["x", "y"] {
             assert_eq!(cluster.owners(name), nobody(3));
@@ -68,6 +73,7 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
 
 #[test]
 fn a2_a_keep_alive_does_not_revive_a_timer_that_has_run_out_since_the_last_tick() {
+    // A timer runs for 500 ms longer than its TTL.
     for (late_ms, rejection) in [(499, None), (500, Some(Rejection::LeaseExpired))] {
         let mut cluster = healthy_cluster(1);
         let lease = cluster.lease(1, 1_000);
@@ -86,9 +92,12 @@ fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_el
     let mut cluster = healthy_cluster(3);
     let lease = cluster.lease(1, 30_000);
     let left = |cluster: &TestCluster, node| status(cluster, node, &lease).unwrap().expires_in_ms;
+
     cluster.run(10_000);
     assert_eq!(left(&cluster, 1), 20_000);
     assert_eq!(left(&cluster, 2), 30_000, "it may have been kept alive just now");
+
+    // Once node 1 is silent, node 2's bound counts down from the last heartbeat.
     cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(5_000);
     assert!(
@@ -96,6 +105,8 @@ fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_el
         "remaining time at node 2: {}",
         left(&cluster, 2)
     );
+
+    // Node 3 starts a timer of its own, so its time is exact and node 2's is a bound again.
     cluster.keep(3, &lease).unwrap();
     cluster.run(50);
     assert_eq!((left(&cluster, 2), left(&cluster, 3)), (30_000, 29_950));
@@ -105,6 +116,7 @@ fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_el
 fn revoking_a_lease_deletes_all_its_entries_in_one_operation() {
     let mut cluster = healthy_cluster(3);
     let lease = cluster.lease(1, 60_000);
+
     cluster.run(50);
     granted(cluster.register_with(2, "x", "o", &lease));
     granted(cluster.register_with(3, "y", "o", &lease));
@@ -112,12 +124,16 @@ fn revoking_a_lease_deletes_all_its_entries_in_one_operation() {
     let entries = status(&cluster, 3, &lease).unwrap().entries;
     assert_eq!(entries.len(), 2);
     assert!(entries.iter().all(|entry| entry.lease.as_ref() == Some(&lease)));
+
     let made = cluster.made.len();
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
     assert_eq!(cluster.execute(3, revoke.clone()), Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(cluster.made.len(), made + 1);
+
     cluster.run(50);
     assert_eq!((cluster.owners("x"), cluster.owners("y")), (nobody(3), nobody(3)));
+
+    // Every node knows that the lease has ended.
     for node in 1..=3 {
         assert_eq!(cluster.execute(node, revoke.clone()), Outcome::Ended(DeleteOutcome::Before));
         assert_eq!(cluster.keep(node, &lease), Err(Rejection::LeaseExpired));
@@ -141,19 +157,24 @@ fn creating_a_lease_with_a_chosen_id_is_idempotent() {
     };
     let id: LeaseId = "worker-7".parse().unwrap();
     let created = Outcome::LeaseCreated { lease: id.clone(), ttl_ms: 5_000 };
+
     assert_eq!(cluster.execute(1, create("worker-7", 5_000)), created);
     cluster.run(50);
+
+    // Repeating the request succeeds at any node, but only with the same TTL.
     for node in [1, 2] {
         let held = Outcome::LeaseHeld { lease: id.clone(), ttl_ms: 5_000 };
         assert_eq!(cluster.execute(node, create("worker-7", 5_000)), held);
         let taken = cluster.execute(node, create("worker-7", 6_000));
         assert_eq!(taken, Outcome::Rejected(Rejection::LeaseTaken));
     }
+
     // An id in the registry's own format would prove the end of a lease that never existed.
     assert_eq!(
         cluster.execute(1, create("1.1.1", 5_000)),
         Outcome::Rejected(Rejection::LeaseTaken)
     );
+
     assert_eq!(cluster.keep(2, &"never-made".parse().unwrap()), Err(Rejection::LeaseUnknown));
 }
 
@@ -165,10 +186,13 @@ fn reusing_a_lease_id_does_not_revive_old_entries() {
     cluster.execute(1, create.clone());
     granted(cluster.register_with(1, "x", "o", &id));
     cluster.run(50);
+
     cluster.partition(&[&[1, 3], &[2]]);
     cluster.run(4_000);
+
     // The lease has ended here, and nothing has been removed: the other side may keep it alive.
     assert_eq!(cluster.owner(1, "x"), None);
+
     assert!(matches!(cluster.execute(1, create), Outcome::LeaseCreated { .. }));
     assert_eq!(cluster.owner(1, "x"), None);
 }
@@ -184,15 +208,19 @@ fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on()
         cluster.execute(created_at, create.clone());
         granted(cluster.register_with(created_at, "x", "o", &id));
         cluster.run(50);
+
         let renew_for_5_s = |cluster: &mut TestCluster| {
             for _ in 0..10 {
                 cluster.keep(2, &id).unwrap();
                 cluster.run(500);
             }
         };
+
         cluster.partition(&[&[1], &[2, 3]]);
         renew_for_5_s(&mut cluster);
         assert_eq!(cluster.execute(1, create), Outcome::Rejected(Rejection::LeaseTaken));
+
+        // A new lease with this id would have removed the live entry.
         cluster.heal();
         renew_for_5_s(&mut cluster);
         assert_eq!(cluster.owners("x"), all("o", 3));
@@ -212,9 +240,13 @@ fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_crede
         cluster.execute(1, create(2_000, "a"));
         granted(cluster.register_with(1, "old", "o", &id));
         cluster.run(50);
+
+        // The lease's only timer dies with node 1, and node 2 hides the lease.
         cluster.kill(1);
         cluster.run(3_500);
         assert_eq!(status(&cluster, 2, &id), Err(Rejection::LeaseUnknown));
+
+        // Only the same credential may reuse the id, with the same TTL or with another one.
         assert_eq!(
             cluster.execute(2, create(ttl_ms, "b")),
             Outcome::Rejected(Rejection::LeaseTaken)
@@ -224,6 +256,8 @@ fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_crede
             Outcome::LeaseCreated { lease: id.clone(), ttl_ms }
         );
         granted(cluster.register_with(2, "new", "o", &id));
+
+        // The old lease's entry does not come back with node 1.
         cluster.restart(1);
         cluster.run(1_000);
         assert_eq!((cluster.owners("old"), cluster.owners("new")), (nobody(3), all("o", 3)));
@@ -238,8 +272,11 @@ fn a_hidden_lease_with_a_generated_id_is_not_reported_as_held() {
     let mut cluster = healthy_cluster(2);
     let lease = cluster.lease(1, 1_000);
     cluster.run(50);
+
+    // Node 2 hides the lease after its TTL plus one second.
     cluster.kill(1);
     cluster.run(2_500);
+
     let create = Action::CreateLease { lease: Some(lease), ttl_ms: 1_000, credential: None };
     assert_eq!(cluster.execute(2, create), Outcome::Rejected(Rejection::LeaseTaken));
 }
@@ -247,10 +284,14 @@ fn a_hidden_lease_with_a_generated_id_is_not_reported_as_held() {
 #[test]
 fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
     let mut cluster = healthy_cluster(2);
+
+    // The leases would last for a day, and each leaves its deadline behind when it is revoked.
     for _ in 0..200 {
         let lease = cluster.lease(1, 86_400_000);
         cluster.execute(1, Action::RevokeLease { lease, by: None });
     }
+
+    // Node 2 removes a grant that it has not received yet, and has to remember the token.
     cluster.partition(&[&[1], &[2]]);
     let token = granted(cluster.register(1, "x", "o")).token;
     cluster.execute(2, unregister("x", Some(token)));
@@ -258,6 +299,8 @@ fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
         (cluster.nodes[&1].leases().own.count(), cluster.nodes[&2].map().awaited().count()),
         (200, 1)
     );
+
+    // A node looks for stale deadlines once a minute.
     cluster.heal();
     cluster.run(61_000);
     assert_eq!(
@@ -274,17 +317,22 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
     let Outcome::LeaseCreated { lease, .. } = cluster.execute(1, create) else { panic!() };
     let open = cluster.lease(1, 5_000);
     cluster.run(50);
+
     for node in [1, 2] {
         let mut keep = |lease: &LeaseId, by| {
             let keep = KeepAlive { leases: vec![lease.clone()], by, ..Default::default() };
             cluster.keep_all(node, &keep).remove(0).map(|_| ())
         };
+
+        // `open` has no credential, and a request without a credential may use any lease.
         assert_eq!(keep(&lease, name("b")), Err(Rejection::LeaseForeign));
         assert_eq!(keep(&open, name("b")), Err(Rejection::LeaseForeign));
         assert_eq!(keep(&lease, name("a")), Ok(()));
         assert_eq!(keep(&lease, None), Ok(()));
+
         let revoke = Action::RevokeLease { lease: lease.clone(), by: name("b") };
         assert_eq!(cluster.execute(node, revoke), Outcome::Rejected(Rejection::LeaseForeign));
+
         let group = "g".parse().unwrap();
         let member = "m".parse().unwrap();
         let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
@@ -294,6 +342,8 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
         assert_eq!(join(name("b")), Outcome::Rejected(Rejection::LeaseForeign));
         assert!(matches!(join(name("a")), Outcome::Granted { .. } | Outcome::Held { .. }));
     }
+
+    // A list shows only the leases of the given credential.
     let list = |of| {
         let query = Query::Leases { page: Page { limit: 1, ..Page::default() }, of };
         match cluster.query(1, &query) {
@@ -305,6 +355,7 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
     };
     assert_eq!(list(name("a")), (vec![lease.clone()], None), "other leases are not revealed");
     assert_eq!(list(name("b")), (Vec::new(), None));
+
     let revoke = Action::RevokeLease { lease, by: name("a") };
     assert_eq!(cluster.execute(2, revoke), Outcome::Ended(DeleteOutcome::Now));
 }
@@ -315,6 +366,7 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
         TestCluster::new(1, 2, SimConfig { kept_operations: 100_000, ..SimConfig::default() });
     let lease = cluster.lease(1, 60_000);
     cluster.run(50);
+
     const ENTRIES: usize = 25_000;
     cluster.with(1, |core, now, _| {
         for at in 0..ENTRIES {
@@ -327,11 +379,14 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
     });
     cluster.run(3_000);
     assert_eq!(cluster.status(2).members, ENTRIES as u64);
+
     // The first page reads only what it shows.
     let page = Query::Lease { lease: lease.clone(), page: Page { limit: 1, ..Page::default() } };
     let (result, allocated) = largest_allocation(|| cluster.query(1, &page));
     assert!(matches!(result, QueryResult::Lease(status) if status.entries.len() == 1));
     assert!(allocated < ENTRIES, "{allocated} bytes at once");
+
+    // An operation removes at most 500 grants.
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
     assert_eq!(cluster.execute(1, revoke), Outcome::Ended(DeleteOutcome::Now));
     cluster.run(500);
@@ -341,6 +396,7 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
     });
     let ended = ended.collect::<Vec<_>>();
     assert!(ended.len() == 50 && ended.iter().sum::<usize>() == ENTRIES, "{ended:?}");
+
     cluster.run(500);
     cluster.holds();
     assert_eq!(cluster.status(2).members, 0);
@@ -351,6 +407,8 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
     let mut cluster = healthy_cluster(2);
     let lease = cluster.lease(1, 60_000);
     cluster.run(50);
+
+    // The lease has names and members, which were not added in the order of their keys.
     for at in 0..5 {
         granted(cluster.register_with(1 + at % 2, &format!("n{}", 4 - at), "o", &lease));
         let group = format!("g{}", at % 2).parse().unwrap();
@@ -359,6 +417,7 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
         granted(cluster.execute(2, join));
     }
     cluster.run(50);
+
     let page = |limit, after| Query::Lease {
         lease: lease.clone(),
         page: Page { limit, after, ..Page::default() },
@@ -378,6 +437,7 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
             }
         }
     };
+
     let all = listed(100);
     assert!(all.len() == 10 && all.is_sorted());
     for limit in 1..10 {
@@ -391,20 +451,27 @@ fn a_large_lease_ends_immediately_for_lookups_and_in_batches_for_watchers() {
     for reason in [EndReason::LeaseExpired, EndReason::LeaseRevoked] {
         let mut cluster = TestCluster::new(1, 2, SimConfig::default());
         let lease = cluster.lease(1, 1_000);
+
         for number in 0..3_500 {
             granted(cluster.register_with(1, &format!("n{number:04}"), "o", &lease));
         }
         cluster.run(500);
+
         if reason == EndReason::LeaseRevoked {
             cluster.execute(1, Action::RevokeLease { lease, by: None });
         }
         while cluster.owner(1, "n0000").is_some() {
             cluster.run(1);
         }
+
+        // A lookup already misses the last entry, although the first step has not reached it.
         assert_eq!(cluster.owner(1, "n3499"), None);
         assert!(cluster.status(1).names > 1_000, "one step has visited nearly all entries");
         granted(cluster.register(1, "n3499", "next"));
+
         cluster.run(3_000);
+
+        // Every entry still gets its event, with the right reason.
         for (node, core) in &cluster.nodes {
             let changes = cluster.events[node].iter().flat_map(|event| &event.changes);
             let reasons = changes.filter_map(|change| match change {
@@ -433,6 +500,8 @@ fn a_lease_with_the_same_id_keeps_no_entry_of_another_credential_alive() {
             ttl_ms,
             credential: by.parse().ok(),
         };
+
+        // During a partition, an attacker creates the same id with a TTL of a day.
         cluster.partition(&[&[1, 2], &[3]]);
         cluster.execute(1, create(3_000, "holder"));
         granted(cluster.register_with(1, "x", "o", &id));
@@ -447,9 +516,12 @@ fn a_lease_with_the_same_id_keeps_no_entry_of_another_credential_alive() {
                 assert_eq!(cluster.owners("x"), all("o", 3));
             }
         }
+
         if loses_node {
             cluster.kill(1);
         }
+
+        // The holder has stopped renewing. The attacker's timer must not keep its entry alive.
         cluster.run(5_000);
         cluster.heal();
         cluster.run(5_000);

@@ -38,6 +38,7 @@ fn keys(cluster: &TestCluster, query: impl Fn(Page) -> Query) -> Vec<String> {
 #[test]
 fn a1_the_pages_of_each_list_have_every_visible_item_once_and_no_hidden_one() {
     let mut cluster = TestCluster::new(1, 3, SimConfig::default());
+
     // Each key names a lease, a name, a group, and a member. Those of node 3 will be hidden.
     for (at, node) in [3, 1, 2, 3, 3, 3, 1, 2, 1, 3].into_iter().enumerate() {
         let key = format!("k{at}");
@@ -54,6 +55,8 @@ fn a1_the_pages_of_each_list_have_every_visible_item_once_and_no_hidden_one() {
     }
     cluster.run(200);
     assert_eq!(keys(&cluster, |page| Query::Names { page }).len(), 10);
+
+    // The leases of node 3 are hidden after their TTL plus one second.
     cluster.kill(3);
     cluster.run(3_000);
 

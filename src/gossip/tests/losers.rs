@@ -14,22 +14,25 @@ fn healthy_cluster(size: u64) -> TestCluster {
     TestCluster::new(1, size, SimConfig::default())
 }
 
-/// Returns two nodes after a healed and resolved conflict. `x` was registered first on the left,
-/// then on the right with the returned lease.
+/// Returns two nodes after a healed and resolved conflict. `left` registered `x` first, at node 1.
+/// `right` then registered it at node 2 with the returned lease, and lost.
 fn conflict() -> (TestCluster, LeaseId) {
     let mut cluster = healthy_cluster(2);
     let lease = cluster.lease(2, 60_000);
     cluster.run(100);
+
     cluster.partition(&[&[1], &[2]]);
     granted(cluster.register(1, "x", "left"));
     cluster.run(10);
     granted(cluster.register_with(2, "x", "right", &lease));
     cluster.run(3_000);
+
     cluster.heal();
     cluster.run(3_000);
     (cluster, lease)
 }
 
+/// Sends a keep-alive that acknowledges the records in `seen`, and returns the reported losses.
 fn lost(
     cluster: &mut TestCluster,
     node: u64,
@@ -45,14 +48,18 @@ fn lost(
 fn a6_a_loser_is_notified_with_each_keep_alive_until_it_acknowledges() {
     let (mut cluster, lease) = conflict();
     cluster.holds();
+
     let records = lost(&mut cluster, 2, &lease, &[]);
     assert_eq!(records.len(), 1);
     assert_eq!((records[0].name.as_str(), records[0].loser.owner.as_str()), ("x", "right"));
+
     // The response may have been lost, so every node reports the loss again.
     assert_eq!(lost(&mut cluster, 2, &lease, &[]), records);
     assert_eq!(lost(&mut cluster, 1, &lease, &[]), records);
+
     // The id of another record does not acknowledge this one.
     assert_eq!(lost(&mut cluster, 2, &lease, &["1.1.1".parse().unwrap()]), records);
+
     assert!(lost(&mut cluster, 1, &lease, &[records[0].id.clone()]).is_empty());
     cluster.run(100);
     for node in [1, 2] {
@@ -62,7 +69,8 @@ fn a6_a_loser_is_notified_with_each_keep_alive_until_it_acknowledges() {
         );
         assert_eq!(cluster.losers(node), ["right"], "the record is kept for a while");
     }
-    // Both sleep through the hour, which is quicker to simulate.
+
+    // An acknowledged record is kept for an hour. Pausing the nodes makes that quick to simulate.
     [1, 2].into_iter().for_each(|node| cluster.pause(node));
     cluster.run(3_600_000);
     cluster.resume();
@@ -78,6 +86,7 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
     let (mut cluster, lease) = conflict();
     let records = lost(&mut cluster, 2, &lease, &[]);
     let seen = vec![records[0].id.clone()];
+
     let other = cluster.lease(1, 60_000);
     cluster.run(100);
     let keep = |leases: Vec<LeaseId>, by: Option<&str>| KeepAlive {
@@ -86,6 +95,7 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
         seen: seen.clone(),
         by: by.map(|by| by.parse().unwrap()),
     };
+
     // With another lease, an unknown lease, no lease, and without permission for this lease.
     let none = "none".parse().unwrap();
     for keep in [
@@ -100,6 +110,7 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
         }
         assert_eq!(lost(&mut cluster, 2, &lease, &[]), records, "{keep:?}");
     }
+
     cluster.keep_all(1, &keep(vec![lease.clone()], None));
     cluster.run(100);
     assert!(lost(&mut cluster, 2, &lease, &[]).is_empty());
@@ -109,6 +120,8 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
 fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_lease() {
     let mut cluster = healthy_cluster(2);
     let lease = cluster.lease(2, 60_000);
+
+    // The lease loses 1,200 names.
     cluster.partition(&[&[1], &[2]]);
     (0..1_200).for_each(|number| _ = granted(cluster.register(1, &format!("n{number}"), "left")));
     cluster.run(10);
@@ -117,6 +130,8 @@ fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_
     });
     cluster.heal();
     cluster.run(3_000);
+
+    // The limit applies to the whole request, and not to each mention of the lease.
     let replies =
         cluster.keep_all(2, &KeepAlive { leases: vec![lease.clone(); 40], ..KeepAlive::default() });
     let seen = replies
@@ -125,6 +140,8 @@ fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_
         .map(|record| record.id)
         .collect::<Vec<_>>();
     assert_eq!(seen.len(), 1_000);
+
+    // The remaining losses are reported once these are acknowledged.
     assert_eq!(lost(&mut cluster, 2, &lease, &seen).len(), 200);
 }
 
@@ -134,6 +151,7 @@ fn a6_the_winner_is_not_notified() {
     let left = cluster.lease(1, 60_000);
     let right = cluster.lease(2, 60_000);
     cluster.run(100);
+
     cluster.partition(&[&[1], &[2]]);
     granted(cluster.register_with(1, "x", "left", &left));
     cluster.run(10);
@@ -141,6 +159,7 @@ fn a6_the_winner_is_not_notified() {
     cluster.run(3_000);
     cluster.heal();
     cluster.run(3_000);
+
     assert!(lost(&mut cluster, 1, &left, &[]).is_empty());
     assert_eq!(lost(&mut cluster, 2, &right, &[]).len(), 1);
 }
@@ -151,12 +170,16 @@ fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
     let lease = cluster.lease(1, 2_000);
     let first = granted(cluster.register_with(1, "x", "away", &lease));
     cluster.run(100);
+
+    // Node 2 hides the lease after its TTL plus one second.
     cluster.partition(&[&[1], &[2]]);
     cluster.run(4_000);
+
     let Outcome::Granted { hides, .. } = cluster.register(2, "y", "new") else {
         panic!("it is free")
     };
     assert_eq!(hides, None);
+
     let Outcome::Granted { hides, .. } = cluster.register(2, "x", "new") else {
         panic!("it is free here")
     };
@@ -173,9 +196,12 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
     let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
     assert!(matches!(cluster.execute(1, join), Outcome::Granted { .. }));
     cluster.run(100);
+
     let members = Query::Members { group: "g".parse().unwrap(), page: Page::default(), node: None };
     let shown = cluster.query(2, &members);
     assert_eq!(cluster.query_hidden(2, &members), shown, "what is shown is not hidden");
+
+    // Node 2 hides the lease, and shows its entries only on request.
     cluster.partition(&[&[1], &[2]]);
     cluster.run_keeping(4_000, 1, &lease);
     let hidden = Entry { hidden: true, ..first.clone() };
@@ -186,6 +212,7 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
             QueryResult::Entry(hidden.clone())
         );
     }
+
     let names = Query::Names { page: Page::default() };
     assert_eq!(
         cluster.query_hidden(2, &names),
@@ -199,6 +226,7 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
         cluster.query(2, &members),
         QueryResult::Entries { entries: Vec::new(), next: None }
     );
+
     // Its own side hides nothing, and a new registration on this side is visible here.
     assert_eq!(cluster.query_hidden(1, &whereis("x", None)), QueryResult::Entry(first));
     let next = granted(cluster.register(2, "x", "new"));
@@ -211,6 +239,7 @@ fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
     let left = cluster.lease(1, 60_000);
     let right = cluster.lease(2, 2_000);
     cluster.run(100);
+
     cluster.partition(&[&[1], &[2]]);
     granted(cluster.register_with(1, "x", "same", &left));
     granted(cluster.register_with(2, "x", "same", &right));
@@ -218,6 +247,7 @@ fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
     cluster.heal();
     cluster.run(1_000);
     assert!(cluster.losers(1).is_empty());
+
     // Each entry depends on its own lease. When one lease expires, the other entry stays.
     cluster.run(10_000);
     cluster.holds();
@@ -225,6 +255,7 @@ fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
     assert!(cluster.losers(2).is_empty());
 }
 
+/// Returns the record of a conflict that the grant `number` has lost, with the timestamp `hlc`.
 fn record(number: u64, hlc: u64) -> LossRecord {
     let incarnation = Incarnation { node: 1, bits: 7 };
     let token = OpId { incarnation, number }.token(number);
@@ -245,6 +276,8 @@ fn records_are_bounded_and_the_oldest_go_first() {
     for number in 1..=RECORDS_MAX as u64 + 10 {
         records.add(record(number, number));
     }
+
+    // The ten oldest records are gone.
     assert_eq!(records.count(), RECORDS_MAX);
     let lease = "l".parse().unwrap();
     assert_eq!(records.lost(&lease).count(), RECORDS_MAX, "dropped records are not reported");
@@ -255,15 +288,19 @@ fn records_are_bounded_and_the_oldest_go_first() {
 #[test]
 fn a_replaced_record_leaves_no_stale_reference_from_its_lease() {
     let mut records = LossRecords::default();
+
+    // Both records are for the same grant, so the earlier one replaces the later one.
     let late = record(1, 9);
     let mut early = record(1, 4);
     early.defeat.lease = Some("other".parse().unwrap());
     records.add(late);
     records.add(early);
+
     // The record is dropped in the end. A leftover reference to it would dangle.
     for number in 2..=RECORDS_MAX as u64 + 1 {
         records.add(record(number, number + 9));
     }
+
     assert_eq!(records.lost(&"other".parse().unwrap()).count(), 0);
     assert_eq!(records.lost(&"l".parse().unwrap()).count(), RECORDS_MAX);
 }
@@ -274,11 +311,14 @@ fn one_grant_that_two_nodes_withdraw_has_one_record() {
     let late = record(1, 9);
     let early = record(1, 4);
     let lease = "l".parse().unwrap();
+
     records.add(late.clone());
     records.add(early.clone());
     records.add(late.clone());
     assert_eq!((records.count(), records.lost(&lease).count()), (1, 1));
     assert_eq!(records.get(early.loser()), Some(&early), "the smallest stamp stays");
+
+    // A late copy of the other record must not undo an acknowledgement.
     let by = OpId { incarnation: Incarnation { node: 3, bits: 7 }, number: 1 };
     records.acknowledge(early.loser(), early.stamp.id, by, &VersionVector::default());
     records.add(late);

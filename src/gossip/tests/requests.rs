@@ -13,10 +13,12 @@ use crate::crdt::operation::{Grant, Operation};
 use crate::crdt::version_vector::OpId;
 
 impl TestCluster {
+    /// Executes a command immediately. A registration does not ask an arbiter (protocol A16).
     pub fn execute(&mut self, node: NodeId, action: Action) -> Outcome {
         self.with(node, |core, now, _| core.execute(None, &action, now)).outcome
     }
 
+    /// Registers a name without a lease, if the name is free.
     pub fn register(&mut self, node: NodeId, name: &str, owner: &str) -> Outcome {
         self.execute(node, register(name, owner, Condition::Free))
     }
@@ -53,6 +55,8 @@ impl TestCluster {
         let is_decided = |cluster: &Self| {
             keep.leases.iter().all(|lease| cluster.nodes[&node].leases().is_decided(lease))
         };
+
+        // Like a server, the node waits briefly for a lease whose creation may still be in flight.
         if !is_decided(self) {
             self.with(node, |core, now, effects| {
                 keep.leases.iter().for_each(|lease| core.look_for(lease, now, effects))
@@ -62,9 +66,11 @@ impl TestCluster {
                 self.run(1);
             }
         }
+
         self.with(node, |core, now, _| core.keep_alive(keep, now))
     }
 
+    /// Registers a name under a lease, if the name is free.
     pub fn register_with(
         &mut self,
         node: NodeId,
@@ -87,6 +93,7 @@ impl TestCluster {
         )
     }
 
+    /// Returns what the node `at` thinks of a peer.
     pub fn liveness(&self, at: NodeId, peer: NodeId) -> Liveness {
         self.nodes[&at].contacts().liveness(peer)
     }
@@ -108,6 +115,7 @@ impl TestCluster {
         self.nodes[&node].query(query, true, self.now(node))
     }
 
+    /// Returns the entry that a node shows for a name.
     pub fn owner(&self, node: NodeId, name: &str) -> Option<Entry> {
         match self.query(node, &whereis(name, None)) {
             QueryResult::Entry(entry) => Some(entry),
@@ -115,11 +123,14 @@ impl TestCluster {
         }
     }
 
+    /// Returns the owner that each node shows for a name, in the order of their ids. Dead nodes are
+    /// left out.
     pub fn owners(&self, name: &str) -> Vec<Option<String>> {
         let entries = self.nodes.keys().map(|node| self.owner(*node, name));
         entries.map(|entry| entry.map(|entry| entry.holder_text().to_owned())).collect()
     }
 
+    /// Returns the grant that has this fencing token, even if it has since been removed.
     pub fn grant(&self, token: Token) -> &Grant {
         let Token::Ap(token) = token else { panic!("an ap token") };
         match &self.made[&OpId::of(&token)] {

@@ -23,22 +23,27 @@ struct Clients {
     responses: Vec<Response>,
 }
 
+/// A registration that waits for its reservation (protocol A16).
 struct Registration {
     node: NodeId,
     action: Action,
     inquiry: Inquiry,
+    /// When the registration began, on the simulation's clock.
     began_ms: u64,
+    /// When the next attempt is due, on the node's clock.
     due_ms: u64,
 }
 
 #[derive(Debug)]
 struct Response {
+    /// The entry, unless the registration was rejected.
     granted: Option<Entry>,
     is_reserved: bool,
     took_ms: u64,
 }
 
 impl Clients {
+    /// Begins a registration, and makes its first attempt.
     fn begin(&mut self, cluster: &mut TestCluster, node: NodeId, action: Action, timeout_ms: u64) {
         self.last_id += 1;
         let wait_ms = Inquiry::wait_ms(cluster.nodes[&node].contacts(), timeout_ms);
@@ -57,6 +62,7 @@ impl Clients {
                 None if cluster.now(*node).ms < *due_ms => return true,
                 None => {}
             }
+
             match cluster.with(*node, |core, now, _| core.attempt(inquiry, None, action, now)) {
                 Attempt::Pending { until_ms } => {
                     // A server would otherwise repeat the attempt in a busy loop.
@@ -77,6 +83,7 @@ impl Clients {
         });
     }
 
+    /// Advances time, and lets the pending registrations continue after each millisecond.
     fn run(&mut self, cluster: &mut TestCluster, ms: u64) {
         for _ in 0..ms {
             cluster.run(1);
@@ -113,12 +120,14 @@ fn contest(cluster: &mut TestCluster, rng: &mut StdRng, pause_ms_max: u64) -> Ve
         let name = format!("n{}", rng.random_range(0..3)).parse().unwrap();
         let owner = format!("o{owner}").parse().unwrap();
         let lease = rng.random_bool(0.3).then(|| cluster.lease(other, 60_000));
+
         // A server waits for an unknown lease, but only until the lease has reached that server.
         for _ in 0..200 {
             if lease.as_ref().is_some_and(|lease| !cluster.nodes[&node].is_lease_decided(lease)) {
                 clients.run(cluster, 1);
             }
         }
+
         clients.begin(
             cluster,
             node,
@@ -126,6 +135,8 @@ fn contest(cluster: &mut TestCluster, rng: &mut StdRng, pause_ms_max: u64) -> Ve
             TIMEOUT_MS,
         );
         clients.run(cluster, rng.random_range(0..=pause_ms_max));
+
+        // Half of the time, release all names that were granted since the last release.
         if rng.random_bool(0.5) {
             let responses = &clients.responses[released..];
             for entry in responses.iter().filter_map(|response| response.granted.as_ref()) {
@@ -138,6 +149,8 @@ fn contest(cluster: &mut TestCluster, rng: &mut StdRng, pause_ms_max: u64) -> Ve
             released = clients.responses.len();
         }
     }
+
+    // A request waits for at most half of its timeout.
     clients.run(cluster, TIMEOUT_MS / 2);
     assert!(clients.pending.is_empty(), "seed {}: a request is late", cluster.seed);
     clients.responses
@@ -150,6 +163,7 @@ fn contest_without_faults(seed: u64, config: SimConfig) -> (usize, Vec<Response>
     let size = rng.random_range(2..=5);
     let mut cluster = TestCluster::new(seed, size, SimConfig { delay_ms_max, ..config });
     let responses = contest(&mut cluster, &mut rng, delay_ms_max);
+
     let is_conflict = |operation: &&Operation| {
         matches!(operation, Operation::Remove { reason: RemoveReason::Conflict(_), .. })
     };
@@ -160,6 +174,7 @@ fn contest_without_faults(seed: u64, config: SimConfig) -> (usize, Vec<Response>
 fn a16_without_a_fault_grants_conflict_only_if_a_response_admits_it() {
     let mut grants = 0;
     let mut admitted = 0;
+
     for seed in seeds(0, 12) {
         let (conflicts, responses) = contest_without_faults(seed, SimConfig::default());
         let granted = responses.iter().filter(|response| response.granted.is_some());
@@ -168,6 +183,8 @@ fn a16_without_a_fault_grants_conflict_only_if_a_response_admits_it() {
         grants += granted.count();
         admitted += unreserved;
     }
+
+    // Less than 2% may lack a reservation, or else the check above would be an empty one.
     println!("{admitted} of {grants} grants had no reservation");
     assert!(admitted * 50 < grants, "{admitted} of {grants} grants had no reservation");
 }
@@ -190,11 +207,14 @@ fn a16_under_any_fault_registrations_are_executed_in_time_and_the_nodes_converge
         let config =
             SimConfig { loss: 0.05, twice: 0.05, delay_ms_max: 20, ..SimConfig::default() };
         let mut cluster = TestCluster::new(seed, 4, config);
+
         match seed % 4 {
             0 => cluster.kill(4),
             1 => cluster.pause(4),
             _ => drop(partition_at_random(&mut cluster, 4, &mut rng)),
         }
+
+        // A request waits for at most three round trips of 40 ms, plus 300 ms.
         let responses = contest(&mut cluster, &mut rng, 40);
         assert!(responses.iter().all(|response| response.took_ms <= 3 * 40 + 300), "seed {seed}");
 
@@ -225,14 +245,19 @@ fn a16_a_silent_arbiter_is_not_asked_again_until_it_responds_to_a_heartbeat() {
         assert!(response.granted.is_some());
         (response.is_reserved, response.took_ms)
     };
+
     assert_eq!(register(&mut cluster, TIMEOUT_MS), (true, 2));
+
     // A client's short timeout does not make the arbiter count as silent.
     assert_eq!(register(&mut cluster, 2), (false, 1));
     assert_eq!(register(&mut cluster, TIMEOUT_MS), (true, 2));
 
+    // The first request waits for three round trips plus 300 ms. The second does not ask.
     cluster.pause(2);
     assert_eq!(register(&mut cluster, TIMEOUT_MS), (false, 306));
     assert_eq!(register(&mut cluster, TIMEOUT_MS), (false, 0));
+
+    // The arbiter responds to a heartbeat, and is asked again.
     cluster.resume();
     cluster.run(250);
     assert_eq!(register(&mut cluster, TIMEOUT_MS), (true, 2));
@@ -264,6 +289,8 @@ fn a16_a_peer_that_refuses_connections_is_no_arbiter_unless_it_is_heard_again() 
         clients.begin(&mut cluster, node, register(&names[0], owner, Condition::Free), TIMEOUT_MS);
     }
     clients.run(&mut cluster, 10);
+
+    // Both nodes turn to the same new arbiter, so only one request gets the name.
     for node in [1, 3] {
         cluster.with(node, |core, now, _| core.refused(2, now));
     }
@@ -276,12 +303,15 @@ fn a16_a_peer_that_refuses_connections_is_no_arbiter_unless_it_is_heard_again() 
 fn a16_a_reservation_ends_with_its_request_or_some_time_after_its_node() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();
+
+    // A cancelled request withdraws its reservation, so the next request does not wait.
     clients.begin(&mut cluster, 3, register(&names[0], "gone", Condition::Free), TIMEOUT_MS);
     clients.cancel(&mut cluster);
     cluster.run(5);
     let response = clients.register(&mut cluster, &names[0], TIMEOUT_MS);
     assert_eq!((response.is_reserved, response.took_ms), (true, 2));
 
+    // A node that dies withdraws nothing, and its reservation expires after five seconds.
     clients.begin(&mut cluster, 3, register(&names[1], "gone", Condition::Free), TIMEOUT_MS);
     clients.pending.clear();
     cluster.run(5);
@@ -305,10 +335,13 @@ fn after_link_from_3(cluster: &mut TestCluster, clients: &mut Clients, to: NodeI
 fn a16_a_node_waits_for_a_grant_that_the_arbiter_has_already_removed() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();
+
+    // The arbiter has a grant and its removal, and node 1 has neither.
     cluster.block_one_way(3, 1);
     cluster.register(3, &names[0], "earlier");
     cluster.execute(3, unregister(&names[0], None));
     cluster.run(5);
+
     clients.begin(&mut cluster, 1, register(&names[0], "later", Condition::Free), TIMEOUT_MS);
     assert!(after_link_from_3(&mut cluster, &mut clients, 1).is_reserved);
 }
@@ -316,6 +349,8 @@ fn a16_a_node_waits_for_a_grant_that_the_arbiter_has_already_removed() {
 #[test]
 fn a16_a_node_that_has_to_wait_pulls_the_grant_from_the_arbiter() {
     let (mut cluster, names) = with_names_of_node_2();
+
+    // Only the arbiter receives the earlier grant.
     cluster.block_one_way(3, 1);
     cluster.register(3, &names[0], "earlier");
     cluster.run(5);
@@ -330,6 +365,8 @@ fn a16_a_node_that_has_to_wait_pulls_the_grant_from_the_arbiter() {
 fn a16_a_reservation_outlasts_a_grant_that_arrives_before_its_lease() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();
+
+    // The arbiter receives node 1's grant but not its lease, so the name still looks free there.
     cluster.block_one_way(3, 2);
     let lease = Some(cluster.lease(3, 60_000));
     cluster.run(5);
@@ -337,6 +374,7 @@ fn a16_a_reservation_outlasts_a_grant_that_arrives_before_its_lease() {
     clients.begin(&mut cluster, 1, leased, TIMEOUT_MS);
     clients.run(&mut cluster, 5);
     assert!(clients.responses.pop().unwrap().is_reserved);
+
     clients.begin(&mut cluster, 2, register(&names[0], "second", Condition::Free), TIMEOUT_MS);
     assert_eq!(after_link_from_3(&mut cluster, &mut clients, 2).granted, None);
 
@@ -354,6 +392,7 @@ fn a16_a_grant_without_a_reservation_leaves_the_reservation_of_another_node() {
     let mut slow = Clients { last_id: 100, ..Clients::default() };
     slow.begin(&mut cluster, 3, register(&names[0], "slow", Condition::Free), TIMEOUT_MS);
     cluster.run(5);
+
     cluster.register(1, &names[0], "unreserved");
     cluster.execute(1, unregister(&names[0], None));
     cluster.run(5);
@@ -361,6 +400,8 @@ fn a16_a_grant_without_a_reservation_leaves_the_reservation_of_another_node() {
     clients.begin(&mut cluster, 1, register(&names[0], "next", Condition::Free), TIMEOUT_MS);
     clients.run(&mut cluster, 20);
     assert_eq!(clients.pending.len(), 1, "{:?}", clients.responses);
+
+    // The reservation is still node 3's, so its request wins.
     slow.attempt(&mut cluster);
     assert!(slow.responses[0].is_reserved);
     clients.run(&mut cluster, 20);
@@ -377,6 +418,7 @@ fn a16_a_deferred_request_is_rejected_at_its_deadline_only_if_another_owner_got_
         clients.begin(&mut cluster, 3, register(&names[0], "gone", Condition::Free), TIMEOUT_MS);
         clients.pending.clear();
         cluster.run(5);
+
         clients.begin(&mut cluster, 1, register(&names[0], "same", Condition::Free), TIMEOUT_MS);
         clients.run(&mut cluster, 20);
 
@@ -392,6 +434,8 @@ fn a16_a_deferred_request_is_rejected_at_its_deadline_only_if_another_owner_got_
 fn a16_a_name_is_not_granted_while_a_late_keep_alive_can_bring_its_lease_back() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();
+
+    // The lease expires 1,500 ms after its creation. Node 3 is cut off just before that.
     let lease = cluster.lease(1, 1_000);
     cluster.register_with(1, &names[0], "late", &lease);
     cluster.run(1_450);
@@ -401,6 +445,8 @@ fn a16_a_name_is_not_granted_while_a_late_keep_alive_can_bring_its_lease_back() 
     while cluster.owner(2, &names[0]).is_some() {
         cluster.run(1);
     }
+
+    // Node 3 revives the lease, which node 1 cannot know until the links are restored.
     cluster.keep(3, &lease).expect("node 3 has not heard of the expiry");
     clients.begin(&mut cluster, 1, register(&names[0], "next", Condition::Free), TIMEOUT_MS);
     assert_eq!(after_link_from_3(&mut cluster, &mut clients, 1).granted, None);
@@ -414,16 +460,21 @@ fn a16_a_name_is_not_granted_while_a_late_keep_alive_can_bring_its_lease_back() 
 
 #[test]
 fn a16_a_request_does_not_wait_until_its_lease_has_expired() {
+    // With this delay, the usual wait of three round trips is longer than the lease's TTL.
     let config = SimConfig { delay_ms_max: 500, ..SimConfig::default() };
     let mut cluster = TestCluster::new(1, 3, config);
     let mut clients = Clients::default();
     cluster.run(5_000);
     cluster.pause(2);
+
+    // Some of these names have the paused node as their arbiter.
     let lease = cluster.lease(1, 1_000);
     for name in (0..10).map(|at| text(&format!("n{at}"))) {
         let action = Action::register(name, text("o"), Meta::empty(), Some(lease.clone()));
         clients.begin(&mut cluster, 1, action, 30_000);
     }
+
+    // A request waits for at most three quarters of its lease's TTL.
     clients.run(&mut cluster, 750);
     assert_eq!(clients.responses.iter().filter(|it| it.granted.is_some()).count(), 10);
 }
@@ -432,11 +483,13 @@ fn a16_a_request_does_not_wait_until_its_lease_has_expired() {
 fn concurrent_claims_share_a_message() {
     let (mut cluster, names) = with_names_of_node_2();
     let mut clients = Clients::default();
+
     cluster.sent = (0, 0);
     for name in &names {
         clients.begin(&mut cluster, 1, register(name, "o", Condition::Free), TIMEOUT_MS);
     }
     assert_eq!(cluster.sent.0, 1);
+
     clients.run(&mut cluster, 3);
     assert_eq!(clients.responses.iter().filter(|it| it.is_reserved).count(), names.len());
 }
@@ -445,6 +498,7 @@ fn concurrent_claims_share_a_message() {
 #[test]
 fn the_choice_of_arbiters_is_even_and_never_changes() {
     let cluster = TestCluster::new(1, 3, SimConfig::default());
+
     let mut counts = [0; 3];
     for name in (0..3_000).map(|at| format!("job-{at}").parse::<Name>().unwrap()) {
         let [first, second] =
@@ -452,5 +506,6 @@ fn the_choice_of_arbiters_is_even_and_never_changes() {
         assert_eq!(first, second);
         counts[first as usize - 1] += 1;
     }
+
     assert_eq!(counts, [962, 1_012, 1_026]);
 }

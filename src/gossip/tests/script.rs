@@ -12,6 +12,7 @@ use quorate_api::{
 
 use super::cluster::{SimConfig, TestCluster, unregister};
 
+/// Runs a script in a cluster of three nodes, and compares its output with the recorded one.
 fn run(script: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(script);
     goldenscript::run(&mut Script(TestCluster::new(1, 3, SimConfig::default())), path).unwrap();
@@ -32,6 +33,7 @@ fn a_lease_lives_wherever_it_is_kept_alive() {
     run("leases.txt");
 }
 
+// The commands that a script can use.
 #[derive(goldenscript::Command)]
 enum ScriptCommand {
     /// cut SIDE…: each side is a list of nodes, as in "2 3".
@@ -84,6 +86,7 @@ impl Runner for Script {
 }
 
 impl Script {
+    /// Executes a command, and returns the text that the script shows as its result.
     fn execute(&mut self, command: ScriptCommand) -> Result<String, Box<dyn Error>> {
         let cluster = &mut self.0;
         let result = match command {

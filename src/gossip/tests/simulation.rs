@@ -16,9 +16,11 @@ pub fn partition_at_random(
 ) -> Option<NodeId> {
     let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
     let alone = alone.iter().map(|side| &side[..]).collect::<Vec<_>>();
+
     cluster.heal();
     match rng.random_range(0..9) {
         0..=2 => {
+            // The bits of this number choose the nodes of one side. Neither side is empty.
             let left = rng.random_range(1..(1u64 << size) - 1);
             let (a, b): (Vec<NodeId>, Vec<NodeId>) =
                 (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
@@ -58,10 +60,13 @@ fn storm(seed: u64, config: SimConfig, kills: bool) -> TestCluster {
     let size = rng.random_range(2..=5);
     let mut cluster = TestCluster::new(seed, size, config);
     let mut tokens: Vec<(String, Token)> = Vec::new();
+
+    // Each round changes the faults, and then sends up to 39 commands.
     for _ in 0..rng.random_range(3..8) {
         if rng.random_bool(0.7) {
             partition_at_random(&mut cluster, size, &mut rng);
         }
+
         let node = rng.random_range(1..=size);
         match rng.random_range(0..6) {
             0 | 1 if kills && cluster.nodes.len() > 1 => cluster.kill(node),
@@ -72,6 +77,7 @@ fn storm(seed: u64, config: SimConfig, kills: bool) -> TestCluster {
         if kills {
             restart_dead(&mut cluster, size, 0.3, &mut rng);
         }
+
         for _ in 0..rng.random_range(5..40) {
             cluster.run(rng.random_range(1..200));
             if let Some(node) = pick(&cluster.serving(), &mut rng) {
@@ -80,8 +86,11 @@ fn storm(seed: u64, config: SimConfig, kills: bool) -> TestCluster {
         }
         cluster.resume();
     }
+
+    // The nodes must converge even if some of the dead ones never return.
     restart_dead(&mut cluster, size, 0.5, &mut rng);
     cluster.heal();
+
     // Wait once for the operations, and once more for the conflicts that they cause.
     for ms in [3_000, 1_000] {
         cluster.run(ms);
@@ -90,6 +99,7 @@ fn storm(seed: u64, config: SimConfig, kills: bool) -> TestCluster {
     cluster
 }
 
+/// Executes a random command at a node, and adds the fencing token of a granted name to `tokens`.
 pub fn command(
     cluster: &mut TestCluster,
     node: NodeId,
@@ -97,6 +107,7 @@ pub fn command(
     tokens: &mut Vec<(String, Token)>,
 ) {
     let name = format!("n{}", rng.random_range(0..5));
+
     // Most owners belong to one node, and some are shared: the same owner twice is not a conflict.
     let owner = if rng.random_bool(0.2) {
         "roaming".to_owned()
@@ -107,6 +118,8 @@ pub fn command(
     let member = format!("m{}", rng.random_range(0..3)).parse().unwrap();
     let group = format!("g{}", rng.random_range(0..2)).parse().unwrap();
     let meta = format!("{{\"at\":{}}}", rng.random_range(0..3)).parse().unwrap();
+
+    // There are only a few keys, so that the sides of a partition write the same ones.
     let action = match rng.random_range(0..12) {
         0..=3 => register(&name, &owner, Condition::Free),
         4 => {
@@ -127,10 +140,12 @@ pub fn command(
         10 => Action::Join { group, member, meta, lease: None },
         _ => Action::Leave { group, member, token: None },
     };
+
     let key = match &action {
         Action::Register { name, .. } => Some(name.to_string()),
         _ => None,
     };
+
     if let (Outcome::Granted { entry, .. }, Some(name)) = (cluster.execute(node, action), key) {
         let shown = cluster.query(node, &whereis(&name, Some(entry.token)));
         assert!(
@@ -141,6 +156,7 @@ pub fn command(
     }
 }
 
+/// Returns a network that loses, duplicates, reorders and holds back messages.
 pub fn lossy_config(policy: RankPolicy, bugs: InjectedBugs) -> SimConfig {
     SimConfig {
         policy,
@@ -188,6 +204,7 @@ fn nodes_converge_with_a_very_short_operation_log() {
             kept_operations: 12,
             ..lossy_config(RankPolicy::Oldest, InjectedBugs::default())
         };
+
         // The simulation reads a command's operations from the log. Twelve are enough for that, but
         // seldom for a peer.
         storm(seed, config, false).holds();
@@ -263,12 +280,15 @@ fn in_use(size: u64) -> TestCluster {
     cluster
 }
 
-/// Advances time by a second, then returns and resets the numbers of messages and bytes sent.
+/// Advances time by a second, then returns and resets the numbers of messages and bytes sent. The
+/// bytes include the overhead that a real network would add.
 fn traffic(cluster: &mut TestCluster, incarnations_in_message: u64) -> (usize, usize) {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;
+
     // A real incarnation id takes ten bytes, whereas a simulated one takes one.
     const INCARNATION: usize = 9;
+
     cluster.run(1_000);
     let (messages, bytes) = std::mem::take(&mut cluster.sent);
     (messages, bytes + messages * (HEADERS + INCARNATION * incarnations_in_message as usize))
@@ -276,12 +296,14 @@ fn traffic(cluster: &mut TestCluster, incarnations_in_message: u64) -> (usize, u
 
 #[test]
 fn a_registration_at_fifteen_nodes_costs_less_than_5_kb() {
+    // The cost of a registration is the difference between two runs with the same seed.
     let [idle, busy] = [false, true].map(|registers| {
         let mut cluster = in_use(15);
         cluster.sent = (0, 0);
         if registers {
             cluster.register(1, "service/billing/eu-west-1/000001", "10.0.0.1:8080");
         }
+
         let sent = traffic(&mut cluster, 1);
         assert!(
             cluster
@@ -291,6 +313,8 @@ fn a_registration_at_fifteen_nodes_costs_less_than_5_kb() {
         );
         sent
     });
+
+    // Each of the 14 peers needs at least a push and a confirmation.
     let messages = busy.0 - idle.0;
     let bytes = busy.1 - idle.1;
     println!("{messages} messages, {bytes} bytes");
@@ -302,6 +326,7 @@ fn an_idle_node_sends_less_than_5_kb_a_second_in_a_cluster_of_five_and_30_kb_in_
     for (size, bytes_max) in [(5, 5_000), (15, 30_000)] {
         let mut cluster = in_use(size);
         cluster.sent = (0, 0);
+
         // A ping contains one incarnation id. Its pong contains that id, and one for each node.
         let bytes = traffic(&mut cluster, (size + 2).div_ceil(2)).1 / size as usize;
         println!("{size} nodes: {bytes} bytes a second");

@@ -29,15 +29,18 @@ enum Transfer {
 
 /// Returns a cluster in which node 1 has just begun to send [`BATCHES`] batches to node 2.
 fn begin(transfer: Transfer, speed: LinkSpeed) -> TestCluster {
+    // The sizes are chosen so that each kind of transfer has about `BATCHES` batches or pages.
     let (names, meta_len, page_bytes) = match transfer {
         Transfer::Operations | Transfer::State => (4 * BATCHES, 1_900, PAGE_BYTES),
         Transfer::Heal => (4 * BATCHES, 0, 200),
         Transfer::Backlog => (8 * BATCHES, 16_000, BATCH_BYTES_MAX),
     };
+
     let has_log = matches!(transfer, Transfer::Operations | Transfer::Backlog);
     let kept_operations = if has_log { 10_000 } else { 20 };
     let config = SimConfig { kept_operations, page_bytes, delay_ms_max: 1, ..SimConfig::default() };
     let mut cluster = TestCluster::new(1, 2, config);
+
     let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(meta_len)).parse::<Meta>().unwrap();
     let fill = |cluster: &mut TestCluster, node, prefix: &str, names: usize| {
         for number in 0..names {
@@ -57,9 +60,12 @@ fn begin(transfer: Transfer, speed: LinkSpeed) -> TestCluster {
         fill(&mut cluster, 2, "old", names);
         cluster.run_until_all_have_caught_up();
     }
+
     cluster.speed = Some(speed);
+
     // The nodes need many pongs to believe that the round trip has become longer.
     cluster.run(speed.round_trip_ms * 40);
+
     match transfer {
         Transfer::Operations | Transfer::State => cluster.restart(2),
         Transfer::Heal => {
@@ -70,6 +76,7 @@ fn begin(transfer: Transfer, speed: LinkSpeed) -> TestCluster {
         }
         Transfer::Backlog => fill(&mut cluster, 1, "new", names),
     }
+
     cluster.sent = (0, 0);
     cluster
 }
@@ -80,10 +87,12 @@ fn finish(cluster: &mut TestCluster) -> u64 {
     let began_ms = cluster.now_ms;
     let wanted = cluster.nodes[&1].version().clone();
     let mut had_contact = false;
+
     while !cluster.nodes[&2].version().covers_all(&wanted) {
         assert!(cluster.now_ms < began_ms + 60_000, "the transfer does not finish");
         granted(cluster.register(1, &format!("at-{}", cluster.now_ms), "o"));
         cluster.run(200);
+
         let has_contact =
             ![cluster.liveness(1, 2), cluster.liveness(2, 1)].contains(&Liveness::Down);
         assert!(has_contact || !had_contact, "the transfer has delayed the heartbeats");
@@ -107,11 +116,14 @@ fn a_transfer_between_regions_takes_far_fewer_round_trips_than_it_has_batches() 
 fn a_few_writes_do_not_cost_a_round_trip_for_each_page_of_a_state() {
     let config = SimConfig { kept_operations: 500, page_bytes: 100, ..SimConfig::default() };
     let mut cluster = TestCluster::new(1, 2, config);
+
     (0..600).for_each(|number| _ = granted(cluster.register(2, &format!("n{number}"), "o")));
     cluster.run_until_all_have_caught_up();
     cluster.speed = Some(LinkSpeed { round_trip_ms: 200, bytes_per_ms: 100_000 });
     cluster.run(8_000);
+
     cluster.restart(2);
+
     // The state has about 24 pages.
     let round_trips = finish(&mut cluster) / 200;
     assert!(round_trips < 32, "{round_trips}");
@@ -124,6 +136,8 @@ fn a_pull_over_a_thin_link_sends_nothing_twice() {
             let mut cluster = begin(transfer, LinkSpeed { round_trip_ms: 140, bytes_per_ms });
             finish(&mut cluster);
             let (_, bytes) = cluster.sent;
+
+            // Allow 10% for heartbeats and for the writes during the transfer.
             let bytes_max = BATCHES * PAGE_BYTES * 11 / 10;
             assert!(bytes < bytes_max, "{transfer:?} at {bytes_per_ms} kB/s sent {bytes} bytes");
         }
@@ -144,6 +158,7 @@ fn a_timeout_is_500_ms_or_two_round_trips_and_doubles_with_each_attempt_up_to_4_
         let mut contacts =
             PeerContacts::new(me, &[2], BTreeSet::new(), 1, Now { ms: 0, wall_ms: 0 });
         contacts.peers.get_mut(&2).unwrap().window.on_pong(round_trip_ms);
+
         for timeout_ms in timeouts_ms {
             assert_eq!(contacts.response_timeout_ms(2), timeout_ms);
             contacts.has_not_responded(2);

@@ -53,6 +53,7 @@ impl Watchers {
     fn check(&mut self, core: &Core, events: &[ChangeSet], now: Now) -> Result<(), String> {
         let view = self.views.entry(core.incarnation()).or_default();
         let records = self.records.entry(core.incarnation()).or_default();
+
         for change in events.iter().flat_map(|event| &event.changes) {
             view.apply(change)?;
             check_reason(change)?;
@@ -63,6 +64,7 @@ impl Watchers {
                 return Err(format!("it got {record:?} twice"));
             }
         }
+
         if records.len() != core.map().records.count() {
             return Err(format!(
                 "it got {} records of {}",
@@ -70,6 +72,8 @@ impl Watchers {
                 core.map().records.count()
             ));
         }
+
+        // The events lag behind the lists while a large lease is being recounted (protocol A10).
         if core.map().grants.is_stale() { Ok(()) } else { view.compare(&listed(core, now)) }
     }
 }
@@ -92,6 +96,7 @@ pub fn listed(core: &Core, now: Now) -> View {
     let members = core.map().grants.groups().keys();
     let members =
         members.map(|group| Query::Members { group: group.clone(), page: page(), node: None });
+
     let list = |query| match core.query(&query, false, now) {
         QueryResult::Entries { entries, next: None } => entries,
         other => panic!("{other:?}"),

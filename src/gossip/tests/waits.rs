@@ -18,6 +18,8 @@ fn a8_a_write_counts_the_nodes_that_have_it_and_waits_only_for_reachable_ones() 
     granted(cluster.register(1, "x", "o"));
     let write = cluster.nodes[&1].version().clone();
     let holders = |cluster: &TestCluster| cluster.nodes[&1].contacts().holders(&write);
+
+    // The counts are the nodes that have the write, and those that have it or may get it soon.
     assert_eq!(holders(&cluster), (1, 4));
 
     cluster.run(2);
@@ -47,7 +49,10 @@ fn m7_a_write_is_in_transit_until_each_peer_has_confirmed_it_or_has_stalled() {
     };
 
     assert_eq!(time_in_transit_ms("first", &[]), 2);
+
+    // A peer that confirms nothing has stalled after a round trip plus 300 ms.
     assert_eq!(time_in_transit_ms("second", &[3]), 2 + 300);
+
     // A peer that has stalled does not hold up further writes.
     assert_eq!(time_in_transit_ms("third", &[]), 2);
 }
@@ -66,6 +71,8 @@ fn a17_a_delete_has_to_catch_up_exactly_if_it_would_be_rejected_for_lack_of_its_
             cluster.run(10);
         }
 
+        // A delete with a fencing token does not need its target, because the node remembers the
+        // removal.
         for (delete, needs_target) in [
             (unregister("by-name", None), true),
             (unregister("by-token", Some(token)), false),

@@ -23,6 +23,7 @@ struct Clients {
     rng: StdRng,
     /// The leases that are kept alive, each with its node.
     leases: Vec<(LeaseId, NodeId)>,
+    /// The name and fencing token of each granted registration.
     tokens: Vec<(String, Token)>,
 }
 
@@ -90,12 +91,15 @@ impl Clients {
     fn run(&mut self, cluster: &mut TestCluster) {
         for _ in 0..self.rng.random_range(5..40) {
             cluster.run(self.rng.random_range(1..250));
+
             let up = cluster
                 .nodes
                 .keys()
                 .copied()
                 .filter(|node| cluster.nodes[node].is_serving())
                 .collect::<Vec<_>>();
+
+            // The leases are renewed, and a client gives up on a lease whose keep-alive fails.
             self.leases
                 .retain(|(lease, node)| up.contains(node) && cluster.keep(*node, lease).is_ok());
             if let Some(node) = up.choose(&mut self.rng) {
@@ -112,14 +116,18 @@ fn watched_storm(seed: u64, bugs: InjectedBugs) -> Watchers {
     let size = rng.random_range(2..=4);
     let policy = if seed.is_multiple_of(3) { RankPolicy::Newest } else { RankPolicy::Oldest };
     let kept_operations = if seed.is_multiple_of(2) { 10_000 } else { 12 };
+
     let mut cluster =
         TestCluster::new(seed, size, SimConfig { kept_operations, ..lossy_config(policy, bugs) });
     cluster.watchers = Some(Watchers::default());
     let mut clients =
         Clients { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
+
     for _ in 0..8 {
         clients.run(&mut cluster);
         let node = rng.random_range(1..=size);
+
+        // The bits of this number choose the nodes of one side. Neither side is empty.
         let left = rng.random_range(1..(1u64 << size) - 1);
         let (a, b): (Vec<NodeId>, Vec<NodeId>) =
             (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
@@ -134,6 +142,7 @@ fn watched_storm(seed: u64, bugs: InjectedBugs) -> Watchers {
             _ => cluster.heal(),
         }
     }
+
     cluster.heal();
     cluster.run(8_000);
     cluster.watchers.take().unwrap()
@@ -147,6 +156,8 @@ fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
         assert_eq!(watchers.wrong, None, "seed {seed}");
         kinds.extend(watchers.kinds);
     }
+
+    // A kind of change that never occurs would not have been checked.
     let ends = ["given", "lease_expired", "lease_revoked"]
         .map(|reason| [format!("ended {reason}"), format!("left {reason}")]);
     let others = ["registered", "registered with previous", "updated", "joined", "lease_expired"];
@@ -158,6 +169,7 @@ fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
     );
 }
 
+/// Returns the error of the first storm that detects these bugs.
 fn first_error(bugs: InjectedBugs) -> String {
     let (seed, wrong) = (0..30)
         .find_map(|seed| Some((seed, watched_storm(seed, bugs).wrong?)))
@@ -181,6 +193,7 @@ fn a10_a_core_makes_events_only_once_it_is_watched_but_every_change_moves_its_po
         if is_watched {
             core.start_events();
         }
+
         // A server starts the events only if the core says that it makes none yet.
         assert_eq!(core.makes_events(), is_watched);
 
@@ -199,6 +212,7 @@ fn watched(size: u64, bugs: InjectedBugs) -> TestCluster {
     cluster
 }
 
+/// Returns the kinds of a node's events, after checking that the watchers have found no error.
 fn kinds_at(cluster: &TestCluster, node: NodeId) -> Vec<String> {
     assert_eq!(cluster.watchers.as_ref().unwrap().wrong, None);
     cluster.events[&node].iter().flat_map(|event| &event.changes).map(kind).collect()
@@ -219,11 +233,14 @@ fn a10_a_member_whose_lease_expires_on_one_side_and_whose_meta_changes_on_the_ot
     let lease = cluster.lease(1, 3_000);
     granted(cluster.execute(1, join("bob", "{}", &lease)));
     cluster.run(100);
+
     cluster.partition(&[&[1], &[2]]);
     assert!(matches!(cluster.execute(2, join("bob", r#"{"a":1}"#, &lease)), Outcome::Held { .. }));
     cluster.run(5_000);
+
     cluster.heal();
     cluster.run(10_000);
+
     assert_eq!(kinds_at(&cluster, 1), ["joined", "lease_expired", "left lease_expired"]);
     assert_eq!(kinds_at(&cluster, 2), ["joined", "updated", "lease_expired", "left lease_expired"]);
 }
@@ -234,6 +251,8 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
     let lease = cluster.lease(1, 1_000);
     let token = granted(cluster.register_with(1, "x", "a", &lease)).token;
     let id = cluster.grant(token).id;
+
+    // The lease expires, and garbage collection later removes the grant.
     cluster.run(20_000);
     let removes = |operation: &Operation| {
         matches!(
@@ -242,6 +261,7 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
         )
     };
     assert!(cluster.made.values().any(removes), "it was removed after its lease had ended");
+
     for node in 1..=3 {
         assert_eq!(
             kinds_at(&cluster, node),
@@ -267,6 +287,7 @@ fn a10_an_entry_that_a_peers_state_lacks_is_not_reported_as_expired() {
     for name in ["leased", "permanent"] {
         cluster.execute(1, unregister(name, None));
     }
+
     // The creation of a lease displaces the last removal from the log, and causes no event.
     cluster.lease(1, 60_000);
     cluster.run(2_000);
@@ -279,6 +300,7 @@ fn a10_an_entry_that_a_peers_state_lacks_is_not_reported_as_expired() {
 fn removing_a_loser_without_a_conflict_record_is_detected() {
     let records = |bugs| {
         let mut cluster = watched(2, bugs);
+
         cluster.partition(&[&[1], &[2]]);
         cluster.register(1, "x", "a");
         cluster.run(100);
@@ -286,9 +308,11 @@ fn removing_a_loser_without_a_conflict_record_is_detected() {
         cluster.run(3_000);
         cluster.heal();
         cluster.run(3_000);
+
         assert_eq!(cluster.owners("x"), vec![Some("a".to_owned()); 2], "it is resolved");
         kinds_at(&cluster, 1).iter().filter(|kind| *kind == "conflict").count()
     };
+
     assert_eq!(records(InjectedBugs::default()), 1);
     assert_eq!(records(InjectedBug::ForgetRecords.into()), 0);
 }
@@ -299,20 +323,27 @@ fn removing_a_loser_without_a_conflict_record_is_detected() {
 fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
     let mut cluster = TestCluster::new(1, 2, SimConfig::default());
     let lease = cluster.lease(1, 2_000);
+
+    // One step recounts only a part of these members.
     for at in 0..2_500 {
         granted(cluster.execute(1, join(&format!("m{at}"), "{}", &lease)));
     }
     cluster.run(500);
     cluster.partition(&[&[1], &[2]]);
+
+    // `list` records a list of node 2 with its position, if the list has one.
     let mut lists = Vec::new();
     let mut list = |cluster: &TestCluster| {
         let core = &cluster.nodes[&2];
+
         // A position follows the tilde of a revision.
         if let Some((_, position)) = core.revision().to_string().split_once('~') {
             let next = OpId::parse(position).unwrap().number as usize;
             lists.push((listed(core, cluster.now(2)), next));
         }
     };
+
+    // Take lists before, during and after the recount in which node 2 hides the lease.
     list(&cluster);
     while !cluster.nodes[&2].map().grants.is_stale() {
         cluster.keep(1, &lease).unwrap();
@@ -321,9 +352,12 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
     list(&cluster);
     cluster.run(100);
     list(&cluster);
+
     cluster.heal();
     cluster.keep(1, &lease).unwrap();
     cluster.run(1_000);
+
+    // Each list with a position, plus the events from there on, must give the final state.
     let shown = listed(&cluster.nodes[&2], cluster.now(2));
     assert!(shown.0.len() == 2_500 && lists.len() >= 2);
     for (mut view, next) in lists {
@@ -341,20 +375,24 @@ fn a10_a_filtered_watch_gets_the_expiry_of_a_lease_only_with_an_entry_of_that_le
         granted(cluster.register_with(1, name, "o", &lease));
         lease
     });
+
     cluster.run(50);
     cluster.kill(1);
     cluster.run(3_000);
     let both = Arc::new(cluster.events[&2].last().unwrap().clone());
     assert_eq!(both.changes.len(), 4, "both leases are hidden in one step: {both:?}");
+
     let part = |names: &[&str]| {
         Filter { names: names.iter().map(|name| text(name)).collect(), ..Filter::default() }
             .apply(&both)
     };
+
     let changes = part(&["mine"]).unwrap().changes.clone();
     assert!(matches!(
         &changes[..],
         [Change::LeaseExpired { lease }, Change::Ended { .. }] if *lease == mine
     ));
+
     assert!(Arc::ptr_eq(&part(&["mine", "other"]).unwrap(), &both));
     assert_eq!(part(&["neither"]), None);
 }
@@ -363,6 +401,8 @@ fn a10_a_filtered_watch_gets_the_expiry_of_a_lease_only_with_an_entry_of_that_le
 fn a10_a_scan_pages_through_groups_and_omits_the_changes_that_its_pages_reflect() {
     let mut cluster = TestCluster::new(1, 1, SimConfig::default());
     cluster.run(2_000);
+
+    // A page has at most 500 entries, so these 1,200 members need three pages.
     let mut members = Vec::new();
     for group in ["a", "b"] {
         for member in 100..700 {
@@ -388,6 +428,8 @@ fn a10_a_scan_pages_through_groups_and_omits_the_changes_that_its_pages_reflect(
 
     let changes = members.into_iter().map(|entry| Change::Joined { entry }).collect();
     let event = ChangeSet { revision: map.revision(), changes };
+
+    // An event is needed only for the entries of the pages that were read before it.
     assert_eq!(scan.rest(0, &event).unwrap().changes[..], event.changes[..500]);
     assert_eq!(scan.rest(1, &event).unwrap().changes[..], event.changes[..1_000]);
     assert!(scan.rest(2, &event).is_none());

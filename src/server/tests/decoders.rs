@@ -32,6 +32,7 @@ const GROWTH_MAX: usize = 64;
 fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
     let mut rng = StdRng::seed_from_u64(1);
     for round in 0..4_000 {
+        // Of four rounds, one truncates a sample, one invents bytes, and two inflate a length.
         let mut bytes = samples[round / 4 % samples.len()].clone();
         match round % 4 {
             0 => bytes.truncate(rng.random_range(0..=bytes.len())),
@@ -45,11 +46,13 @@ fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
                 );
             }
         }
-        // With a valid prefix, more of them get past the first byte.
+
+        // With a valid prefix, more of the invented messages get past the first byte.
         if round % 8 == 1 {
             let head = samples[0].len().min(2);
             bytes[..head].copy_from_slice(&samples[0][..head]);
         }
+
         let ((), largest) = largest_allocation(|| decode(&bytes));
         let allowed = AHEAD_MAX + GROWTH_MAX * bytes.len();
         if largest > allowed {
@@ -74,6 +77,7 @@ fn commands(count: usize) -> Vec<Command> {
     (0..count).map(command).collect()
 }
 
+/// Returns an encoded `ap` message of each kind.
 fn gossip() -> Vec<Vec<u8>> {
     Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION).samples("Message::")
 }
@@ -99,6 +103,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     let meta = SnapshotMeta::default();
     let snapshot = SmallRequest::Snapshot { vote: Vote::new_committed(1, 1), meta, pieces: 7 };
     let requests = [message::encode_append(&append), message::encode_small(&snapshot)];
+
     let decode = |bytes: &[u8]| {
         black_box(message::decode_request(Bytes::copy_from_slice(bytes)).is_ok());
     };
@@ -110,6 +115,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
 
     let steps = [LogCommand::Batch(commands(5)), LogCommand::Expire { leases: vec![3; 40] }];
     let steps = steps.map(|log_command| Proposal::encode(&log_command).unwrap().bytes().to_vec());
+
     let decode = |bytes: &[u8]| {
         black_box(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().is_ok());
     };
@@ -128,6 +134,7 @@ fn tables() -> Vec<Vec<u8>> {
         let command = Command { action, node: 1, at: UnixMillis(7) };
         table.apply_log_command(&LogCommand::Command(command), &mut Events::default());
     };
+
     for at in 0..20 {
         let lease: LeaseId = format!("lease-{at}").parse().unwrap();
         take(Action::CreateLease { lease: Some(lease.clone()), ttl_ms: 5_000, credential: None });
@@ -153,6 +160,7 @@ fn tables() -> Vec<Vec<u8>> {
 
 #[test]
 fn a_decoder_that_trusts_a_length_is_detected() {
+    // This decoder takes the number after the first byte for a length, and allocates that much.
     let trusting = |bytes: &[u8]| {
         if let Ok((claimed, _)) =
             postcard::take_from_bytes::<u64>(bytes.get(1..).unwrap_or_default())
@@ -160,15 +168,18 @@ fn a_decoder_that_trusts_a_length_is_detected() {
             black_box(Vec::<u8>::with_capacity(claimed.min(1 << 31) as usize));
         }
     };
+
     assert!(excess(&gossip(), trusting).is_some());
 }
 
 #[tokio::test]
 async fn a_frame_is_allocated_as_its_bytes_come_and_a_length_beyond_the_limit_is_rejected() {
     for (len, max) in [(30_000_000_u32, FRAME_LEN_MAX), (u32::MAX, FRAME_LEN_MAX), (1_000, 999)] {
+        // The header claims `len` bytes, but only 100 follow.
         let bytes = [&len.to_le_bytes()[..], &[0; 4], &[7; 100]].concat();
         LARGEST.set(0);
         let read = read_frame(&mut &bytes[..], &mut BytesMut::new(), max).await;
+
         assert!(read.is_err(), "{len}");
         assert!(LARGEST.get() <= 256 * 1024, "{} bytes at once", LARGEST.get());
     }

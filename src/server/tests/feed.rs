@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::feed::{Feed, FollowError, Gone, Reader};
 use crate::registry::WatchItem;
 
+/// Returns an event about one entry. A filter looks only at the entry's key.
 fn about(holder: Holder, meta: Meta) -> ChangeSet {
     let entry = Entry {
         holder,
@@ -25,10 +26,12 @@ fn about(holder: Holder, meta: Meta) -> ChangeSet {
     ChangeSet { revision: Revision::Cp(1), changes: vec![Change::Joined { entry }] }
 }
 
+/// Returns an event about a name.
 fn name(name: &str) -> ChangeSet {
     about(Holder::Owner(name.parse().unwrap(), "o".parse().unwrap()), Meta::empty())
 }
 
+/// Returns an event about a member of a group.
 fn group(group: &str) -> ChangeSet {
     about(Holder::Member(group.parse().unwrap(), "m".parse().unwrap()), Meta::empty())
 }
@@ -54,14 +57,18 @@ async fn a_reader_is_woken_only_by_events_that_it_wants() {
         Filter::default(),
     ];
     let mut readers = filters.map(|filter| feed.reader(&filter));
+
+    // `woken` publishes an event, and returns for each filter whether its reader was woken.
     let mut woken = async |event| {
         publish(&feed, event);
         let woken = readers.each_mut().map(is_woken);
         readers.iter_mut().for_each(|reader| drop(reader.read(10)));
+
         // A reader wakes at most once in 5 ms.
         tokio::time::sleep(Duration::from_millis(10)).await;
         woken
     };
+
     assert_eq!(woken(name("busy")).await, [false, false, false, false, true]);
     assert_eq!(woken(name("quiet")).await, [true, true, false, false, true]);
     assert_eq!(woken(name("quiet-2")).await, [false, true, false, false, true]);
@@ -75,13 +82,17 @@ async fn dropping_unwanted_events_does_not_overflow_a_reader() {
     let feed = Feed::of_events(100, usize::MAX);
     let mut reader =
         feed.reader(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
+
+    // These events overflow the history of 100 ten times.
     (0..1_000).for_each(|at| publish(&feed, name(&format!("busy-{at}"))));
     assert!(!is_woken(&mut reader));
     assert_eq!(reader.read(10), Ok(Vec::new()));
     assert_eq!(reader.next(), 1_001, "the reader has missed nothing");
+
     publish(&feed, name("quiet"));
     publish(&feed, name("busy"));
     assert_eq!(reader.read(10).unwrap().len(), 2);
+
     // A wanted event that is not read in time is gone.
     publish(&feed, name("quiet"));
     (0..1_000).for_each(|at| publish(&feed, name(&format!("busy-{at}"))));
@@ -94,16 +105,20 @@ async fn a_reader_notices_older_events_and_a_restart() {
     (0..10).for_each(|at| publish(&feed, name(&format!("n{at}"))));
     let mut reader =
         feed.reader(&Filter { names: vec!["n4".parse().unwrap()], ..Filter::default() });
+
     reader.seek(3);
     assert_eq!(
         reader.read(100).unwrap().len(),
         8,
         "the filter was not checked against older events"
     );
+
     feed.append([name("n4")]);
     assert_eq!(reader.read(100), Ok(Vec::new()), "not published yet");
     feed.publish();
     assert_eq!(reader.read(100).unwrap().len(), 1);
+
+    // A restart replaces the history, so even a reader with a filter must notice it.
     feed.restart(50);
     assert!(is_woken(&mut reader));
     assert_eq!(reader.read(100), Err(Gone { first: 50, replaced: true }));
@@ -115,9 +130,12 @@ fn a_history_of_large_metadata_is_short() {
     let meta = |at: usize| format!("{{\"k\":\"{at:016000}\"}}").parse::<Meta>().unwrap();
     let holder = Holder::Owner("n".parse().unwrap(), "o".parse().unwrap());
     let large = about(holder, meta(1));
+
+    // Without a limit, these events would take 640 MB.
     for _ in 0..40_000 {
         feed.append([large.clone()]);
     }
+
     let (first, next) = feed.bounds();
     assert!((next - first) * 16_000 < 30 << 20, "{} events of 16 KB", next - first);
 }
@@ -171,6 +189,7 @@ fn m4_an_event_is_encoded_once_however_far_apart_its_readers_are() {
     let encoded_weight = timed.feed.weight();
     assert!(encoded_weight >= unencoded_weight + sent.concat().len());
 
+    // The second reader gets the very same buffers, and the history does not grow.
     assert!(
         encode_all(&mut second)
             .iter()
@@ -188,6 +207,7 @@ fn m1_encoded_events_stay_within_the_share_of_the_history() {
     let mut reader = timed.feed.reader(&Filter::default());
     reader.seek(oldest);
 
+    // Encoding makes the events heavier, so the history drops its oldest ones.
     assert_eq!(encode_all(&mut reader).len() as u64, end - oldest);
     assert!(timed.feed.weight() <= 100_000 && timed.feed.bounds().0 > oldest);
 }
@@ -207,10 +227,13 @@ fn m4_a_resumed_reader_lags_until_it_has_sent_what_it_missed() {
     let mut timed = TimedFeed::new(usize::MAX);
     timed.now -= age;
     timed.publish(name("busy"), 2);
+
     let mut reader = timed.feed.reader(&Filter::default());
     let lag = reader.lag();
     reader.seek(1);
     assert!(lag() >= age);
+
+    // The events count as sent only when the reader comes back for more.
     assert_eq!(reader.follow(2).unwrap().len(), 2);
     assert!(lag() >= age);
     assert_eq!(reader.follow(2), Ok(Vec::new()));

@@ -22,6 +22,8 @@ use crate::raft::types::Proposal;
 /// accepts from a peer must be applicable, also after it was merged with another one.
 pub fn peer(bytes: &[u8]) {
     let shared = Bytes::copy_from_slice(bytes);
+
+    // Decoding may fail, but must not panic.
     let _ = from_payload::<Hello>(bytes);
     let _ = from_payload::<HelloReply>(bytes);
     let _ = from_payload::<SeedQuestion>(bytes);

@@ -12,6 +12,8 @@ fn changed_bytes_and_a_changed_decoding_are_detected() {
     let directory = test_support::temporary();
     let path = directory.path().join("number-1.txt");
     fs::write(&path, "seven: 01 07*40\n").unwrap();
+
+    // `passes` compares with the golden file, after changing the bytes written or the value read.
     let passes = |written: u8, read: u8| {
         let mut golden = Golden::at(path.clone(), "VERSION");
         golden.values(
@@ -21,6 +23,7 @@ fn changed_bytes_and_a_changed_decoding_are_detected() {
         );
         std::panic::catch_unwind(|| golden.check()).is_ok()
     };
+
     assert_eq!([passes(7, 0), passes(8, 0), passes(7, 1)], [true, false, false]);
 }
 
@@ -33,8 +36,10 @@ fn the_protocol_has_all_messages_of_its_oldest_version_unchanged() {
                 root().join(format!("tests/data/golden/{format}/protocol-{version}.txt")),
             )
         };
+
         let oldest = read(PROTOCOL_VERSION_MIN).unwrap();
         let present = read(PROTOCOL_VERSION).unwrap();
+
         let missing = Vec::from_iter(
             oldest.lines().filter(|line| !present.lines().any(|known| known == *line)),
         );

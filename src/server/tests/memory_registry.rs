@@ -23,6 +23,10 @@ use crate::registry::{
 
 const HISTORY_LEN: usize = 10_000;
 
+/// The registry for tests that need the real rules of the table, but no replication.
+///
+/// The events of a command are published under the table's lock. The history therefore has them in
+/// the order of their revisions, and a new watch neither misses nor repeats an event.
 pub struct Reference {
     table: Mutex<Table>,
     feed: Feed<ChangeSet>,
@@ -60,6 +64,7 @@ fn command(action: Action) -> Command {
     Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }
 }
 
+/// Applies a command to the table, as if Raft had just committed it.
 fn carry_out(
     table: &mut Table,
     call: &CommandOptions,
@@ -88,6 +93,7 @@ impl Registry for Reference {
             }
             action => action,
         };
+
         Ok(self.with(|table, events| carry_out(table, call, action, events)))
     }
 
@@ -99,6 +105,7 @@ impl Registry for Reference {
         if self.isolated.load(Ordering::Relaxed) {
             return Err(QueryFailure(FailureReason::NoQuorum));
         }
+
         let table = self.table();
         let revision = Revision::Cp(table.revision());
 
@@ -140,8 +147,11 @@ impl Registry for Reference {
         watch: WatchRequest,
         _: Instant,
     ) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        // The lock is held to the end, so that no event falls between the state and the reader.
         let table = self.table();
         let (first, next) = self.feed.bounds();
+
+        // A watch can resume only if the history still has the event after its position.
         let next = match watch.from {
             WatchFrom::Now => next,
             WatchFrom::After(Position { revision: Revision::Cp(after), .. })
@@ -154,6 +164,7 @@ impl Registry for Reference {
                 return Err(WatchFailure::Compacted { oldest: Revision::Cp(first) });
             }
         };
+
         let mut waiting = Vec::new();
         if watch.initial {
             waiting.push(WatchMessage {
@@ -166,6 +177,7 @@ impl Registry for Reference {
             });
             waiting.reverse();
         }
+
         let mut reader = self.feed.reader(&watch.filter);
         reader.seek(next);
         Ok(Box::new(MemoryWatch { reader, waiting }))
@@ -192,6 +204,7 @@ fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
         QueryResult::Entries { entries, next: None } => entries,
         other => panic!("{other:?}"),
     };
+
     let mut found = entries(Query::Names { page: page.clone() });
     if let QueryResult::Groups { groups, .. } = table.query(&Query::Groups { page: page.clone() }) {
         for group in groups {
@@ -202,10 +215,12 @@ fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
             }));
         }
     }
+
     found.retain(|entry| filter.wants(Subject::of(&entry.holder)));
     found
 }
 
+/// A watch of a [`Reference`]: the initial state, if it was requested, and then the events.
 struct MemoryWatch {
     reader: Reader,
     /// Messages to send before the reader's, in reverse order.
@@ -218,6 +233,7 @@ impl WatchStream for MemoryWatch {
         if let Some(message) = self.waiting.pop() {
             return Some(WatchItem::Own(message));
         }
+
         loop {
             let Ok(events) = self.reader.read(1) else {
                 return Some(WatchItem::Own(WatchMessage {

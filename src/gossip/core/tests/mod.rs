@@ -11,6 +11,7 @@ use crate::insight::{ContactsInsight, Leftovers, Observation, StepInsight};
 use crate::message::Message;
 use crate::sync::SyncHandler;
 
+/// Lets the injected bugs change the core's state.
 pub(super) fn damage_state(core: &mut Core, now: Now) {
     let Core { replica, contacts, exchange, undecided, bugs, .. } = core;
     bugs.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
@@ -30,12 +31,14 @@ pub(super) fn damage(
 }
 
 #[cfg(feature = "injected-bugs")]
+/// Returns what the observer needs to know about a core that has just started.
 pub(super) fn launched(core: &Core) -> Observation<'static> {
     let contacts = ContactsInsight::of(&core.contacts);
     Observation::Launched { contacts, is_serving: core.is_serving() }
 }
 
 #[cfg(feature = "injected-bugs")]
+/// Returns what the observer needs to know about a step that has just ended.
 pub(super) fn stepped<'a>(core: &'a Core, now: Now, effects: &'a [Effect]) -> Observation<'a> {
     Observation::Stepped(StepInsight {
         effects,

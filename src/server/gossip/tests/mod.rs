@@ -18,16 +18,20 @@ use crate::tests::clusters::{register, test_env};
 async fn a_single_node_serves_immediately() {
     let directory = temporary();
     let transport = bind(&test_env(), 1, 7, "127.0.0.1:0").await;
+
+    // Nothing listens at the peer's port, so the node has nobody to wait for.
     let nobody = "127.0.0.1:9".to_owned();
     let peers = BTreeMap::from([(1, transport.local_addr().to_string()), (2, nobody)]);
     let node = gossip::start(GossipConfig::new(1, peers, directory.path().to_owned()), transport)
         .await
         .unwrap();
+
     let began = Instant::now();
     while node.registry.ready(soon()).await.is_err() {
         assert!(began.elapsed() < Duration::from_secs(1));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+
     let call = CommandOptions { acks: 2, ..CommandOptions::new(soon()) };
     let reply = node.registry.execute(register("x", "o"), &call).await.unwrap();
     assert_eq!(reply.provenance.acks, Some((1, 2)), "fewer than asked for, and no failure");
@@ -46,9 +50,12 @@ async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
         ..GossipConfig::new(1, peers.clone(), directory.path().to_owned())
     };
     let node = gossip::start(config, transport).await.unwrap();
+
     let record = "1.1.1".parse().unwrap();
     assert_eq!(node.conflicts(None, 10), Err(FailureReason::Starting));
     assert_eq!(node.acknowledge(&record), Err(FailureReason::Starting));
+
+    // Once the node is admitted, its empty list is the truth.
     node.set_members(peers, BTreeSet::new());
     let began = Instant::now();
     while node.registry.ready(soon()).await.is_err() {
@@ -65,11 +72,17 @@ async fn a_clock_mark_that_cannot_be_written_is_not_tried_again_with_every_write
     let cluster = Cluster::start(1).await;
     let directory = cluster.directory.path().join("1/ap");
     std::fs::remove_dir_all(&directory).unwrap();
+
+    // The jump of the clock calls for a new mark, which cannot be written without the directory.
     cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
     granted(cluster.register(1, "first", "o").await);
+
+    // The next write does not try again, although it would now succeed.
     std::fs::create_dir(&directory).unwrap();
     granted(cluster.register(1, "second", "o").await);
     assert!(!directory.join("clock").exists());
+
+    // The node tries again when the clock has moved on far enough.
     cluster.clock.ahead_ms.store(200_000, Ordering::Relaxed);
     granted(cluster.register(1, "third", "o").await);
     assert!(directory.join("clock").exists());

@@ -28,12 +28,17 @@ pub struct Node {
     pub transport: PeerTransport,
 }
 
+/// A cluster of `ap` nodes, which share one environment and one clock.
 pub struct Cluster {
+    /// The running nodes. A killed node is absent.
     pub nodes: BTreeMap<NodeId, Node>,
+    /// The address of every member. A node keeps its address across restarts.
     addrs: BTreeMap<NodeId, String>,
     /// A simulated disk uses only the path of this directory.
     pub directory: tempfile::TempDir,
+    /// Adjusts the settings of a node each time that it starts.
     tune: fn(&mut GossipConfig),
+    /// The highest incarnation so far. Each restart takes the next one.
     incarnations: u64,
     env: Env,
     pub clock: Arc<JumpingClock>,
@@ -42,7 +47,9 @@ pub struct Cluster {
 /// The machine's clocks, which a test can move forward.
 pub struct JumpingClock {
     machine: Arc<dyn Clock>,
+    /// How far the wall clock has jumped forward.
     pub ahead_ms: AtomicU64,
+    /// How long the machine appears to have been suspended.
     pub suspended_ms: AtomicU64,
 }
 
@@ -73,7 +80,10 @@ impl Cluster {
             suspended_ms: 0.into(),
         });
         env.clock = clock.clone();
+
         let directory = temporary();
+
+        // Every node needs all addresses when it starts, so all ports are bound first.
         let mut bound = Vec::new();
         for node in 1..=nodes {
             bound.push(bind(&env, node, node * 1000, "127.0.0.1:0").await);
@@ -82,6 +92,7 @@ impl Cluster {
             .iter()
             .map(|transport| (transport.identity().node, transport.local_addr().to_string()))
             .collect();
+
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             addrs,
@@ -115,6 +126,7 @@ impl Cluster {
         true
     }
 
+    /// Starts the node that owns this transport, with the data directory of its last incarnation.
     pub async fn start_node(&mut self, transport: PeerTransport) {
         let node = transport.identity().node;
         let data = self.directory.path().join(node.to_string());
@@ -123,6 +135,7 @@ impl Cluster {
         config.watch_history = WATCH_HISTORY;
         config.watch_progress = Duration::from_millis(300);
         (self.tune)(&mut config);
+
         let gossip = gossip::start(config, transport.clone()).await.unwrap();
         self.nodes.insert(node, Node { gossip, transport });
     }
@@ -133,6 +146,7 @@ impl Cluster {
         node.transport.close();
     }
 
+    /// Starts a new incarnation of a killed node, at the same address.
     pub async fn restart(&mut self, node: NodeId) {
         self.incarnations += 1;
         let addr = self.addrs[&node].clone();
@@ -144,6 +158,8 @@ impl Cluster {
     pub async fn restart_alone(&mut self, node: NodeId) {
         self.incarnations += 1;
         let transport = bind(&self.env, node, self.incarnations, &self.addrs[&node].clone()).await;
+
+        // The faults are set before the node starts, so that none of its messages gets out.
         let drop = InjectedFault { drop: true, ..InjectedFault::default() };
         transport.faults().set(self.addrs.keys().map(|peer| ((*peer, Direction::Outgoing), drop)));
         self.start_node(transport).await;
@@ -169,6 +185,7 @@ impl Cluster {
         self.partition(&[]);
     }
 
+    /// Polls a condition for up to 15 s, and returns how long it took to become true.
     pub async fn wait<'a, F: Future<Output = bool>>(
         &'a self,
         what: &str,
@@ -182,6 +199,7 @@ impl Cluster {
         began.elapsed()
     }
 
+    /// Executes a command, and waits until `acks` nodes have it (protocol A8).
     pub async fn execute(&self, node: NodeId, action: Action, acks: usize) -> Reply<Outcome> {
         let call = CommandOptions { acks, ..CommandOptions::new(soon()) };
         self.nodes[&node].gossip.registry.execute(action, &call).await.unwrap()
@@ -201,6 +219,7 @@ impl Cluster {
         node.gossip.registry.query(query, &call).await
     }
 
+    /// Returns the owner of a name according to a node's local state.
     pub async fn owner(&self, node: NodeId, name: &str) -> Option<String> {
         match self.query(&self.nodes[&node], whereis(name), Consistency::Local).await.unwrap().value
         {
@@ -210,6 +229,7 @@ impl Cluster {
         }
     }
 
+    /// Returns whether every running node shows this owner for a name.
     pub async fn all_say(&self, name: &str, owner: Option<&str>) -> bool {
         for node in self.nodes.keys() {
             if self.owner(*node, name).await.as_deref() != owner {
@@ -219,6 +239,7 @@ impl Cluster {
         true
     }
 
+    /// Returns whether all running nodes report the same counts and the same digest.
     pub fn agree(&self) -> bool {
         let views = self.nodes.values().map(|node| {
             let status = node.gossip.status();
@@ -228,12 +249,14 @@ impl Cluster {
         views.windows(2).all(|pair| pair[0] == pair[1])
     }
 
+    /// Returns whether a node considers all of these peers down.
     pub fn all_down(&self, node: NodeId, peers: &[NodeId]) -> bool {
         let states = self.nodes[&node].gossip.peer_states();
         peers.iter().all(|peer| states[peer] == PeerState::Down)
     }
 }
 
+/// Returns a deadline that a request does not reach, even on a busy machine.
 pub fn soon() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
@@ -242,6 +265,7 @@ pub fn unregister(name: &str, token: Option<Token>) -> Action {
     Action::Unregister { name: name.parse().unwrap(), token }
 }
 
+/// Returns the command that adds a member to the group `g`.
 pub fn join(member: &str, lease: Option<&LeaseId>) -> Action {
     let group = "g".parse().unwrap();
     let member = member.parse().unwrap();

@@ -29,13 +29,17 @@ pub fn timing() -> Timing {
     Timing { heartbeat: ms(60), election_min: ms(300), election_max: ms(600) }
 }
 
+/// A cluster of `cp` nodes, which share one environment.
 pub struct Cluster {
+    /// The running nodes. A stopped node is absent.
     pub nodes: BTreeMap<NodeId, RaftNode>,
     transports: BTreeMap<NodeId, PeerTransport>,
+    /// The address of every node that was ever started. A node keeps it across restarts.
     members: BTreeMap<NodeId, String>,
     /// A simulated disk uses only the path of this directory.
     data: TempDir,
     env: Env,
+    /// Adjusts the settings of a node each time that it starts.
     tune: fn(&mut RaftConfig),
 }
 
@@ -48,17 +52,21 @@ impl Cluster {
         Self::start_in(test_env(), count, tune).await
     }
 
+    /// Starts `count` nodes in this environment, without waiting for a leader.
     pub async fn start_in(env: Env, count: u64, tune: fn(&mut RaftConfig)) -> Self {
         let data = temporary();
         let nodes = BTreeMap::new();
         let transports = BTreeMap::new();
         let members = BTreeMap::new();
         let mut cluster = Self { nodes, transports, members, data, env, tune };
+
+        // Every node needs all addresses when it starts, so all ports are bound first.
         for id in 1..=count {
             let transport = cluster.bind(id, "127.0.0.1:0").await;
             cluster.members.insert(id, transport.local_addr().to_string());
             cluster.transports.insert(id, transport);
         }
+
         for id in 1..=count {
             cluster.run(id).await.unwrap();
         }
@@ -75,15 +83,18 @@ impl Cluster {
         at
     }
 
+    /// Binds a transport for a new incarnation of a node.
     async fn bind(&self, id: NodeId, at: &str) -> PeerTransport {
         bind(&self.env, id, self.env.random(), at).await
     }
 
+    /// Starts a node whose transport is already bound.
     async fn run(&mut self, id: NodeId) -> Result<(), RaftStartError> {
         let mut config = RaftConfig::new(id, self.members.clone(), self.data_dir(id));
         config.timing = timing();
         config.env = self.env.clone();
         (self.tune)(&mut config);
+
         self.nodes.insert(id, start(config, self.transports[&id].clone()).await?);
         Ok(())
     }
@@ -112,6 +123,7 @@ impl Cluster {
         self.try_restart(id).await.unwrap();
     }
 
+    /// Starts a stopped node again, with its data directory and its address.
     pub async fn try_restart(&mut self, id: NodeId) -> Result<(), RaftStartError> {
         self.transports.insert(id, self.bind(id, &self.members[&id]).await);
         self.run(id).await
@@ -141,6 +153,7 @@ impl Cluster {
         self.members[&id].clone()
     }
 
+    /// Waits until all running nodes agree on a leader.
     pub async fn leader(&self) -> NodeId {
         self.leader_among(&self.members.keys().copied().collect::<Vec<_>>()).await
     }
@@ -152,12 +165,15 @@ impl Cluster {
             let running = self.nodes.iter().filter(|(id, _)| side.contains(id));
             let mut leaders = running.map(|(_, node)| node.status().leader).collect::<Vec<_>>();
             leaders.dedup();
+
+            // The nodes may still agree on a leader that has been stopped or partitioned.
             if let [Some(leader)] = leaders[..]
                 && side.contains(&leader)
                 && self.nodes.contains_key(&leader)
             {
                 return leader;
             }
+
             assert!(Instant::now() < deadline, "no leader among {side:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -188,6 +204,7 @@ impl Cluster {
     }
 }
 
+/// Returns the owner of a name, or `None` if the name is free.
 pub async fn whereis(
     node: &RaftNode,
     name: &str,
@@ -212,10 +229,12 @@ pub async fn whereis_in(
     }
 }
 
+/// Returns the options of a command that times out after `timeout_ms`.
 pub fn command_call(timeout_ms: u64) -> CommandOptions {
     CommandOptions::new(Instant::now() + Duration::from_millis(timeout_ms))
 }
 
+/// Returns the options of a query that times out after `timeout_ms`.
 pub fn query_call(consistency: Consistency, timeout_ms: u64) -> QueryOptions {
     let deadline = Instant::now() + Duration::from_millis(timeout_ms);
     QueryOptions::new(deadline, consistency)
@@ -225,6 +244,7 @@ pub fn is_granted(outcome: &Result<Outcome, CommandFailure>) -> bool {
     matches!(outcome, Ok(Outcome::Granted { .. }))
 }
 
+/// Returns a registration whose metadata is padded with `meta_len` bytes.
 pub fn with_meta(name: &str, meta_len: usize) -> Action {
     let meta = format!("{{\"fill\":\"{}\"}}", "x".repeat(meta_len)).parse().unwrap();
     let name = name.parse().unwrap();
@@ -232,6 +252,7 @@ pub fn with_meta(name: &str, meta_len: usize) -> Action {
     Action::Register { name, owner, meta, lease: None, condition: Condition::Free }
 }
 
+/// Counts the names with this prefix, by linearizable reads of all pages.
 pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
     let mut page = Page { prefix: prefix.into(), limit: 1000, ..Page::default() };
     let mut count = 0;
@@ -241,6 +262,7 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
         let QueryResult::Entries { entries, next } = reply.value else {
             panic!("expected a list of entries")
         };
+
         count += entries.len();
         match next {
             Some(next) => page.after = Some(next),
@@ -249,6 +271,8 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
     }
 }
 
+/// The result of a membership change. The outer error is a failure of the request, and the inner
+/// one is the leader's rejection.
 pub type ChangeResult = Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure>;
 
 /// Requests a membership change, and follows redirects to the leader as a client does.

@@ -12,6 +12,7 @@ pub fn id(text: &str) -> LeaseId {
     text.parse().unwrap()
 }
 
+/// Executes a command at a node, and panics if the request fails.
 pub async fn execute(cluster: &Cluster, node: NodeId, action: Action) -> Outcome {
     cluster.nodes[&node].registry.execute(action, &command_call(10_000)).await.unwrap().value
 }
@@ -22,6 +23,7 @@ pub fn create(lease: &str, ttl_ms: u64) -> Action {
 
 pub type KeepAliveResult = Result<KeepAliveReply, Rejection>;
 
+/// Sends a keep-alive, and returns one result for each of its leases.
 pub async fn keep_all(
     cluster: &Cluster,
     node: NodeId,
@@ -34,6 +36,7 @@ pub async fn keep_all(
         .map(|reply| reply.value)
 }
 
+/// Keeps one lease alive through a node.
 pub async fn keep(
     cluster: &Cluster,
     node: NodeId,
@@ -43,6 +46,7 @@ pub async fn keep(
     keep_all(cluster, node, keep).await.map(|mut kept| kept.pop().unwrap())
 }
 
+/// Looks up a lease with a linearizable read.
 pub async fn status(
     cluster: &Cluster,
     node: NodeId,

@@ -18,6 +18,7 @@ use crate::internals::{Registry, WatchFailure, WatchStream};
 
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Opens a watch of all entries. With `initial`, it begins with the current state.
 pub async fn begin(
     node: &RaftNode,
     from: WatchFrom,
@@ -27,15 +28,18 @@ pub async fn begin(
     node.registry.watch(watch, Instant::now() + TIMEOUT).await
 }
 
+/// Returns the next message of a watch, or `None` if the watch has ended.
 pub async fn next(watch: &mut Box<dyn WatchStream>) -> Option<WatchMessage> {
     tokio::time::timeout(TIMEOUT, watch.next()).await.expect("a message in time")
 }
 
+/// Returns the number of a `cp` revision.
 pub fn number(revision: &Revision) -> u64 {
     let Revision::Cp(number) = revision else { panic!("{revision:?}") };
     *number
 }
 
+/// Returns the cluster's current revision, by a linearizable read.
 pub async fn revision(node: &RaftNode) -> u64 {
     let query = Query::Groups { page: Page::default() };
     let reply =
@@ -43,6 +47,7 @@ pub async fn revision(node: &RaftNode) -> u64 {
     number(&reply.revision)
 }
 
+/// Returns all names, by linearizable reads of all pages.
 pub async fn names(node: &RaftNode) -> Vec<Entry> {
     let mut all = Vec::new();
     let mut page = Page { limit: 1000, ..Page::default() };
@@ -56,6 +61,7 @@ pub async fn names(node: &RaftNode) -> Vec<Entry> {
         let QueryResult::Entries { entries, next } = reply.value else {
             panic!("expected a list of entries")
         };
+
         all.extend(entries);
         match next {
             Some(next) => page.after = Some(next),
@@ -69,6 +75,7 @@ pub fn fold(state: &mut BTreeMap<Holder, Entry>, event: &ChangeSet) {
     for change in &event.changes {
         match change {
             Change::Registered { entry, previous, .. } => {
+                // The key includes the owner, so an entry that was taken over must be removed.
                 state.remove(&previous.as_deref().unwrap_or(entry).holder);
                 state.insert(entry.holder.clone(), entry.clone());
             }
@@ -87,12 +94,14 @@ pub fn fold(state: &mut BTreeMap<Holder, Entry>, event: &ChangeSet) {
 #[derive(Default)]
 pub struct Reader {
     pub events: Vec<Arc<ChangeSet>>,
+    /// The revision after which the next watch resumes.
     pub position: u64,
     /// The bugs to inject into the nodes that this reader watches.
     pub bugs: InjectedBugs,
 }
 
 impl Reader {
+    /// Opens a watch that resumes after this reader's position.
     pub async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
         let from = WatchFrom::After(Revision::Cp(self.position).into());
         let watch = WatchRequest { filter: Filter::default(), from, initial: false };
@@ -102,17 +111,20 @@ impl Reader {
             .unwrap()
     }
 
+    /// Records a message of a watch. Anything but a change or a sign of life fails the test.
     pub fn take(&mut self, message: WatchMessage) {
         match message.event {
             WatchEvent::Change(event) => self.events.push(event),
             WatchEvent::Progress { .. } | WatchEvent::Stalled => {}
             other => panic!("{other:?} at {}", self.position),
         }
+
         if let Some(position) = message.position {
             self.position = number(&position.revision);
         }
     }
 
+    /// Reads from a node until this reader has reached a revision.
     pub async fn read_until(&mut self, node: &RaftNode, revision: u64) {
         let mut watch = self.watch(node).await;
         while self.position < revision {
@@ -131,6 +143,9 @@ impl Reader {
                     number(&event.revision)
                 ));
             }
+
+            // A registration that was acknowledged at this revision must be the event's only
+            // change.
             if let Some(entry) = acknowledged.get(&expected) {
                 let [
                     Change::Registered { entry: received, .. }
@@ -143,6 +158,7 @@ impl Reader {
                     return Err(format!("received {received:?}, acknowledged was {entry:?}"));
                 }
             }
+
             expected += 1;
         }
 

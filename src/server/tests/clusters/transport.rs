@@ -24,6 +24,7 @@ pub async fn bind(env: &Env, node: NodeId, incarnation: u64, at: &str) -> PeerTr
             FaultTable::new(node),
         )
         .await;
+
         match bound {
             Ok(transport) => return transport,
             // A node that was just killed may still hold the port.
@@ -49,6 +50,8 @@ pub async fn join_as_learner(transport: &PeerTransport, seeds: &[String]) {
     let peer = transport.local_addr().to_string();
     let name = format!("node-{}", transport.identity().node);
     transport.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
+
+    // A seed that connects to this node must get the response of a node with an empty disk.
     let mut dials = transport.accept(Purpose::Bootstrap);
     let responding = async {
         let empty = to_payload(&SeedResponse::Bootstrapping(EmptyNode {
@@ -63,6 +66,8 @@ pub async fn join_as_learner(transport: &PeerTransport, seeds: &[String]) {
             let _ = connection.writer.send(&empty).await;
         }
     };
+
+    // Ask the seeds in turn, until one of them reports that this node is a member.
     let question =
         SeedQuestion { disk, stays_learner: true, join_at: Some(peer), ..SeedQuestion::default() };
     let asking = async {
@@ -73,6 +78,7 @@ pub async fn join_as_learner(transport: &PeerTransport, seeds: &[String]) {
             }
         }
     };
+
     tokio::select! {
         () = responding => panic!("the links were closed"),
         () = asking => {}
