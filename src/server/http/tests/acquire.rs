@@ -12,7 +12,11 @@ fn reply<T>(value: T) -> Reply<T> {
     Reply { value, revision: Revision::Cp(9), provenance: Provenance::default() }
 }
 
-/// Returns the status, the outcome and `retryable`, and the last step that the registry saw.
+/// Registers a name together with a new lease. The server reads the name, creates the lease, and
+/// registers the name. If the registration fails, it may also revoke the lease.
+///
+/// `read` and `commands` are the registry's results for these steps, where `None` hangs. Returns
+/// the status, `outcome` and `retryable` of the response, and the last step that the registry saw.
 async fn acquire(
     read: Result<Reply<QueryResult>, QueryFailure>,
     commands: Vec<Option<CommandResult>>,
@@ -25,6 +29,7 @@ async fn acquire(
     let body = br#"{"owner":"a","ttl_ms":5000}"#;
     let problem =
         raw::send(server.addr, "PUT", "/v1/cp/names/a?timeout_ms=500", &[], body).await.json();
+
     let step = match cp.asked.lock().unwrap().take().unwrap() {
         Asked::Query(_) => "read",
         Asked::Command(Action::CreateLease { .. }) => "create",
@@ -42,6 +47,7 @@ async fn acquire(
 
 #[tokio::test]
 async fn the_outcome_is_unknown_only_if_the_entry_may_have_been_written() {
+    // A read changes nothing, so its timeout leaves no doubt.
     assert_eq!(acquire(Err(QueryFailure(Timeout)), Vec::new()).await, "503 not_applied true read");
 
     let applied = |outcome| Some(Ok(reply(outcome)));
@@ -49,12 +55,16 @@ async fn the_outcome_is_unknown_only_if_the_entry_may_have_been_written() {
         || applied(Outcome::LeaseCreated { lease: "new".parse().unwrap(), ttl_ms: 5_000 });
     let shared = applied(Outcome::LeaseHeld { lease: "other".parse().unwrap(), ttl_ms: 5_000 });
     for (commands, expected) in [
+        // The lease may exist, but the name was never registered.
         (vec![Some(Err(Unknown(Timeout)))], "503 not_applied true create"),
+        // The registry returns an existing lease instead of a new one.
         (vec![shared], "500 not_applied true create"),
+        // The lease expires before the registration, so there is nothing to revoke.
         (
             vec![created(), applied(Outcome::Rejected(Rejection::LeaseExpired))],
             "503 not_applied true register",
         ),
+        // The registration fails. Only its own outcome counts, even if the revocation hangs.
         (vec![created(), Some(Err(NotApplied(Full)))], "507 not_applied true revoke"),
         (vec![created(), Some(Err(Unknown(NoLeader)))], "504 unknown false revoke"),
         (vec![created(), Some(Err(NotApplied(NoLeader))), None], "503 not_applied true revoke"),

@@ -20,8 +20,11 @@ use crate::service::Credentials;
 use crate::trust::Trusted;
 use crate::{Rights, create_credential};
 
+/// The time limit for something that must happen. It is generous, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
 
+/// Returns the access token of a credential that may read everything, and its line for the file of
+/// credentials.
 fn credential(name: &str) -> (String, String) {
     let rights = Rights { read: vec![String::new()], ..Rights::none(name.parse().unwrap()) };
     let created = create_credential(&rights);
@@ -41,6 +44,7 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
     let get = async |path: &str, headers: &[(&str, &str)]| {
         raw::send(server.addr, "GET", path, headers, b"").await
     };
+
     // The `ap` registry here is starting, and any client may know that.
     for (open, status) in [
         ("/", 200),
@@ -51,6 +55,7 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
     ] {
         assert_eq!(get(open, &[]).await.status, status, "{open}");
     }
+
     // The live page's policy names the nodes only to those who may know them.
     let page = get("/", &[]).await;
     assert_eq!(page.header("x-frame-options"), Some("DENY"));
@@ -60,6 +65,8 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
             && policy.ends_with("connect-src 'self' http: https:"),
         "{policy}"
     );
+
+    // Every other path needs a credential, even a path that does not exist.
     let bearer = format!("Bearer {token}");
     for path in [
         "/v1/cp/names",
@@ -75,6 +82,8 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
         assert_eq!(response.header("www-authenticate"), Some("Bearer"));
         assert_ne!(get(path, &[("Authorization", &bearer)]).await.status, 401, "{path}");
     }
+
+    // Only the exact access token under the right scheme is accepted.
     for wrong in [
         "Bearer",
         "Bearer ",
@@ -88,17 +97,25 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
         assert_eq!(response.code(), "unauthorized", "{wrong}");
         assert_eq!(response.header("www-authenticate"), Some("Bearer error=\"invalid_token\""));
     }
+
+    // Two headers are ambiguous, even if both are valid.
     let twice =
         get("/v1/cp/names", &[("Authorization", &bearer), ("Authorization", &bearer)]).await;
     assert_eq!(twice.status, 401);
+
+    // The name of the scheme is case-insensitive.
     let lower = format!("bearer {token}");
     assert_eq!(get("/v1/cp/names", &[("authorization", &lower)]).await.status, 200);
+
     // A command that was not admitted has certainly not been applied.
     let put = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
     assert_eq!((put.status, put.json()["outcome"].as_str()), (401, Some("not_applied")));
+
     // A browser's preflight request carries no credentials.
     let asks = [("Origin", "https://console.example"), ("Access-Control-Request-Method", "PUT")];
     assert_eq!(raw::send(server.addr, "OPTIONS", "/v1/cp/names/x", &asks, b"").await.status, 204);
+
+    // Replacing the credentials takes effect without a restart.
     credentials.replace(Credentials::parse(&next_line).unwrap());
     assert_eq!(get("/v1/cp/names", &[("Authorization", &bearer)]).await.status, 401);
     assert_eq!(
@@ -132,13 +149,15 @@ async fn slow_request_headers_time_out() {
     for sent in ["", "GET /liv", "GET /livez HTTP/1.1\r\nHost: x\r\n"] {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         let begun = Instant::now();
-        // Byte by byte, so that there is always a little progress.
+
+        // The head is sent byte by byte, so that there is always a little progress.
         for byte in sent.bytes() {
             if stream.write_all(&[byte]).await.is_err() {
                 break;
             }
             sleep(Duration::from_millis(30)).await;
         }
+
         drained(&mut stream).await;
         assert!(begun.elapsed() < SOON);
     }
@@ -152,6 +171,8 @@ async fn a_stalled_tls_handshake_times_out() {
     let tls = Some(Trusted::new(config));
     let server =
         Server::start_with(ServeOptions { tls, ..short_timeouts() }, router(reference())).await;
+
+    // The client sends nothing, or only the beginning of a ClientHello of 512 bytes.
     for sent in [&b""[..], b"\x16\x03\x01\x02\x00\x01"] {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         stream.write_all(sent).await.unwrap();
@@ -165,9 +186,12 @@ async fn a_long_response_is_not_held_for_a_client_that_does_not_read() {
         let server =
             Server::start_with(options, router(state(long_list(), Scripted::new(Mode::Ap)))).await;
         let mut stream = unread(server.addr).await;
+
+        // The client pauses for much longer than the short timeout, and then reads the rest.
         sleep(Duration::from_secs(2)).await;
         let came = drained(&mut stream).await;
-        // The control: with enough time a slow reader gets the whole response.
+
+        // With the default timeout, which is the control, the slow reader gets the whole response.
         assert_eq!(came > LONG, whole, "{came}");
     }
 }
@@ -178,6 +202,8 @@ async fn connections_beyond_the_limit_get_429() {
     let server =
         Server::start_with(ServeOptions { limits, ..ServeOptions::default() }, router(reference()))
             .await;
+
+    // The first byte of a response shows that the server has admitted the connection.
     let mut held = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
@@ -185,16 +211,20 @@ async fn connections_beyond_the_limit_get_429() {
         assert_eq!(timeout(SOON, stream.read_u8()).await.unwrap().unwrap(), b'H');
         held.push(stream);
     }
+
     let response = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
     assert_eq!((response.status, response.code().as_str()), (429, "overloaded"));
     assert_eq!(
         (response.header("retry-after"), response.header("connection")),
         (Some("1"), Some("close"))
     );
+
     // If `/livez` also returned 429, a supervisor would kill a healthy node.
     for _ in 0..30 {
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
     }
+
+    // The server admits a new connection once it notices that an old one has closed.
     held.pop();
     let begun = Instant::now();
     while raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status != 200 {
@@ -206,7 +236,8 @@ async fn connections_beyond_the_limit_get_429() {
 /// Returns a non-loopback address of this machine, if it has one.
 fn own_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    // Sends nothing.
+
+    // Connecting a UDP socket sends nothing, but makes the kernel choose a source address.
     socket.connect("192.0.2.1:9").ok()?;
     Some(socket.local_addr().unwrap().ip()).filter(|own| !own.is_loopback())
 }
@@ -217,6 +248,8 @@ async fn get_as(addr: SocketAddr, host: &str, path: &str) -> u16 {
     raw::exchange(addr, request.as_bytes()).await.status
 }
 
+/// In DNS rebinding, an attacker points the host name of a web page at this server. The browser
+/// then treats the API as the page's own origin, and only the `Host` header reveals the attack.
 #[tokio::test]
 async fn a_web_page_reads_nothing_through_dns_rebinding() {
     let mut known = reference();
@@ -224,6 +257,8 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
     known.allow_hosts = vec!["console.example".to_owned()];
     let server = Server::start_with(ServeOptions::default(), router(known)).await;
     let port = server.addr.port();
+
+    // An allowed origin is not an allowed host, and neither is a name that begins like one.
     for host in
         ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example", "EVIL.example."]
     {
@@ -235,6 +270,8 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
             );
         }
     }
+
+    // An attacker's DNS server controls none of these names, or the operator has allowed them.
     for host in [
         "localhost",
         "127.0.0.1",
@@ -246,7 +283,8 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
     ] {
         assert_eq!(get_as(server.addr, host, "/v1/cp/names").await, 200, "{host}");
     }
-    // It may also be pointed at the address by which other machines reach this one.
+
+    // The attacker's name may also point at the address by which other machines reach this one.
     if let Some(own) = own_address() {
         let (stop, stopped) = oneshot::channel::<()>();
         let listener = TcpListener::bind((own, 0)).await.unwrap();
@@ -258,7 +296,8 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
         assert_eq!(get_as(at, &at.to_string(), "/v1/cp/names").await, 200);
         drop(stop);
     }
-    // If the server requires credentials, the page has none.
+
+    // A server that requires credentials can accept any host name, because the page has none.
     let (_, line) = credential("team");
     let credentials = Trusted::new(Credentials::parse(&line).unwrap());
     let server = Server::start_with(
@@ -272,6 +311,7 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
 #[tokio::test]
 async fn malformed_headers_are_rejected_and_do_not_affect_other_clients() {
     let server = Server::start_with(ServeOptions::default(), router(reference())).await;
+
     let long = "x".repeat(100_000);
     let many = (0..500).map(|at| format!("h{at}: v\r\n")).collect::<String>();
     let heads: [Vec<u8>; 9] = [
@@ -289,15 +329,20 @@ async fn malformed_headers_are_rejected_and_do_not_affect_other_clients() {
             .to_vec(),
         b"\xff\xfe\xfd\r\n\r\n".to_vec(),
     ];
+
     for head in heads {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         let _ = stream.write_all(&head).await;
+
         let mut response = Vec::new();
         let mut piece = [0; 4096];
+
         // The server must respond or close the connection, but never hang.
         if let Ok(read) = timeout(SOON, stream.read(&mut piece)).await.expect("a response") {
             response.extend_from_slice(&piece[..read]);
         }
+
+        // A connection that closes without a response counts as a rejection.
         let status =
             String::from_utf8_lossy(&response).get(9..12).unwrap_or("400").parse::<u16>().unwrap();
         assert!(
@@ -305,6 +350,7 @@ async fn malformed_headers_are_rejected_and_do_not_affect_other_clients() {
             "{}: {status}",
             String::from_utf8_lossy(&head[..head.len().min(80)])
         );
+
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
     }
 }
@@ -317,7 +363,9 @@ async fn the_inbox_of_a_machine_without_power_is_closed() {
     let mut inbox = TcpStream::connect(server.addr).await.unwrap();
     inbox.write_all(b"GET /v1/cp/inbox/a HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
     inbox.read_u8().await.unwrap();
-    // This BPF program is `ret #0`, which drops every packet.
+
+    // The reader's machine loses power, so it neither acknowledges packets nor closes the
+    // connection. This BPF program is `ret #0`, which drops every packet.
     let drop_all = socket2::SockFilter::new(0x06, 0, 0, 0);
     socket2::SockRef::from(&inbox).attach_filter(&[drop_all]).unwrap();
 
@@ -326,7 +374,10 @@ async fn the_inbox_of_a_machine_without_power_is_closed() {
         let response = raw::send(server.addr, "POST", path, &[], br#"{"message":1}"#).await;
         response.json()["receivers"].clone()
     };
+
     assert_eq!(receivers().await, 1);
+
+    // The kernel gives up on the connection after 30 seconds.
     sleep(Duration::from_secs(40)).await;
     assert_eq!(receivers().await, 0);
 }

@@ -14,6 +14,8 @@ use crate::registry::{CommandFailure, QueryFailure};
 /// The end of the year 9999, in milliseconds.
 const TIME_MAX: u64 = 253_402_207_200_000;
 
+/// Generates an identifier, such as a name or an owner. The last alternative is the longest one
+/// that is allowed: 512 bytes.
 pub fn ident<T: std::str::FromStr + std::fmt::Debug>() -> impl Strategy<Value = T> {
     let text =
         prop_oneof!["[a-z]{1,4}", "[ -~]{1,12}", "\\PC{1,20}", Just("\u{1F600}".repeat(128))];
@@ -27,6 +29,7 @@ fn meta() -> impl Strategy<Value = Meta> {
             let meta = serde_json::json!({ "n": n, "nested": { key: [null, true, "é\"\\\n"] } });
             meta.to_string().parse().unwrap()
         }),
+        // These numbers and escapes would change if anything parsed and rewrote the metadata.
         Just(
             concat!(
                 r#"{"z":1.0,"a":123456789012345678901234567890,"#,
@@ -55,11 +58,12 @@ pub fn token(mode: Mode) -> BoxedStrategy<Token> {
 pub fn revision(mode: Mode) -> BoxedStrategy<Revision> {
     match mode {
         Mode::Cp => any::<u64>().prop_map(Revision::Cp).boxed(),
-        // None begins with a star, because a lone star in a condition matches any entry.
+        // No revision begins with a star, because a lone star in a condition matches any entry.
         Mode::Ap => "[!#-)+-~][!#-~]{0,39}".prop_map(|text| Revision::Ap(text.into())).boxed(),
     }
 }
 
+/// Generates the entry of a name or of a group's member.
 fn entry(mode: Mode, name: bool) -> impl Strategy<Value = Entry> {
     let holder = match name {
         true => (ident(), ident()).prop_map(|(name, owner)| Holder::Owner(name, owner)).boxed(),
@@ -67,6 +71,7 @@ fn entry(mode: Mode, name: bool) -> impl Strategy<Value = Entry> {
             (ident(), ident()).prop_map(|(group, member)| Holder::Member(group, member)).boxed()
         }
     };
+
     let rest =
         (meta(), lease(), token(mode), revision(mode), any::<u64>(), 0..TIME_MAX, any::<bool>());
     (holder, rest).prop_map(|(holder, (meta, lease, token, revision, node, since, hidden))| Entry {
@@ -119,6 +124,7 @@ pub fn command(
             rejection(mode, name).prop_map(Outcome::Rejected),
         ]
     };
+
     let end = move |name: bool| {
         prop_oneof![
             Just(Outcome::Ended(DeleteOutcome::Now)),
@@ -126,6 +132,7 @@ pub fn command(
             rejection(mode, name).prop_map(Outcome::Rejected),
         ]
     };
+
     let register = (ident(), ident(), meta(), lease(), condition(mode)).prop_map(
         |(name, owner, meta, lease, condition)| Action::Register {
             name,
@@ -141,12 +148,16 @@ pub fn command(
         .prop_map(|(name, token)| Action::Unregister { name, token });
     let leave = (ident(), ident(), option::of(token(mode)))
         .prop_map(|(group, member, token)| Action::Leave { group, member, token });
+
+    // Each command is paired only with the outcomes that it can have.
     let said = prop_oneof![
         (register, grant(true)),
         (join, grant(false)),
         (unregister, end(true)),
         (leave, end(false)),
     ];
+
+    // A third of the commands succeed, a third are not applied, and a third end in doubt.
     (said, revision(mode), provenance(), failure(mode), 0..3).prop_map(
         |((action, value), revision, provenance, reason, kind)| {
             let result = match kind {
@@ -169,19 +180,24 @@ pub fn query(
             rejection(mode, name).prop_map(QueryResult::Rejected),
         ]
     };
+
     let entries = move |name: bool| {
         (vec(entry(mode, name), 0..4), option::of("\\PC{1,9}"))
             .prop_map(|(entries, next)| QueryResult::Entries { entries, next })
     };
+
     let count = (ident(), any::<u64>()).prop_map(|(group, count)| GroupCount { group, count });
     let groups = (vec(count, 0..4), option::of("\\PC{1,9}"))
         .prop_map(|(groups, next)| QueryResult::Groups { groups, next });
+
     let whereis =
         (ident(), option::of(token(mode))).prop_map(|(name, token)| Query::Whereis { name, token });
     let membership = (ident(), ident(), option::of(token(mode)))
         .prop_map(|(group, member, token)| Query::Membership { group, member, token });
     let members = (ident(), page(false), option::of(any::<u64>()))
         .prop_map(|(group, page, node)| Query::Members { group, page, node });
+
+    // Each query is paired only with the results that it can have.
     let asked = prop_oneof![
         (whereis, found(true)),
         (membership, found(false)),
@@ -189,6 +205,7 @@ pub fn query(
         (members, entries(false)),
         (page(true).prop_map(|page| Query::Groups { page }), groups),
     ];
+
     (asked, revision(mode), provenance(), option::of(failure(mode))).prop_map(
         |((query, value), revision, provenance, failure)| {
             let result = match failure {
@@ -200,6 +217,7 @@ pub fn query(
     )
 }
 
+/// Generates a page of a list. Only some lists can be narrowed by a prefix.
 fn page(prefixed: bool) -> impl Strategy<Value = Page> {
     let prefix = if prefixed { "\\PC{0,9}".boxed() } else { Just(String::new()).boxed() };
     (prefix, option::of("\\PC{0,9}"), 1..=1_000_usize).prop_map(|(prefix, after, limit)| Page {

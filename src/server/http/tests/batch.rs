@@ -23,8 +23,10 @@ async fn each_command_has_its_own_status_and_a_rejection_does_not_stop_the_other
         {"join":{"group":"g","member":"m"}},
         {"leave":{"group":"g","member":"m"}}
     ]}"#;
+
     let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
     assert_eq!(response.status, 200);
+
     let batch = response.json();
     let results = batch["results"].as_array().unwrap();
     let statuses =
@@ -36,9 +38,13 @@ async fn each_command_has_its_own_status_and_a_rejection_does_not_stop_the_other
         (Some("name_taken"), Some("x"))
     );
     assert_eq!(results[1]["outcome"], "not_applied");
+
+    // The takeover has already ended the grant with the fencing token 1.
     assert_eq!(results[4]["ended"], "before");
     assert_eq!(results[7]["ended"], "now");
     assert_eq!(response.header("quorate-revision"), batch["revision"].as_str());
+
+    // The last successful write is visible to a lookup.
     let response = raw::send(server.addr, "GET", "/v1/cp/names/a", &[], b"").await;
     assert_eq!(response.json()["owner"], "y");
 }
@@ -47,6 +53,8 @@ async fn each_command_has_its_own_status_and_a_rejection_does_not_stop_the_other
 async fn one_malformed_command_fails_the_whole_batch() {
     let cp = Scripted::new(Mode::Cp);
     let server = Server::start(state(cp.clone(), Scripted::new(Mode::Ap))).await;
+
+    // The error names the index of the malformed command, which stands between two valid ones.
     let good = r#"{"register":{"name":"a","owner":"x"}}"#;
     for bad in [
         r#"{"register":{"name":"a"}}"#,
@@ -73,6 +81,8 @@ async fn one_malformed_command_fails_the_whole_batch() {
         );
         assert_eq!(response.json()["outcome"], "not_applied");
     }
+
+    // A batch has 1 to 1,000 commands, and at most 1 MiB.
     let many = |n: usize| format!(r#"{{"commands":[{}]}}"#, vec![good; n].join(","));
     for (body, status, code) in [
         (many(0), 400, "malformed"),
@@ -86,7 +96,10 @@ async fn one_malformed_command_fails_the_whole_batch() {
         let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
         assert_eq!((response.status, response.code().as_str()), (status, code));
     }
+
+    // None of these requests has reached the registry, not even their valid commands.
     assert_eq!(cp.asked.lock().unwrap().take(), None);
+
     // A batch of the maximum length reaches the registry. If its outcome is unknown, it must not be
     // retried.
     *cp.batched.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
@@ -97,9 +110,12 @@ async fn one_malformed_command_fails_the_whole_batch() {
         panic!("nothing was asked")
     };
     assert_eq!(actions.len(), 1_000);
+
+    // A batch that was certainly not applied may be retried.
     *cp.batched.lock().unwrap() = Err(CommandFailure::NotApplied(FailureReason::NoLeader));
     let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1).as_bytes()).await;
     assert_eq!((response.status, response.json()["retryable"].as_bool()), (503, Some(true)));
+
     let response = raw::send(server.addr, "GET", "/v1/cp/batch", &[], b"").await;
     assert_eq!((response.status, response.header("allow")), (405, Some("POST")));
 }
@@ -111,6 +127,7 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
             let outcome = move |(action, said): (Action, Result<_, _>)| {
                 let ended = matches!(action, Action::Unregister { .. } | Action::Leave { .. });
                 let said = said.map(|reply: quorate_api::Reply<Outcome>| reply.value);
+
                 // A generated failure is replaced by an outcome that fits.
                 let outcome = said.ok().unwrap_or(if ended {
                     Outcome::Ended(DeleteOutcome::Now)
@@ -120,11 +137,13 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
                 (action, outcome)
             };
             let commands = vec(command(mode).prop_map(outcome), 1..5);
+
             let mut runner = TestRunner::new(Config {
                 cases: 200,
                 failure_persistence: None,
                 ..Config::default()
             });
+
             let check = |said: Vec<(Action, Outcome)>| {
                 let (actions, outcomes): (Vec<_>, Vec<_>) = said.into_iter().unzip();
                 let sent = batch::commands(&actions).unwrap();
@@ -135,6 +154,7 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
                     .map(|item| batch::read_command(mode, item).unwrap())
                     .collect::<Vec<_>>();
                 prop_assert_eq!(&back, &actions);
+
                 let revision = match mode {
                     Mode::Cp => quorate_api::Revision::Cp(1),
                     Mode::Ap => quorate_api::Revision::Ap("x".into()),
@@ -143,11 +163,15 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
                 prop_assert_eq!(batch::read_results(mode, &actions, &response).unwrap(), outcomes);
                 Ok(())
             };
+
             runner.run(&commands, check).unwrap();
         }
     };
+
     // In a debug build, strategies of this size overflow the stack of a test thread.
     std::thread::Builder::new().stack_size(64 << 20).spawn(test).unwrap().join().unwrap();
+
+    // A batch cannot create a lease.
     let lease = Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None };
     assert_eq!(batch::commands(&[lease]), None);
 }

@@ -42,10 +42,12 @@ const CANNOT_FAIL: [(&str, &str); 9] = [
 ];
 
 /// Fails for this reason, or never responds.
+/// A registry, messaging and cluster that fail in every operation.
 #[derive(Clone)]
 struct Broken(Mode, Option<FailureReason>);
 
 impl Broken {
+    /// Returns the reason for the failure, or hangs if there is none.
     async fn reason(&self) -> FailureReason {
         match &self.1 {
             Some(reason) => reason.clone(),
@@ -219,6 +221,7 @@ impl Cluster for Broken {
     }
 }
 
+/// Returns the state of a server whose backends all fail for this reason, or hang if it is `None`.
 fn broken(reason: Option<FailureReason>) -> HttpState {
     let of = |mode| Arc::new(Broken(mode, reason.clone()));
     state_of(Backends {
@@ -233,6 +236,7 @@ fn broken(reason: Option<FailureReason>) -> HttpState {
 async fn routes() -> Vec<(String, String, String)> {
     let server = Server::start(reference()).await;
     let described = raw::send(server.addr, "GET", "/openapi.json", &[], b"").await.json();
+
     let mut routes = Vec::new();
     let mut exempt = CANNOT_FAIL.to_vec();
     for (path, item) in described["paths"].as_object().unwrap() {
@@ -255,6 +259,8 @@ async fn routes() -> Vec<(String, String, String)> {
             }
         }
     }
+
+    // A stale exemption or an almost empty list would make the tests prove less than they claim.
     assert!(exempt.is_empty(), "there are no such routes: {exempt:?}");
     assert!(routes.len() > 40, "{}", routes.len());
     routes
@@ -275,6 +281,7 @@ async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
         (FailureReason::Timeout, 504, "timeout"),
         (FailureReason::Internal("it broke".to_owned()), 500, "internal"),
     ];
+
     for (reason, status, code) in reasons {
         let server = Server::start(broken(Some(reason))).await;
         for (method, path, asked) in &routes {
@@ -306,6 +313,7 @@ async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
 async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
     let routes = routes().await;
     let server = Server::start(broken(None)).await;
+
     let ask = |(method, path, asked): &(String, String, String)| {
         let body = valid_body(method, path).as_bytes();
         let method = method.clone();
@@ -315,6 +323,9 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
             let response = raw::send(addr, &method, &asked, &[], body);
             let response = tokio::time::timeout(Duration::from_secs(5), response).await;
             let response = response.unwrap_or_else(|_| panic!("{method} {asked} is still waiting"));
+
+            // The routes for conflicts are synchronous, so they fail immediately instead of
+            // hanging.
             let at_once = asked.contains("/conflicts");
             assert_eq!(
                 response.code(),
@@ -323,6 +334,7 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
             );
         }
     };
+
     join_all(routes.iter().map(ask)).await;
 }
 
@@ -332,15 +344,20 @@ async fn t6_a_panic_in_a_request_does_not_end_the_process() {
     if !in_own_process("http::tests::failing::t6_a_panic_in_a_request_does_not_end_the_process") {
         return;
     }
+
     // This registry panics at every query, because its lock is poisoned.
     let buggy = Scripted::new(Mode::Cp);
     let poison = || buggy.asked.lock().map(|_held| panic!("a bug")).is_ok();
     assert!(crate::panics::catch(poison).is_err());
+
     crate::end_process_on_panic();
     let server = Server::start(state(buggy, Scripted::new(Mode::Ap))).await;
 
+    // The panic closes the request's connection without a response.
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(b"GET /v1/cp/names/a HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
     assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0, "the request has a response");
+
+    // The server still runs. The status is 503 only because `ap` is starting.
     assert_eq!(raw::send(server.addr, "GET", "/v1/ap/names/a", &[], b"").await.status, 503);
 }

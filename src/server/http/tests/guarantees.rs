@@ -79,6 +79,7 @@ fn whereis(name: &str, token: Option<Token>) -> Query {
     Query::Whereis { name: name.parse().unwrap(), token }
 }
 
+/// Returns the entry of a new grant, and panics at any other outcome.
 fn granted(outcome: Outcome) -> Entry {
     match outcome {
         Outcome::Granted { entry, .. } => entry,
@@ -86,6 +87,7 @@ fn granted(outcome: Outcome) -> Entry {
     }
 }
 
+/// Returns the entry that its holder already had, and panics at any other outcome.
 fn held(outcome: Outcome) -> Entry {
     match outcome {
         Outcome::Held { entry } => entry,
@@ -100,6 +102,7 @@ fn rejected(outcome: Outcome) -> Rejection {
     }
 }
 
+/// Creates a lease. Without an `id`, the registry chooses one.
 async fn lease(subject: &dyn Subject, id: Option<&str>, ttl_ms: u64) -> LeaseId {
     let id = id.map(|id| id.parse().unwrap());
     match subject.execute(Action::CreateLease { lease: id, ttl_ms, credential: None }).await {
@@ -125,6 +128,8 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
         QueryResult::Rejected(Rejection::NotFound)
     );
     assert_eq!(rejected(subject.execute(unregister("own", None)).await), Rejection::NotFound);
+
+    // The first owner gets the name. Its retry changes nothing, and another owner is rejected.
     let first = granted(subject.execute(register("own", "a", None, Condition::Free)).await);
     assert_eq!(held(subject.execute(register("own", "a", None, Condition::Free)).await), first);
     match rejected(subject.execute(register("own", "b", None, Condition::Free)).await) {
@@ -135,6 +140,8 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
         subject.query(whereis("own", Some(first.token))).await,
         QueryResult::Entry(first.clone())
     );
+
+    // Once the name is released, the next owner gets a higher fencing token.
     assert_eq!(
         subject.execute(unregister("own", Some(first.token))).await,
         Outcome::Ended(DeleteOutcome::Now),
@@ -142,6 +149,7 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     );
     let second = granted(subject.execute(register("own", "b", None, Condition::Free)).await);
     assert!(second.token > first.token, "tokens rise");
+
     // A late duplicate of the first unregistration does not touch the successor's grant.
     assert_eq!(
         subject.execute(unregister("own", Some(first.token))).await,
@@ -154,20 +162,27 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
         }
         other => panic!("{other:?}"),
     }
+
+    // `cp` knows which fencing tokens it has issued, so it rejects an invented one.
     if subject.mode() == Mode::Cp {
         let never = subject.execute(unregister("own", Some(never_issued(Mode::Cp)))).await;
         assert!(matches!(rejected(never), Rejection::TokenStale { .. }));
     }
+
+    // Without a fencing token, an unregistration ends whichever grant is current.
     assert_eq!(subject.execute(unregister("own", None)).await, Outcome::Ended(DeleteOutcome::Now));
 }
 
 async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
     let with = |owner: &str, condition| register("cond", owner, None, condition);
+
+    // A write can require that the name is present, or that it is absent.
     let absent = rejected(subject.execute(with("a", Condition::Present)).await);
     assert_eq!(absent, Rejection::RevisionStale { current: None });
     let first = granted(subject.execute(with("a", Condition::Absent)).await);
     let exists = rejected(subject.execute(with("a", Condition::Absent)).await);
     assert_eq!(exists, Rejection::NameExists { current: first.clone() });
+
     // Handover: a new owner presents the current token, and retries as if the response was lost.
     let second = granted(subject.execute(with("b", Condition::Token(first.token))).await);
     assert!(second.token > first.token);
@@ -177,10 +192,12 @@ async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
     );
     let stale = rejected(subject.execute(with("c", Condition::Token(first.token))).await);
     assert_eq!(stale, Rejection::TokenStale { current: Some(second.clone()) });
+
     // Compare and set: the entry is unchanged, so another owner may take it.
     let third =
         granted(subject.execute(with("c", Condition::Unchanged(second.revision.clone()))).await);
     assert!(third.token > second.token);
+
     // The holder changes the metadata, guarded by the revision. The second writer learns that it
     // was not first.
     let update = |text: &str, revision: &Revision| Action::Register {
@@ -195,6 +212,8 @@ async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
     assert_ne!(changed.revision, third.revision);
     let lost = rejected(subject.execute(update(r#"{"v":3}"#, &third.revision)).await);
     assert_eq!(lost, Rejection::RevisionStale { current: Some(changed.clone()) });
+
+    // A takeover succeeds regardless of the current owner.
     let taken = granted(subject.execute(with("d", Condition::Takeover)).await);
     assert!(taken.token > changed.token);
     assert_eq!(subject.query(whereis("cond", None)).await, QueryResult::Entry(taken));
@@ -209,11 +228,16 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
         }
         other => panic!("{other:?}"),
     };
+
+    // A group without members is empty, and not an error.
     assert_eq!(texts(subject.query(members()).await), Vec::<String>::new());
+
+    // Joining again changes nothing, and the list is sorted by member.
     let joined = granted(subject.execute(join("crew", "b", None)).await);
     granted(subject.execute(join("crew", "a", None)).await);
     assert_eq!(held(subject.execute(join("crew", "b", None)).await), joined);
     assert_eq!(texts(subject.query(members()).await), ["a", "b"]);
+
     match subject
         .query(Query::Groups { page: Page { prefix: "crew".into(), ..Page::default() } })
         .await
@@ -226,6 +250,8 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
         }
         other => panic!("{other:?}"),
     }
+
+    // A member leaves and joins again. A late duplicate of its leave must not remove it.
     let leave = |token| Action::Leave {
         group: "crew".parse().unwrap(),
         member: "b".parse().unwrap(),
@@ -241,11 +267,13 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
         Outcome::Ended(DeleteOutcome::Before)
     );
     assert_eq!(texts(subject.query(members()).await), ["a", "b"]);
+
     assert_eq!(subject.execute(leave(Some(again.token))).await, Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(rejected(subject.execute(leave(None)).await), Rejection::NotFound);
 }
 
 async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
+    // Each mode has its own syntax for the ids that it chooses. This one was never issued.
     let unknown: LeaseId = match subject.mode() {
         Mode::Cp => "never".parse().unwrap(),
         Mode::Ap => "1.1.ffff".parse().unwrap(),
@@ -255,6 +283,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
         Rejection::LeaseUnknown
     );
     assert_eq!(subject.keep_alive(&unknown, vec![]).await, Err(Rejection::LeaseUnknown));
+
     // With an id that the client chose, the request can be retried.
     let own = lease(subject, Some("own-lease"), 60_000).await;
     let again = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 60_000, credential: None };
@@ -264,14 +293,21 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     );
     let other = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 50_000, credential: None };
     assert_eq!(rejected(subject.execute(other).await), Rejection::LeaseTaken);
+
     let chosen = lease(subject, None, 60_000).await;
     assert_ne!(chosen, own);
+
+    // Each lease gets a name, and the first one also a membership.
     granted(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await);
     granted(subject.execute(register("kept", "a", Some(&chosen), Condition::Free)).await);
     let current = granted(subject.execute(join("bound", "a", Some(&own))).await);
+
+    // A join without the lease must not detach the member from it, alone or in a batch.
     let leased = Outcome::Rejected(Rejection::MemberLeased { current });
     assert_eq!(subject.execute(join("bound", "a", None)).await, leased);
     assert_eq!(subject.batch(vec![join("bound", "a", None); 2]).await, vec![leased; 2]);
+
+    // The lease is alive, has both of its entries, and is listed.
     let kept = subject.keep_alive(&own, vec![]).await.unwrap();
     assert!(kept.expires_in_ms <= 60_000 && kept.expires_in_ms > 0 && kept.lost.is_empty());
     match subject.query(Query::Lease { lease: own.clone(), page: Page::default() }).await {
@@ -288,6 +324,8 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
         }
         other => panic!("{other:?}"),
     }
+
+    // Revoking a lease deletes its name and its membership, but no entry of another lease.
     let revoke = Action::RevokeLease { lease: own.clone(), by: None };
     assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(
@@ -298,6 +336,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     let members =
         Query::Members { group: "bound".parse().unwrap(), page: Page::default(), node: None };
     assert_eq!(subject.query(members).await, QueryResult::Entries { entries: vec![], next: None });
+
     // An id that the client chose proves nothing to an `ap` node. Other nodes may know the lease,
     // and it may or may not have ended there.
     let (again, gone) = match subject.mode() {
@@ -310,6 +349,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
         rejected(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await),
         gone
     );
+
     // If the registry chose the id, every mode knows for certain that the lease has ended.
     let revoke = Action::RevokeLease { lease: chosen.clone(), by: None };
     for ended in [DeleteOutcome::Now, DeleteOutcome::Before] {
@@ -329,6 +369,8 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
             join("batch", "m", None),
         ])
         .await;
+
+    // The rejection of the second command does not stop the later ones.
     assert_eq!(outcomes.len(), 6);
     let first = granted(outcomes[0].clone());
     assert_eq!(rejected(outcomes[1].clone()), Rejection::NameTaken { current: first.clone() });
@@ -336,6 +378,7 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
     assert_eq!(outcomes[3], Outcome::Ended(DeleteOutcome::Now));
     let third = granted(outcomes[4].clone());
     granted(outcomes[5].clone());
+
     assert!(
         first.token < second.token && second.token < third.token,
         "each has a revision of its own"
@@ -352,12 +395,18 @@ async fn a_keep_alive_shows_every_entry_that_has_ended(subject: &dyn Subject) {
                 .token,
         );
     }
+
+    // The digest summarises the fencing tokens of the lease's entries.
     assert_eq!(
         subject.keep_alive(&lease, vec![]).await.unwrap().digest,
         TokenDigest::from_iter(&tokens)
     );
+
+    // The lease loses one name by a takeover, and one by an unregistration.
     granted(subject.execute(register("held/taken", "b", None, Condition::Takeover)).await);
     subject.execute(Action::Unregister { name: "held/ended".parse().unwrap(), token: None }).await;
+
+    // The digest now covers only the first name, and the other two are listed as ended.
     let kept = subject.keep_alive(&lease, tokens.clone()).await.unwrap();
     assert_eq!(
         (kept.digest, &kept.ended[..]),
@@ -406,6 +455,7 @@ async fn changes_to(watch: &mut Box<dyn SuiteWatch>, last: &str) -> Vec<String> 
 }
 
 async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
+    // Two names exist before the watch begins, and only one of them matches its filter.
     granted(subject.execute(register("seen/0", "a", None, Condition::Free)).await);
     granted(subject.execute(register("unseen", "a", None, Condition::Free)).await);
     let filter = Filter {
@@ -413,6 +463,8 @@ async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
         groups: vec!["seen".parse().unwrap()],
         ..Filter::default()
     };
+
+    // The watch begins with the current state.
     let mut watch = subject.watch(filter.clone(), None).await;
     let mut state = Vec::new();
     let synced = loop {
@@ -423,6 +475,8 @@ async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
         }
     };
     assert_eq!(state.iter().map(Entry::holder_text).collect::<Vec<_>>(), ["a"]);
+
+    // A name is registered, and then gets new metadata.
     let bound = lease(subject, None, 60_000).await;
     let first =
         granted(subject.execute(register("seen/1", "a", Some(&bound), Condition::Free)).await);
@@ -437,18 +491,26 @@ async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
             })
             .await,
     );
-    // No change, no event.
+
+    // Neither a repeated registration nor a name outside the filter causes an event.
     held(subject.execute(register("seen/0", "a", None, Condition::Free)).await);
     granted(subject.execute(register("other", "a", None, Condition::Takeover)).await);
+
+    // Revoking the lease ends a name and a membership together.
     granted(subject.execute(join("seen", "m", Some(&bound))).await);
     subject.execute(Action::RevokeLease { lease: bound, by: None }).await;
+
+    // The name gets a new owner, whom a stale unregistration does not affect.
     granted(subject.execute(register("seen/1", "b", None, Condition::Free)).await);
     assert_eq!(
         subject.execute(unregister("seen/1", Some(first.token))).await,
         Outcome::Ended(DeleteOutcome::Before)
     );
+
     subject.execute(unregister("seen/1", None)).await;
     subject.execute(unregister("seen/0", None)).await;
+
+    // The two changes of the revocation may come in either order, so they are sorted.
     let last = "ended seen/0=a given";
     let changes = changes_to(&mut watch, last).await;
     let mut in_one = changes[3..5].to_vec();
@@ -456,6 +518,7 @@ async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
     assert_eq!(changes[..3], ["registered seen/1=a", "updated seen/1=a", "joined seen/m"]);
     assert_eq!(in_one, ["ended seen/1=a revoked", "left seen/m revoked"], "{changes:?}");
     assert_eq!(changes[5..], ["registered seen/1=b", "ended seen/1=b given", last]);
+
     // A second reader from the same position gets the same events.
     let mut again = subject.watch(filter, Some(synced)).await;
     assert_eq!(changes_to(&mut again, last).await, changes);
@@ -467,6 +530,8 @@ async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
     let ttl = Duration::from_millis(1_000);
     let lease = lease(subject, None, 1_000).await;
     granted(subject.execute(register("timed", "a", Some(&lease), Condition::Free)).await);
+
+    // The keep-alives carry the lease beyond its first TTL.
     let mut sent = Instant::now();
     for _ in 0..4 {
         tokio::time::sleep(ttl / 3).await;
@@ -476,11 +541,14 @@ async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
                 assert!(kept.expires_in_ms <= 1_000);
                 sent = now;
             }
+
             // If the machine stalls for a whole TTL, this proves nothing.
             Err(Rejection::LeaseExpired) if now.duration_since(sent) >= ttl => return,
             Err(other) => panic!("{other:?} after {:?}", now.duration_since(sent)),
         }
     }
+
+    // Without further keep-alives, the name disappears with its lease.
     let deadline = Instant::now() + SOON;
     loop {
         let result = subject.query(whereis("timed", None)).await;
@@ -495,5 +563,6 @@ async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     assert_eq!(subject.keep_alive(&lease, vec![]).await, Err(Rejection::LeaseExpired));
 }

@@ -20,11 +20,16 @@ use crate::service::Credentials;
 use crate::trust::Trusted;
 use crate::{Rights, create_credential};
 
+/// The time limit for something that must happen. It is generous, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
+
+/// The body of a minimal registration.
 const OWNER: &[u8] = br#"{"owner":"o"}"#;
+
 /// The total size of the metadata in [`long_list`].
 pub const LONG: usize = 900 * 16_000;
 
+/// Returns an entry with exactly 16,000 bytes of metadata.
 fn entry(at: usize) -> Entry {
     Entry {
         holder: Holder::Owner(format!("n{at}").parse().unwrap(), "o".parse().unwrap()),
@@ -53,13 +58,16 @@ pub fn long_list() -> Arc<Scripted> {
 
 /// Asks for names, and reads one byte of the response.
 pub async fn unread(addr: SocketAddr) -> TcpStream {
+    // A small receive buffer keeps most of the response at the server.
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(8 * 1024).unwrap();
     let mut stream = socket.connect(addr).await.unwrap();
+
     stream
         .write_all(b"GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         .await
         .unwrap();
+
     assert_eq!(timeout(SOON, stream.read_u8()).await.unwrap().unwrap(), b'H');
     stream
 }
@@ -74,6 +82,7 @@ async fn begun(addr: SocketAddr, headers: &str, part: &[u8]) -> TcpStream {
     stream
 }
 
+/// Repeats a request until its response has the wanted status.
 async fn until(mut status: impl AsyncFnMut() -> u16, wanted: u16) {
     let begun = Instant::now();
     while status().await != wanted {
@@ -87,12 +96,15 @@ async fn long_requests_beyond_the_memory_of_connections_get_429_and_evict_nothin
     let limits = ConnectionLimits { bytes: 8 << 20, ..ConnectionLimits::default() };
     let options = ServeOptions { limits, ..ServeOptions::default() };
     let server = Server::start_with(options, router(reference())).await;
+
+    // The padding makes a request long without changing its meaning.
     let padding = [b' '; 10_000];
     let body = [&padding, OWNER].concat();
     let length = format!("Content-Length: {}", body.len());
     let put = async |body| raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body).await;
     assert_eq!(put(OWNER).await.status, 201);
 
+    // Unfinished long requests pile up until a complete one no longer fits.
     let mut unfinished = Vec::new();
     let rejected = loop {
         let response = put(&body).await;
@@ -102,11 +114,13 @@ async fn long_requests_beyond_the_memory_of_connections_get_429_and_evict_nothin
         assert!(unfinished.len() < 100, "so many requests cannot fit");
         unfinished.push(begun(server.addr, &length, &padding).await);
     };
+
     assert_eq!(rejected.status, 429);
     assert_eq!(rejected.json()["outcome"], "not_applied");
     assert_eq!(put(OWNER).await.status, 200, "short requests still fit");
 
-    // The last request may have arrived after the room ran out.
+    // No unfinished request was evicted, so each can still be completed. The last one is left out,
+    // because it may have arrived after the room ran out.
     unfinished.pop();
     for stream in &mut unfinished {
         stream.write_all(OWNER).await.unwrap();
@@ -114,6 +128,7 @@ async fn long_requests_beyond_the_memory_of_connections_get_429_and_evict_nothin
         timeout(SOON, stream.read_exact(&mut status)).await.unwrap().unwrap();
         assert_eq!(&status, b"HTTP/1.1 200");
     }
+
     assert_eq!(put(&body).await.status, 200, "idle connections leave room");
 }
 
@@ -125,6 +140,8 @@ async fn only_received_body_bytes_count_against_the_limit() {
     )
     .await;
     let put = async || raw::send(server.addr, "PUT", "/v1/cp/names/b", &[], OWNER).await;
+
+    // These requests could send 300 times the limit, but send nothing, and so take no room.
     let mut silent = Vec::new();
     for at in 0..300 {
         let length =
@@ -132,15 +149,21 @@ async fn only_received_body_bytes_count_against_the_limit() {
         silent.push(begun(server.addr, length, b"").await);
     }
     assert_eq!(put().await.status, 201);
+
+    // One request sends all but the last byte of its body, and fills the limit.
     let slow = begun(server.addr, "Content-Length: 1048576", &vec![b' '; (1 << 20) - 1]).await;
     until(async || put().await.status, 429).await;
+
     let rejected = put().await;
     assert_eq!(
         (rejected.code().as_str(), rejected.json()["outcome"].as_str()),
         ("overloaded", Some("not_applied"))
     );
+
     // Requests without a body pass.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
+
+    // Closing the connection frees the room.
     drop(slow);
     until(async || put().await.status, 200).await;
 }
@@ -154,11 +177,13 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
     let lines = created.each_ref().map(|created| created.line.as_str()).join("\n");
     let credentials = Trusted::new(Credentials::parse(&lines).unwrap());
     let [team, other] = created.map(|created| format!("Bearer {}", created.token));
+
     let mut state = reference();
     state.max_in_flight = 8;
     state.max_body_bytes = 2 << 20;
     let api = router(with_credentials(state, credentials));
     let server = Server::start_with(ServeOptions::default(), api).await;
+
     let put = async |bearer: &str| {
         raw::send(server.addr, "PUT", "/v1/cp/names/b", &[("Authorization", bearer)], OWNER)
             .await
@@ -166,11 +191,15 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
     };
     let head = format!("Authorization: {team}\r\nContent-Length: 1048576");
     assert_eq!(put(&other).await, 201);
+
+    // One body of almost 1 MiB fills the team's half of the bytes.
     let full = begun(server.addr, &head, &vec![b' '; (1 << 20) - 1]).await;
     until(async || put(&team).await, 429).await;
     assert_eq!(put(&other).await, 200);
     drop(full);
     until(async || put(&team).await, 200).await;
+
+    // Four requests without any body bytes fill the team's half of the requests.
     let mut silent = Vec::new();
     for _ in 0..4 {
         silent.push(begun(server.addr, &head, b"").await);
@@ -191,6 +220,7 @@ async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
         router(with_credentials(reference(), credentials)),
     )
     .await;
+
     for path in
         ["v1/names/x", "v1/cp/names/x", "v1/cp/groups/x/members/m", "v1/ap/names/names/messages"]
     {
@@ -199,7 +229,10 @@ async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
             "{method} /{path}?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {}",
             created.token
         );
+
+        // The announced body never arrives, so a server that waited for it would time out.
         let silent = format!("{head}\r\nContent-Length: 10\r\n\r\n");
+
         let response =
             timeout(SOON, raw::exchange(server.addr, silent.as_bytes())).await.expect(path);
         assert_eq!((response.status, response.code().as_str()), (403, "forbidden"), "{path}");
@@ -209,13 +242,18 @@ async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
 #[tokio::test]
 async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
     let cp = long_list();
+
+    // The limit has room for one long response, but not for two.
     let max_body_bytes = LONG + LONG / 20;
     let api = router(HttpState { max_body_bytes, ..state(cp.clone(), Scripted::new(Mode::Ap)) });
     let server = Server::start_with(ServeOptions::default(), api).await;
+
     let list = async || raw::send(server.addr, "GET", "/v1/cp/names", &[], b"").await;
+
     let held = unread(server.addr).await;
     let rejected = list().await;
     assert_eq!((rejected.status, rejected.code().as_str()), (429, "overloaded"));
+
     // A batch's response may be long, so room for it is reserved before anything is applied.
     let batch = async |len: usize| {
         let body = format!(
@@ -231,7 +269,11 @@ async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
         ("overloaded", Some("not_applied"))
     );
     assert_eq!(cp.asked.lock().unwrap().take(), None);
+
+    // A short batch still fits and reaches the registry, which has no result scripted for it.
     assert_eq!(batch(1).await.code(), "starting");
+
+    // Closing the connection frees the room.
     drop(held);
     until(async || list().await.status, 200).await;
 }
@@ -242,7 +284,11 @@ async fn a_command_gets_its_response_even_over_the_response_limit() {
     *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Held { entry: entry(0) }));
     let state = HttpState { max_body_bytes: 10_000, ..state(cp, Scripted::new(Mode::Ap)) };
     let server = Server::start(state).await;
+
+    // A query can be rejected after it has run, because it has changed nothing.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cp/names", &[], b"").await.status, 429);
+
+    // A command has already been applied, so its client must learn the outcome.
     let response = raw::send(server.addr, "PUT", "/v1/cp/names/n0", &[], OWNER).await;
     assert_eq!((response.status, response.body.len() > 16_000), (200, true));
 }
@@ -254,11 +300,14 @@ async fn the_rejections_of_a_batch_contain_at_most_a_mebibyte_of_metadata() {
         (0..100).map(|at| Outcome::Rejected(Rejection::NameTaken { current: entry(at) })).collect(),
     ));
     let server = Server::start(state(cp, Scripted::new(Mode::Ap))).await;
+
     let body = format!(
         r#"{{"commands":[{}]}}"#,
         vec![r#"{"register":{"name":"a","owner":"o"}}"#; 100].join(",")
     );
     let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
+
+    // 65 times 16,000 bytes fit into 1 MiB. The later rejections lose only their metadata.
     let body = response.json();
     let metas = body["results"].as_array().unwrap().iter().map(|result| &result["current"]["meta"]);
     assert_eq!(

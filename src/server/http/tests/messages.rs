@@ -19,25 +19,32 @@ async fn send(server: &Server, path: &str, body: &str) -> raw::HttpResponse {
 #[tokio::test]
 async fn a_message_goes_from_its_sender_to_every_inbox() {
     let server = Server::start(reference()).await;
+
+    // Without an open inbox, a message has no receivers.
     assert_eq!(
         send(&server, "/v1/cp/names/n/messages", r#"{"message": {"a": 1}}"#).await.body,
         r#"{"receivers":0}"#
     );
+
     let mut one = Stream::open(server.addr, "/v1/cp/inbox/n", &[]).await;
     let mut two = Stream::open(server.addr, "/v1/cp/inbox/n", &[]).await;
     for header in ["content-type: text/event-stream", "cache-control: no-store", "quorate-mode: cp"]
     {
         assert!(one.head.contains(header), "{}", one.head);
     }
+
     let text = "{\"message\": [1.50, \"a\\nb\",\n null] }";
     let response = send(&server, "/v1/cp/names/n/messages", text).await;
     assert_eq!((response.status, response.body.as_str()), (200, r#"{"receivers":2}"#));
     for inbox in [&mut one, &mut two] {
         let event = inbox.next().await.unwrap();
-        // Exactly as it was sent, except for white space.
+
+        // The message arrives exactly as it was sent, except for white space.
         let data = r#"{"name":"n","token":"7","message":[1.50,"a\nb",null]}"#;
         assert_eq!((event.event.as_str(), event.data.as_str(), event.id), ("message", data, None));
     }
+
+    // A message to a group names the group, and carries a fencing token of its mode.
     let response = send(&server, "/v1/ap/groups/n/messages", r#"{"message":"x"}"#).await;
     assert_eq!((response.status, response.body.as_str()), (200, r#"{"receivers":2}"#));
     assert_eq!(one.next().await.unwrap().data, r#"{"group":"n","token":"7.1.2.3","message":"x"}"#);
@@ -46,6 +53,8 @@ async fn a_message_goes_from_its_sender_to_every_inbox() {
 #[tokio::test]
 async fn a_message_without_a_recipient_or_with_a_malformed_body_is_rejected() {
     let server = Server::start(reference()).await;
+
+    // `MemoryMessaging` treats `nobody` as a free name, and `cut` as a lack of quorum.
     let long = format!(r#"{{"message":"{}"}}"#, "x".repeat(64 * 1024));
     let cases = [
         ("/v1/cp/names/nobody/messages", r#"{"message":1}"#, 404, "not_found"),
@@ -58,18 +67,23 @@ async fn a_message_without_a_recipient_or_with_a_malformed_body_is_rejected() {
         ("/v1/cp/names/n/messages?w=2", r#"{"message":1}"#, 400, "malformed"),
         ("/v1/ap/groups/../messages", r#"{"message":1}"#, 400, "malformed"),
     ];
+
     for (path, body, status, code) in cases {
         let response = send(&server, path, body).await;
         assert_eq!(response.status, status, "{path} {body:.40}: {}", response.body);
         let problem = response.json();
         assert_eq!(problem["code"], code);
-        // The message may be on its way, so a retry could deliver it twice.
+
+        // None of these messages was sent, so a retry cannot deliver one twice.
         assert_eq!(problem["outcome"], "not_applied", "{problem}");
     }
+
+    // An inbox needs a valid owner, and has no position to resume from.
     for path in ["/v1/cp/inbox/", "/v1/cp/inbox/a%00b", "/v1/cp/inbox/n?after=1"] {
         let response = raw::send(server.addr, "GET", path, &[], b"").await;
         assert!(matches!(response.status, 400 | 404), "{path}: {}", response.status);
     }
+
     let response = raw::send(server.addr, "GET", "/v1/cp/names/n/messages", &[], b"").await;
     assert_eq!(response.status, 405);
 }
@@ -79,10 +93,13 @@ async fn an_inbox_counts_against_the_stream_limit() {
     let backends = reference_backends();
     let messages = Arc::clone(&backends.messages);
     let server = Server::start(HttpState { max_streams: 1, ..state_of(backends) }).await;
+
     let first = Stream::open(server.addr, "/v1/cp/inbox/a", &[]).await;
     assert_eq!(first.status(), 200);
+
     let rejected = raw::send(server.addr, "GET", "/v1/cp/inbox/b", &[], b"").await;
     assert_eq!((rejected.status, rejected.json()["code"].as_str()), (429, Some("overloaded")));
+
     // A reader that does not read blocks nobody, and is notified of the gap.
     for _ in 0..2_000 {
         let text = format!("\"{}\"", "x".repeat(60_000)).into();
@@ -90,6 +107,7 @@ async fn an_inbox_counts_against_the_stream_limit() {
         let mode = quorate_api::Mode::Cp;
         messages.send(mode, to, text, tokio::time::Instant::now()).await.unwrap();
     }
+
     let mut first = first;
     loop {
         let event = first.next().await.expect("a gap before the end");
@@ -103,6 +121,9 @@ async fn an_inbox_counts_against_the_stream_limit() {
 #[tokio::test]
 async fn metadata_and_messages_that_would_break_a_reader_are_rejected() {
     let server = Server::start(reference()).await;
+
+    // The limits are 100 characters for a number, 30 for a number with an exponent, and 32 levels
+    // of nesting. The object around each value below is one of these levels.
     let nested = |levels: usize| format!("{}1{}", "[".repeat(levels), "]".repeat(levels));
     let good = [
         "5e-324",
@@ -112,6 +133,9 @@ async fn metadata_and_messages_that_would_break_a_reader_are_rejected() {
         &nested(31),
     ]
     .map(str::to_owned);
+
+    // These values exceed a limit, overflow an `f64`, contain half of a surrogate pair, or use a
+    // key that is special to serde_json.
     let bad = [
         format!("1{}e-20", "0".repeat(320)),
         format!("0e{}", "9".repeat(40)),
@@ -123,13 +147,17 @@ async fn metadata_and_messages_that_would_break_a_reader_are_rejected() {
         r#"{"$serde_json::private::RawValue":"x"}"#.to_owned(),
         nested(32),
     ];
+
     // The content of a string counts neither as a number nor as nesting.
     let text = format!("\"{} 1e999\"", "[".repeat(200));
+
     let cases = good
         .iter()
         .chain([&text])
         .map(|value| (value, 200))
         .chain(bad.iter().map(|value| (value, 422)));
+
+    // The member exists beforehand, so that every accepted `PUT` gets 200, and none gets 201.
     raw::send(server.addr, "PUT", "/v1/cp/groups/g/members/m", &[], b"").await;
     for (value, status) in cases {
         for (method, path, key) in [("PUT", "members/m", "meta"), ("POST", "messages", "message")] {

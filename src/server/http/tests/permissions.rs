@@ -15,6 +15,7 @@ use crate::http::{HttpApi, router};
 use crate::registry::KeepAlive;
 use crate::service::Principal;
 
+/// Returns a principal with these readable and writable prefixes.
 fn caller(name: &str, read: &[&str], write: &[&str], admin: bool) -> Principal {
     let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
     Principal::with(Rights {
@@ -40,6 +41,7 @@ async fn send(
     (status, serde_json::from_slice(&body).unwrap())
 }
 
+/// Returns the status and the error code of a response.
 fn code(response: &(u16, Value)) -> (u16, &str) {
     (response.0, response.1["code"].as_str().unwrap_or_default())
 }
@@ -49,6 +51,8 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     let api = router(reference());
     let team = caller("team", &["shared/"], &["team/"], false);
     let owner = r#"{"owner":"x"}"#;
+
+    // A permission to write includes reading. The 404 shows that the lookup itself was allowed.
     assert_eq!(send(&api, &team, Method::PUT, "/v1/cp/names/team%2Fa", owner).await.0, 201);
     assert_eq!(send(&api, &team, Method::GET, "/v1/cp/names/team%2Fa", "").await.0, 200);
     assert_eq!(send(&api, &team, Method::GET, "/v1/cp/names/shared%2Fa", "").await.0, 404);
@@ -56,6 +60,8 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     let batch =
         |name: &str| format!(r#"{{"commands":[{{"register":{{"name":"{name}","owner":"x"}}}}]}}"#);
     assert_eq!(send(&api, &team, Method::POST, "/v1/cp/batch", &batch("team/b")).await.0, 200);
+
+    // The team may not write what it may only read, touch any other key, or set faults.
     for (method, path, body) in [
         (Method::PUT, "/v1/cp/names/shared%2Fa", owner),
         (Method::GET, "/v1/cp/names/other", ""),
@@ -74,15 +80,19 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
         assert_eq!(code(&response), (403, "forbidden"), "{method} {path}");
         assert_eq!(response.1["retryable"], false);
     }
+
+    // The team may read the faults and the conflicts, but sees no conflict of an unreadable name.
     assert_eq!(send(&api, &team, Method::GET, "/v1/faults", "").await.0, 200);
     let (_, conflicts) = send(&api, &team, Method::GET, "/v1/ap/conflicts?limit=1", "").await;
     assert_eq!(
         (conflicts["conflicts"].as_array().unwrap().len(), conflicts["next"].as_str()),
         (0, None)
     );
+
     let admin = caller("root", &[], &[], true);
     assert_eq!(send(&api, &admin, Method::PUT, "/v1/faults", "{}").await.0, 200);
-    // A 403 quotes the name of the record.
+
+    // A 403 quotes the name of the record, so a client that may not read the name gets 404.
     let reader = caller("reader", &[""], &["team/"], false);
     for (caller, status) in [(team, 404), (reader, 403), (admin, 200)] {
         let response = send(&api, &caller, Method::POST, "/v1/ap/conflicts/c1/ack", "").await;
@@ -93,6 +103,9 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
 #[tokio::test]
 async fn a_client_can_ask_for_its_own_permissions() {
     let api = router(reference());
+
+    // What may be written may also be read, and an admin has the empty prefix, which covers all
+    // keys.
     for (name, read, write, admin, may_read, may_write) in [
         (
             "team",
@@ -124,6 +137,8 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
         let path = format!("/v1/cp/groups/{}/members/m", name.replace('/', "%2F"));
         assert_eq!(send(&api, &admin, Method::PUT, &path, "").await.0, 201);
     }
+
+    // The team's prefixes are unsorted and overlap, and unreadable keys lie between them.
     let team = caller("team", &["d/", "b/", "d/1"], &["e"], false);
     for (list, key) in [("names", "name"), ("groups", "group")] {
         for limit in [1, 2, 3, 4, 100] {
@@ -137,17 +152,23 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
                 let items = page[list].as_array().unwrap();
                 seen.extend(items.iter().map(|item| item[key].as_str().unwrap().to_owned()));
                 pages += 1;
+
                 let Some(next) = page["next"].as_str() else { break };
                 assert_eq!(items.len(), limit, "a page with a next one is full");
                 assert_eq!(Some(next), seen.last().map(String::as_str), "leaks no other key");
                 after = format!("&after={next}");
             }
+
             assert_eq!(seen, ["b/1", "b/2", "d/1", "d/2", "d/3", "e"]);
             assert!(pages <= 6 / limit + 1);
         }
     }
+
+    // A requested prefix is combined with the readable ones.
     let (_, page) = send(&api, &team, Method::GET, "/v1/cp/names?prefix=d", "").await;
     assert_eq!(page["names"].as_array().unwrap().len(), 3);
+
+    // A credential without permissions gets an empty list, and not an error.
     let nobody = caller("nobody", &[], &[], false);
     let (status, page) = send(&api, &nobody, Method::GET, "/v1/cp/names", "").await;
     assert_eq!(
@@ -164,10 +185,13 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
     let team = caller("team", &[], &["team/"], false);
     let other = caller("other", &[], &["o/"], false);
     let admin = caller("root", &[], &[], true);
+
     for (caller, lease) in [(&other, "a"), (&team, "b"), (&other, "c"), (&team, "d")] {
         let body = format!(r#"{{"lease":"{lease}","ttl_ms":5000}}"#);
         assert_eq!(send(&api, caller, Method::POST, "/v1/cp/leases", &body).await.0, 201);
     }
+
+    // The team's pages skip the leases of the other credential. An admin sees all leases.
     let (_, first) = send(&api, &team, Method::GET, "/v1/cp/leases?limit=1", "").await;
     assert_eq!(
         (first["leases"][0]["lease"].as_str(), first["next"].as_str()),
@@ -178,6 +202,7 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
     let (_, all) = send(&api, &admin, Method::GET, "/v1/cp/leases", "").await;
     assert_eq!(all["leases"].as_array().unwrap().len(), 4);
 
+    // The team can bind an entry to its own lease `b`, but not to the foreign lease `a`.
     let register = |lease: &str| format!(r#"{{"owner":"x","lease":"{lease}"}}"#);
     let join = |lease: &str| format!(r#"{{"lease":"{lease}"}}"#);
     for (path, foreign, own) in [
@@ -192,6 +217,8 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
             "an admin binds to any"
         );
     }
+
+    // A batch is no way around the check.
     let batch = r#"{"commands":[{"register":{"name":"team/b","owner":"x","lease":"a"}}]}"#;
     let (_, rejected) = send(&api, &team, Method::POST, "/v1/cp/batch", batch).await;
     assert!(rejected.to_string().contains("lease_foreign"), "{rejected}");
@@ -203,6 +230,7 @@ async fn leases_belong_to_the_credential_that_made_them() {
     let api = router(state(cp.clone(), Scripted::new(Mode::Ap)));
     let team = caller("team", &[], &["team/"], false);
     let admin = caller("root", &[], &[], true);
+
     let reply =
         |value| Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() };
     let info = |id: &str, credential: Option<&str>| LeaseInfo {
@@ -210,6 +238,8 @@ async fn leases_belong_to_the_credential_that_made_them() {
         ttl_ms: 5_000,
         credential: credential.map(|name| name.parse().unwrap()),
     };
+
+    // Only its creator and an admin may read a lease, even if the lease has no credential.
     for (credential, expected) in [(Some("team"), 200), (Some("other"), 403), (None, 403)] {
         let status = LeaseStatus {
             info: info("l", credential),
@@ -221,6 +251,7 @@ async fn leases_belong_to_the_credential_that_made_them() {
         assert_eq!(send(&api, &team, Method::GET, "/v1/cp/leases/l", "").await.0, expected);
         assert_eq!(send(&api, &admin, Method::GET, "/v1/cp/leases/l", "").await.0, 200);
     }
+
     // The registry learns which credential made the request.
     let created = Outcome::LeaseCreated { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
     *cp.outcome.lock().unwrap() =
@@ -231,6 +262,9 @@ async fn leases_belong_to_the_credential_that_made_them() {
         revision: Revision::Cp(1),
         provenance: Provenance::default(),
     });
+
+    // An admin's lease records its creator too, but `by` is empty because an admin may use any
+    // lease.
     for (caller, name, by) in [(&team, "team", Some("team")), (&admin, "root", None)] {
         let by = by.map(|name: &str| name.parse().unwrap());
         send(&api, caller, Method::POST, "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
@@ -240,9 +274,11 @@ async fn leases_belong_to_the_credential_that_made_them() {
             credential: Some(name.parse().unwrap()),
         };
         assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(create)));
+
         send(&api, caller, Method::DELETE, "/v1/cp/leases/l", "").await;
         let revoke = Action::RevokeLease { lease: "l".parse().unwrap(), by: Clone::clone(&by) };
         assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(revoke)));
+
         send(&api, caller, Method::POST, "/v1/cp/leases/l/keepalive", "").await;
         let keep = KeepAlive { leases: vec!["l".parse().unwrap()], by, ..KeepAlive::default() };
         assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
@@ -259,6 +295,7 @@ async fn an_exact_permission_covers_one_key_and_no_prefix() {
         write_exact: vec!["api".parse().unwrap()],
         ..Rights::none("team".parse().unwrap())
     });
+
     for (key, read, write) in [
         ("absent-not", 403, 403),
         ("api", 200, 200),
@@ -275,6 +312,7 @@ async fn an_exact_permission_covers_one_key_and_no_prefix() {
         }
     }
 
+    // A list has the exact keys that exist, merged with the readable prefix and without duplicates.
     for (list, field) in [("names", "name"), ("groups", "group")] {
         for (query, keys, next) in [
             ("limit=9", json!(["api", "b/1", "db"]), Value::Null),
@@ -290,8 +328,10 @@ async fn an_exact_permission_covers_one_key_and_no_prefix() {
         }
     }
 
+    // Deleting the prefix `api` would also delete `api-gateway`.
     let deletion = r#"{"target":"names","prefix":"api"}"#;
     assert_eq!(send(&api, &team, Method::POST, "/v1/cp/delete-prefix", deletion).await.0, 403);
+
     // These two fields contain only prefixes.
     let rights = send(&api, &team, Method::GET, "/v1/credential", "").await.1;
     assert_eq!([&rights["read"], &rights["write"]], [&json!(["b/"]), &json!([])]);
@@ -303,11 +343,13 @@ async fn a_permission_for_groups_covers_no_name() {
     let admin = caller("root", &[], &[], true);
     let read_groups = vec!["web".to_owned()];
     let agent = Principal::with(Rights { read_groups, ..Rights::none("agent".parse().unwrap()) });
+
     for key in ["db", "web"] {
         send(&api, &admin, Method::PUT, &format!("/v1/names/{key}"), r#"{"owner":"x"}"#).await;
         send(&api, &admin, Method::PUT, &format!("/v1/groups/{key}/members/m"), "").await;
     }
 
+    // The group `web` is readable, but the name `web` is not.
     let get = async |path| send(&api, &agent, Method::GET, &format!("/v1/{path}"), "").await;
     assert_eq!(get("groups/web/members").await.0, 200);
     assert_eq!(get("groups").await.1["groups"].as_array().unwrap().len(), 1);
@@ -315,7 +357,9 @@ async fn a_permission_for_groups_covers_no_name() {
     for path in ["names/web", "watch?name=web", "changed?name=web", "groups/db/members"] {
         assert_eq!(get(path).await.0, 403, "{path}");
     }
+
     assert_eq!(send(&api, &agent, Method::DELETE, "/v1/groups/web/members/m", "").await.0, 403);
+
     // A prefix in this field would be a permission to read names.
     assert_eq!(get("credential").await.1["read"], json!([]));
 }

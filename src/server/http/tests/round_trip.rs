@@ -10,6 +10,8 @@ use super::arbitrary::{command, query};
 use super::support::{Asked, Scripted, Server, state};
 use crate::registry::{CommandFailure, QueryFailure};
 
+/// A client, and a server in front of a scripted registry. proptest is synchronous, so the pair
+/// brings its own runtime.
 struct Pair {
     runtime: Runtime,
     mode: Mode,
@@ -23,6 +25,7 @@ fn pair(mode: Mode) -> Pair {
     let cp = Scripted::new(Mode::Cp);
     let ap = Scripted::new(Mode::Ap);
     let registry = if mode == Mode::Cp { cp.clone() } else { ap.clone() };
+
     let server = runtime.block_on(Server::start(state(cp, ap)));
     let caller = ServerClient::new(&server.url()).unwrap();
     Pair { runtime, mode, registry, caller, _server: server }
@@ -50,6 +53,7 @@ fn commands_come_through() {
             let heard = pair.runtime.block_on(
                 pair.caller.call(Call::execute(pair.mode, &action), &CallOptions::default()),
             );
+
             let expected = said.map_err(|failure| match failure {
                 CommandFailure::NotApplied(reason) => {
                     CommandError::NotApplied(Cause::Server(reason))
@@ -79,6 +83,7 @@ fn queries_come_through() {
             let heard = pair.runtime.block_on(
                 pair.caller.call(Call::query(pair.mode, &query), &CallOptions::default()),
             );
+
             let expected = said.map_err(|QueryFailure(reason)| Cause::Server(reason));
             prop_assert_eq!(heard, expected);
             prop_assert_eq!(pair.registry.asked.lock().unwrap().take(), Some(Asked::Query(query)));

@@ -20,6 +20,7 @@ const SHOWN: [&str; 7] = [
     "access-control-allow-origin",
 ];
 
+/// Runs the requests of a script against one server.
 struct Api {
     runtime: Runtime,
     server: Server,
@@ -28,7 +29,7 @@ struct Api {
 impl Runner for Api {
     type Command = Command;
 
-    /// `METHOD PATH [BODY] [Header=value]…`
+    /// Sends the request `METHOD PATH [BODY] [Header=value]…`, and prints the response.
     fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
         let mut arguments = command.consume_args();
         let path = arguments.next_pos().ok_or("a path is missing")?;
@@ -38,12 +39,16 @@ impl Runner for Api {
             headers.push(header);
         }
         arguments.reject_next()?;
+
         let sending = raw::send(self.server.addr, &command.name, path, &headers, body.as_bytes());
         let response = self.runtime.block_on(sending);
+
+        // `code` asserts that an error is a well-formed problem document.
         if response.status >= 400 {
             response.code();
         }
         assert_eq!(response.header("quorate-node"), Some("1"));
+
         let shown =
             SHOWN.iter().filter_map(|name| Some(format!(" {name}={}", response.header(name)?)));
         Ok(format!("{}{}\n{}", response.status, shown.collect::<String>(), response.body))

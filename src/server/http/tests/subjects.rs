@@ -16,31 +16,38 @@ use crate::raft::Timing;
 use crate::registry::{CommandOptions, KeepAlive, QueryOptions, Registry, WatchStream};
 use crate::tests::clusters::{gossip, raft};
 
-/// Generous: the machine may be busy.
+/// The time limit for something that must happen. It is generous, because the machine may be busy.
 pub const SOON: Duration = Duration::from_secs(30);
 
-/// A registry, as the suite sees it.
+/// A registry, as the suite sees it. A failure, such as a timeout, panics.
 #[async_trait]
 pub trait Subject: Send + Sync {
     fn mode(&self) -> Mode;
+
     async fn execute(&self, action: Action) -> Outcome;
+
     async fn query(&self, query: Query) -> QueryResult;
+
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome>;
+
     async fn keep_alive(
         &self,
         lease: &LeaseId,
         tokens: Vec<Token>,
     ) -> Result<KeepAliveReply, Rejection>;
+
     /// Opens a watch that begins with the state, or after a position.
     async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch>;
 }
 
+/// An open watch, as the suite sees it.
 #[async_trait]
 pub trait SuiteWatch: Send {
     /// Returns the next event, and the position to resume from after it. Skips progress messages.
     async fn next(&mut self) -> (SuiteEvent, Option<Position>);
 }
 
+/// The events that a registry's watch and a client's watch have in common.
 #[derive(Debug)]
 pub enum SuiteEvent {
     State(Vec<Entry>),
@@ -113,7 +120,9 @@ impl SuiteWatch for DirectWatch {
 
 /// A registry behind a server.
 pub struct Remote {
+    /// Sends the commands, queries and keep-alives.
     caller: ServerClient,
+    /// Opens the watches.
     client: Client,
     _server: Server,
 }
@@ -189,11 +198,14 @@ impl TestCluster {
     pub async fn start() -> Self {
         let cp = raft::Cluster::start_tuned(1, |config| config.timing = Timing::default()).await;
         let ap = gossip::Cluster::start(1).await;
+
+        // `cp` is not ready until its only node has elected itself.
         let deadline = Instant::now() + SOON;
         while cp.nodes[&1].registry.ready(deadline).await.is_err() {
             assert!(Instant::now() < deadline, "never ready");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+
         Self { cp, ap }
     }
 
@@ -205,6 +217,7 @@ impl TestCluster {
     }
 }
 
+/// Starts a server in front of a registry, and returns a subject that reaches it through HTTP.
 pub async fn remote(registry: Arc<dyn Registry>) -> Remote {
     let mode = registry.mode();
     let server = Server::start(state(registry.clone(), registry)).await;

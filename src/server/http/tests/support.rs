@@ -35,23 +35,33 @@ const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
 const MAX_STREAMS_DEFAULT: usize = 4_096;
 
 /// A registry that responds as scripted, and remembers the last request.
+///
+/// A test sets the public fields, sends a request, and then inspects `asked`. Until a result is
+/// set, every request fails with `Starting`.
 pub struct Scripted {
     pub mode: Mode,
+    /// The result of every command after those in `first_outcomes`.
     pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
     /// The results of the next commands; `None` hangs. Any further command gets `outcome`.
     pub first_outcomes: Mutex<VecDeque<Option<CommandResult>>>,
+    /// The result of every query after those in `first_responses`. It also decides whether the
+    /// registry is ready.
     pub result: Mutex<Result<Reply<QueryResult>, QueryFailure>>,
-    /// The responses to the next queries. Any further query gets `answer`.
+    /// The responses to the next queries. Any further query gets `result`.
     pub first_responses: Mutex<VecDeque<Reply<QueryResult>>>,
+    /// The result of every batch.
     pub batched: Mutex<Result<Reply<Vec<Outcome>>, CommandFailure>>,
+    /// The result of every keep-alive.
     pub kept: Mutex<Result<Reply<Vec<KeepAliveResult>>, CommandFailure>>,
     /// The messages of each of the next watches. Any further watch fails.
     pub watches: Mutex<VecDeque<Result<WatchScript, WatchFailure>>>,
+    /// The last request. It stays `None` if the API has rejected everything before the registry.
     pub asked: Mutex<Option<Asked>>,
     /// For each registration so far, whether it has asked for a reservation.
     pub reserves: Mutex<Vec<bool>>,
 }
 
+/// The result of one command.
 pub type CommandResult = Result<Reply<Outcome>, CommandFailure>;
 
 /// The result of one lease's keep-alive.
@@ -70,6 +80,7 @@ impl WatchStream for Channel {
     }
 }
 
+/// A request that has reached a [`Scripted`] registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asked {
     Command(Action),
@@ -112,6 +123,8 @@ impl Registry for Scripted {
         }
 
         *self.asked.lock().unwrap() = Some(Asked::Command(action));
+
+        // The lock is released before the command hangs, so that later commands still get through.
         let first = self.first_outcomes.lock().unwrap().pop_front();
         match first {
             Some(Some(result)) => result,
@@ -176,7 +189,7 @@ impl Registry for Scripted {
     }
 }
 
-/// Never responds, regardless of the deadline.
+/// A registry that never responds, regardless of the deadline.
 pub struct Silent(pub Mode);
 
 #[async_trait]
@@ -232,7 +245,9 @@ impl Registry for Silent {
 
 /// A fixed cluster: three nodes with node 2 as leader, two conflicts, and faults that can be set.
 pub struct FixedCluster {
+    /// The injected faults, or `None` if fault injection is disabled.
     pub faults: Option<Mutex<Faults>>,
+    /// The ids of the acknowledged conflicts.
     acknowledged: Mutex<Vec<String>>,
 }
 
@@ -245,6 +260,8 @@ impl FixedCluster {
 #[async_trait]
 impl Cluster for FixedCluster {
     fn status(&self) -> ClusterStatus {
+        // This is the view of node 1. Node 3 has no known HTTP address, so no redirect can lead
+        // there.
         let node = |id: NodeId| NodeStatus {
             id,
             name: format!("node-{id}"),
@@ -261,6 +278,7 @@ impl Cluster for FixedCluster {
             joining: false,
             rejected: None,
         };
+
         ClusterStatus {
             cluster: "still".to_owned(),
             node: 1,
@@ -299,6 +317,8 @@ impl Cluster for FixedCluster {
         Ok(quorate_api::RelayedBody::default())
     }
 
+    /// Returns an outcome that depends only on the node's id, so that a test selects a rejection or
+    /// a failure by the node that it names.
     async fn change(
         &self,
         change: MembershipChange,
@@ -368,11 +388,13 @@ impl Cluster for FixedCluster {
         limit: usize,
     ) -> Result<Vec<ConflictRecord>, FailureReason> {
         let acknowledged = self.acknowledged.lock().unwrap();
+
         let contender = |owner: &str, node| Contender {
             owner: owner.parse().unwrap(),
             token: Token::Cp(node),
             node,
         };
+
         let records = ["c1", "c2"]
             .into_iter()
             .filter(|id| after.is_none_or(|after| *id > after.as_str()))
@@ -419,6 +441,7 @@ impl Cluster for FixedCluster {
 /// A server on a port of its own, stopped when dropped.
 pub struct Server {
     pub addr: SocketAddr,
+    /// Stops the server when it is dropped.
     _stop: oneshot::Sender<()>,
 }
 
@@ -434,6 +457,7 @@ impl Server {
     pub async fn start_with(options: ServeOptions, api: HttpApi) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
+
         let (stop, stopped) = oneshot::channel::<()>();
         tokio::spawn(serve_with(options, listener, api, async {
             let _ = stopped.await;
@@ -470,10 +494,12 @@ pub fn state_of(backends: Backends) -> HttpState {
     }
 }
 
+/// Returns the state of a server with these registries and default settings.
 pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpState {
     state_of(backends(cp, ap))
 }
 
+/// Returns the state of a server with an in-memory `cp`, and an `ap` that is still starting.
 pub fn reference() -> HttpState {
     state_of(reference_backends())
 }
@@ -497,9 +523,13 @@ pub fn valid_body(method: &str, path: &str) -> &'static str {
     }
 }
 
-/// Messages between inboxes in memory.
+/// Messaging between inboxes in memory, without a registry.
+///
+/// A message to a name or group goes to the inboxes of the owner with the same text. Two names are
+/// special: `nobody` is not registered, and `cut` fails for lack of a quorum.
 #[derive(Default)]
 pub struct MemoryMessaging {
+    /// Every inbox that was opened, with its owner. A closed inbox leaves a dead reference.
     open: Mutex<Vec<(String, Weak<InboxQueue>)>>,
 }
 
@@ -523,11 +553,13 @@ impl Messaging for MemoryMessaging {
             Recipient::Name(name) => name.to_string(),
             Recipient::Group(group) => group.to_string(),
         };
+
         let token = match mode {
             Mode::Cp => Token::Cp(7),
             Mode::Ap => Token::Ap(ApToken { hlc: 7, node: 1, run: 2, number: 3 }),
         };
         let message = Arc::new(InboxMessage { to, token, text });
+
         let open = self.open.lock().unwrap();
         let own = open.iter().filter(|(reader, _)| *reader == owner);
         let taken =

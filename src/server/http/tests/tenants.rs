@@ -11,8 +11,11 @@ use crate::service::Credentials;
 use crate::trust::Trusted;
 use crate::{Rights, create_credential};
 
+/// The names of the credentials. Tests overload the server as `greedy`, and check that `honest` is
+/// not affected.
 pub const TENANTS: [&str; 2] = ["greedy", "honest"];
 
+/// An API with one admin credential for each of the [`TENANTS`].
 pub struct TwoTenants {
     pub api: HttpApi,
     access_tokens: [String; 2],
@@ -24,6 +27,7 @@ impl TwoTenants {
         let created = TENANTS.map(|name| create_credential(&admin(name)));
         let lines = created.each_ref().map(|created| created.line.as_str()).join("\n");
         let credentials = Trusted::new(Credentials::parse(&lines).unwrap());
+
         let api = router(with_credentials(state, credentials));
         Self { api, access_tokens: created.map(|created| created.token) }
     }
@@ -32,6 +36,7 @@ impl TwoTenants {
     pub fn request(&self, tenant: &str, target: &str, body: &str) -> Request {
         let at = TENANTS.iter().position(|name| *name == tenant).unwrap();
         let (method, path) = target.split_once(' ').unwrap();
+
         Request::builder()
             .method(method)
             .uri(path)
@@ -46,6 +51,7 @@ pub fn batch_of_len(len: usize) -> String {
     padded(r#"{"commands":[{"register":{"name":"a","owner":"o"}}]}"#, len)
 }
 
+/// Appends white space to a JSON text until it has `len` bytes.
 pub fn padded(json: &str, len: usize) -> String {
     json.to_owned() + &" ".repeat(len - json.len())
 }

@@ -21,8 +21,12 @@ use crate::http::endpoint::RequestSource;
 use crate::limits::WorkClass::{Bulk, Opening, State, Stream};
 use crate::limits::{ConnectionTurns, CpuJob, CpuScheduler, Tenant, WorkClass};
 
+/// A list of 32 names, which is the most that counts as short.
 const SHORT_LIST: &str = "GET /v1/cp/names?prefix=few";
+
+/// A list of 33 names, which is bulk work.
 const LONG_LIST: &str = "GET /v1/cp/names?prefix=many";
+
 const LOOKUP: &str = "GET /v1/cp/names/few0";
 const BATCH: &str = "POST /v1/cp/batch";
 const KEEP_ALIVE: &str = "POST /v1/cp/leases/keepalive";
@@ -81,11 +85,13 @@ impl BusyConnection {
         }
     }
 
+    /// Polls a job once, which puts it into its queue, and keeps it there.
     fn queue(&mut self, mut job: CpuJob) {
         assert_eq!(job.turn().now_or_never(), None);
         self.jobs.push(job);
     }
 
+    /// Returns a request of the greedy tenant that arrives on this connection.
     fn request(&self, server: &TwoTenants, target: &str, body: &str) -> Request {
         let mut request = server.request("greedy", target, body);
         request.extensions_mut().insert(self.from.clone());
@@ -112,6 +118,8 @@ async fn classes_of(server: &TwoTenants, target: &str, body: &str) -> BTreeSet<W
             }
         }
     });
+
+    // A new connection first waits in the class for openings.
     let mut running = pin!(turns.run(serving));
     assert_eq!(running.as_mut().now_or_never(), None);
     assert!(turns.has_waiters(Opening));
@@ -125,6 +133,7 @@ async fn classes_of(server: &TwoTenants, target: &str, body: &str) -> BTreeSet<W
         if running.as_mut().now_or_never().is_some() {
             return classes;
         }
+
         let all = [WorkClass::Request, Opening, Stream, Bulk, State];
         classes.extend(all.into_iter().filter(|class| observer.has_waiters(*class)));
     }
@@ -135,6 +144,10 @@ async fn classes_of(server: &TwoTenants, target: &str, body: &str) -> BTreeSet<W
 async fn m6_each_request_waits_in_the_class_of_its_work() {
     let server = server().await;
     let deletion = r#"{"target":"names","prefix":"none"}"#;
+
+    // Each row has a request, its body, and the classes that it waits in besides `Request`. Pairs
+    // of rows lie on both sides of a limit: 32 items for a list, 2 KiB for a command, and 32 KiB
+    // for the state of a watch.
     let cases: [(&str, &str, &[WorkClass]); 14] = [
         (LOOKUP, "", &[]),
         (KEEP_ALIVE, &keep_alive_of(1_000), &[]),
@@ -151,6 +164,7 @@ async fn m6_each_request_waits_in_the_class_of_its_work() {
         ("GET /v1/cp/watch?initial=true&name=large0&name=large1", "", &[Stream]),
         ("GET /v1/cp/watch?initial=true&name_prefix=large", "", &[Stream, State]),
     ];
+
     for (target, body, further) in cases {
         let expected = BTreeSet::from_iter(further.iter().copied().chain([WorkClass::Request]));
         let classes = classes_of(&server, target, body).await;
@@ -161,9 +175,13 @@ async fn m6_each_request_waits_in_the_class_of_its_work() {
 #[tokio::test]
 async fn m6_a_request_is_rejected_on_arrival_only_behind_an_old_backlog_of_its_tenant_and_class() {
     let server = server().await;
+
+    // A backlog counts only from 16 waiting jobs.
     let requests = ("greedy", WorkClass::Request, 16);
     let bulk = ("greedy", Bulk, 16);
-    // The last column has the age of the backlog from which the request gets 429.
+
+    // The last column has the age of the backlog from which the request gets 429, or `None` if the
+    // request is never rejected.
     let cases: [(Backlog, &str, &str, Option<u64>); 15] = [
         (requests, LOOKUP, "", Some(250)),
         (("greedy", WorkClass::Request, 15), LOOKUP, "", None),
@@ -181,6 +199,7 @@ async fn m6_a_request_is_rejected_on_arrival_only_behind_an_old_backlog_of_its_t
         (("greedy", Bulk, 15), LONG_LIST, "", None),
         (("greedy", State, 16), LONG_LIST, "", None),
     ];
+
     for age_min_ms in [100, 250, 500] {
         let began = Instant::now();
         let mut connections = Vec::new();
@@ -197,6 +216,7 @@ async fn m6_a_request_is_rejected_on_arrival_only_behind_an_old_backlog_of_its_t
                 let response = server.api.respond(connection.request(&server, target, body)).await;
                 is_rejected.set(response.status() == 429);
             });
+
             // The yield renews tokio's budget, so that one poll gets as far as it can.
             yield_now().await;
             connection.from.turns.run(serving).now_or_never();
@@ -218,10 +238,13 @@ async fn m6_a_bulk_request_waits_for_half_of_its_timeout_but_at_least_200_ms() {
     for (timeout_ms, wait_ms) in [(800, 400), (100, 200)] {
         let connection = BusyConnection::with_turn(&server).await;
         let target = format!("{LONG_LIST}&timeout_ms={timeout_ms}");
+
+        // No further round is run, so the request never gets a turn for bulk work.
         let mut serving = pin!(async {
             let response = server.api.respond(connection.request(&server, &target, "")).await;
             assert_eq!(response.status(), 429);
         });
+
         let began = Instant::now();
         assert_eq!(connection.from.turns.run(serving.as_mut()).now_or_never(), None);
 

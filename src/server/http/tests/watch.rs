@@ -20,6 +20,7 @@ use super::support::{Asked, Scripted, Server, Silent, state};
 use crate::http::{HttpState, ServeOptions, router, serve_with};
 use crate::registry::WatchFailure;
 
+/// Returns an entry with line breaks in its owner and metadata, which must not split an event.
 fn entry(name: &str, revision: u64) -> Entry {
     Entry {
         holder: Holder::Owner(name.parse().unwrap(), "o\u{2028}x".parse().unwrap()),
@@ -58,6 +59,7 @@ async fn scripted(watches: usize) -> (Server, Arc<Scripted>, Vec<mpsc::Sender<Wa
 #[tokio::test]
 async fn a_stream_has_the_events_of_the_registry() {
     let (server, _, senders) = scripted(1).await;
+
     let conflict = EndReason::Conflict { winner: Token::Cp(9) };
     let messages = [
         message(WatchEvent::State(vec![entry("a", 1), entry("b", 2)]), None),
@@ -81,6 +83,7 @@ async fn a_stream_has_the_events_of_the_registry() {
         message(WatchEvent::Resync, Some(7)),
         message(WatchEvent::Overflow, None),
     ];
+
     let mut stream = Stream::open(server.addr, "/v1/cp/watch?initial=true", &[]).await;
     assert_eq!(stream.status(), 200);
     for header in [
@@ -91,6 +94,8 @@ async fn a_stream_has_the_events_of_the_registry() {
     ] {
         assert!(stream.head.contains(header), "{}", stream.head);
     }
+
+    // Each message comes back unchanged from the client's parser.
     for message in &messages {
         senders[0].send(message.clone()).await.unwrap();
         let event = stream.next().await.unwrap();
@@ -99,9 +104,12 @@ async fn a_stream_has_the_events_of_the_registry() {
         let read = read_message(Mode::Cp, &event.event, id, &event.data).unwrap();
         assert_eq!(read.as_ref(), Some(message), "{event:?}");
     }
+
     // Nothing follows an overflow, even if the registry sends more.
     let _ = senders[0].send(registered("e", 9)).await;
     assert_eq!(stream.next().await, None);
+
+    // The raw text has the format of server-sent events.
     assert!(stream.text.starts_with("retry: 1000\n\n"), "{}", stream.text);
     assert!(stream.text.contains(
         "event: change\nid: 3\ndata: {\"revision\":\"3\",\"changes\":[{\"kind\":\"registered\","
@@ -119,6 +127,7 @@ async fn m4_a_stream_begins_with_a_heartbeat_on_request() {
     let (server, _, _senders) = scripted(1).await;
     let headers = [("Quorate-Heartbeats", "true")];
     let mut stream = Stream::open(server.addr, "/v1/cp/watch", &headers).await;
+
     let first = stream.next().await.unwrap();
     assert_eq!((first.event.as_str(), first.has_id), ("heartbeat", false));
     assert!(first.data.ends_with(r#","lag_ms":0}"#), "{}", first.data);
@@ -127,6 +136,8 @@ async fn m4_a_stream_begins_with_a_heartbeat_on_request() {
 #[tokio::test]
 async fn m4_events_that_have_accumulated_are_sent_in_one_write() {
     let cp = Scripted::new(Mode::Cp);
+
+    // Three events are waiting before the stream is first polled.
     let (sender, messages) = mpsc::channel(3);
     (1..=3).for_each(|revision| sender.try_send(registered("a", revision)).unwrap());
     cp.watches.lock().unwrap().push_back(Ok(messages));
@@ -143,10 +154,13 @@ async fn m4_events_that_have_accumulated_are_sent_in_one_write() {
 async fn an_empty_state_is_still_sent() {
     let (server, _, senders) = scripted(1).await;
     let mut stream = Stream::open(server.addr, "/v1/cp/watch?name=free&initial=true", &[]).await;
+
+    // The registry sends no `State` event, so the server adds an empty one before `Synced`.
     senders[0].send(message(WatchEvent::Synced, Some(7))).await.unwrap();
     let state = stream.next().await.unwrap();
     assert_eq!((state.event.as_str(), state.data.as_str()), ("state", "{\"entries\":[]}"));
     assert_eq!(stream.next().await.unwrap().event, "synced");
+
     senders[0].send(message(WatchEvent::Synced, Some(8))).await.unwrap();
     assert_eq!(stream.next().await.unwrap().event, "synced", "one state is enough");
 }
@@ -155,9 +169,13 @@ async fn an_empty_state_is_still_sent() {
 async fn an_idle_stream_sends_heartbeats() {
     let (server, _, senders) = scripted(1).await;
     let mut stream = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
+
+    // A heartbeat is an empty comment, which is a line with only a colon.
     while !stream.text.contains("\n:\n\n") {
         assert!(stream.more().await);
     }
+
+    // The stream ends when the registry ends the watch.
     drop(senders);
     assert_eq!(stream.next().await, None);
 }
@@ -165,6 +183,7 @@ async fn an_idle_stream_sends_heartbeats() {
 #[tokio::test]
 async fn watch_parameters_reach_the_registry_unchanged() {
     let (server, cp, _senders) = scripted(6).await;
+
     let filter =
         |names: &[&str], name_prefixes: &[&str], groups: &[&str], group_prefixes: &[&str]| Filter {
             names: names.iter().map(|text| text.parse().unwrap()).collect(),
@@ -187,10 +206,11 @@ async fn watch_parameters_reach_the_registry_unchanged() {
         ),
         ("?after=5", &[], everything.clone(), WatchFrom::After(Revision::Cp(5).into()), false),
         ("?initial=true&timeout_ms=500", &[], everything.clone(), WatchFrom::Now, true),
-        // A browser does this when it reconnects.
+        // A browser reconnects with the same URL, so `Last-Event-ID` overrides the parameters.
         ("?initial=true", last, everything.clone(), resume.clone(), false),
         ("?after=5", last, everything, resume, false),
     ];
+
     for (query, headers, filter, from, initial) in cases {
         let stream = Stream::open(server.addr, &format!("/v1/cp/watch{query}"), headers).await;
         assert_eq!(stream.status(), 200, "{query}");
@@ -202,6 +222,8 @@ async fn watch_parameters_reach_the_registry_unchanged() {
 #[tokio::test]
 async fn a_watch_that_cannot_begin_is_rejected_before_the_stream() {
     let (server, cp, _) = scripted(0).await;
+
+    // A filter has at most 256 items.
     let many = (0..257).map(|n| format!("name=n{n}")).collect::<Vec<_>>().join("&");
     let many = format!("?{many}");
     let bad: [(&str, &[(&str, &str)]); 10] = [
@@ -221,7 +243,11 @@ async fn a_watch_that_cannot_begin_is_rejected_before_the_stream() {
             raw::send(server.addr, "GET", &format!("/v1/cp/watch{query}"), headers, b"").await;
         assert_eq!((response.status, response.code().as_str()), (400, "malformed"), "{query}");
     }
+
     assert_eq!(cp.asked.lock().unwrap().take(), None);
+
+    // A failure of the registry is an ordinary error response too. A watch changes nothing, so the
+    // error has no outcome.
     let failures = [
         (WatchFailure::Compacted { oldest: Revision::Cp(40) }, 410, "revision_compacted", false),
         (WatchFailure::Failed(FailureReason::NoLeader), 503, "no_leader", true),
@@ -235,6 +261,7 @@ async fn a_watch_that_cannot_begin_is_rejected_before_the_stream() {
         assert_eq!(response.json().get("outcome"), None);
         assert_eq!(response.json().get("oldest").is_some(), code == "revision_compacted");
     }
+
     let response = raw::send(server.addr, "POST", "/v1/cp/watch", &[], b"").await;
     assert_eq!((response.status, response.header("allow")), (405, Some("GET,HEAD")));
 }
@@ -244,6 +271,8 @@ async fn the_deadline_applies_to_opening_a_watch_but_not_to_its_stream() {
     let silent = Server::start(state(Arc::new(Silent(Mode::Cp)), Arc::new(Silent(Mode::Ap)))).await;
     let response = raw::send(silent.addr, "GET", "/v1/ap/watch?timeout_ms=100", &[], b"").await;
     assert_eq!((response.status, response.code().as_str()), (504, "timeout"));
+
+    // The stream still delivers events long after its deadline.
     let (server, _, senders) = scripted(1).await;
     let mut stream = Stream::open(server.addr, "/v1/cp/watch?timeout_ms=1", &[]).await;
     tokio::time::sleep(Duration::from_millis(400)).await;
@@ -259,15 +288,20 @@ async fn streams_have_permits_of_their_own() {
     cp.watches.lock().unwrap().extend(receivers.into_iter().map(Ok));
     let server =
         Server::start(HttpState { max_streams: 2, max_in_flight: 1, ..state(cp, ap) }).await;
+
     let _first = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     let second = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     assert_eq!(second.status(), 200);
+
     let response = raw::send(server.addr, "GET", "/v1/cp/watch", &[], b"").await;
     assert_eq!((response.status, response.code().as_str()), (429, "overloaded"));
     assert_eq!(response.header("retry-after"), Some("1"));
+
     // Streams do not use the permits of requests.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
-    // HEAD asks whether one could watch, and holds nothing.
+
+    // A closed stream returns its permit. `HEAD` asks whether a watch could begin, and holds
+    // nothing.
     drop(second);
     let began = Instant::now();
     loop {
@@ -282,6 +316,7 @@ async fn streams_have_permits_of_their_own() {
         assert!(began.elapsed() < Duration::from_secs(20), "a permit was not given back");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     drop(senders);
 }
 
@@ -290,12 +325,15 @@ async fn a_reader_that_stops_reading_blocks_nobody() {
     let (server, _, senders) = scripted(2).await;
     let lazy = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     let mut eager = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
-    // Like a real feed, this does not wait for the slow reader.
+
+    // Like a real feed, the loop does not wait for the slow reader. It counts the events that do
+    // not fit into that reader's channel.
     let mut rejected = 0;
     let long = |revision| {
         let meta = format!(r#"{{"long":"{}"}}"#, "x".repeat(8_000)).parse().unwrap();
         message(WatchEvent::State(vec![Entry { meta, ..entry("n", revision) }]), None)
     };
+
     for revision in 1..=3_000 {
         rejected += usize::from(senders[0].try_send(long(revision)).is_err());
         senders[1].send(registered("n", revision)).await.unwrap();
@@ -305,6 +343,7 @@ async fn a_reader_that_stops_reading_blocks_nobody() {
             }
         }
     }
+
     // The server takes only what fits in its own and the sockets' buffers: a few of these 24 MiB.
     assert!(rejected > 500, "only {rejected} were not taken");
     drop(lazy);
@@ -315,6 +354,7 @@ async fn a_stopping_server_ends_its_streams_immediately() {
     let cp = Scripted::new(Mode::Cp);
     let (_sender, receiver) = mpsc::channel(4);
     cp.watches.lock().unwrap().push_back(Ok(receiver));
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -326,11 +366,14 @@ async fn a_stopping_server_ends_its_streams_immediately() {
             let _ = stopped.await;
         },
     ));
+
     let mut stream = Stream::open(addr, "/v1/cp/watch", &[]).await;
+
     let began = Instant::now();
     drop(stop);
     assert_eq!(stream.next().await, None);
     serving.await.unwrap().unwrap();
-    // Sooner than the timeout for requests in flight.
+
+    // The server has not waited for the 5 seconds that it grants to requests in progress.
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
 }

@@ -20,6 +20,7 @@ fn registration(mode: Mode, bytes: usize) -> Sample {
     (format!("PUT {path}"), padded(r#"{"owner":"o"}"#, bytes - path.len() - 64))
 }
 
+/// Returns a batch that is larger than a whole window of 512 KiB.
 fn batch(mode: Mode) -> Sample {
     (format!("POST /v1/{mode}/batch"), batch_of_len(600_000))
 }
@@ -31,7 +32,9 @@ fn keep_alive(mode: Mode, ids: usize) -> Sample {
 #[tokio::test]
 async fn m7_a_full_window_rejects_only_the_requests_of_its_tenant_and_kind() {
     let deletion = r#"{"target":"names","prefix":"a"}"#.to_owned();
-    // Each row has a window, a request, and the number of such requests that fit.
+
+    // Each row has a window, a request, and the number of such requests that fit. The windows for
+    // commands have 512 KiB, and the one for large `cp` commands admits at least two of any size.
     let cases = [
         ("small", registration(Mode::Cp, 2_048), 256),
         ("large", registration(Mode::Cp, 2_049), 255),
@@ -41,6 +44,8 @@ async fn m7_a_full_window_rejects_only_the_requests_of_its_tenant_and_kind() {
         ("ap", registration(Mode::Ap, 2_049), 255),
         ("ap", batch(Mode::Ap), 1),
     ];
+
+    // These requests are too small to be charged to any window.
     let never_waiting =
         [keep_alive(Mode::Cp, 16), keep_alive(Mode::Ap, 17), registration(Mode::Ap, 2_048)];
 
@@ -55,6 +60,7 @@ async fn m7_a_full_window_rejects_only_the_requests_of_its_tenant_and_kind() {
         let is_rejected =
             |tenant: &str, sample: &Sample| send(tenant, sample, 10).map(|it| it.status() == 429);
 
+        // The greedy tenant fills the window. A single poll takes a request as far as the registry.
         let mut in_progress = Vec::new();
         for number in 1..=*count {
             if number == *count {
@@ -64,12 +70,15 @@ async fn m7_a_full_window_rejects_only_the_requests_of_its_tenant_and_kind() {
             assert!(unconstrained(request.as_mut()).now_or_never().is_none());
             in_progress.push(request);
         }
+
         assert!(is_rejected("greedy", sample).await, "more than {count} of {} fit", sample.0);
 
+        // The tenant's other windows, and the same window of the other tenant, are still open.
         let mut others = BTreeMap::from_iter(cases.iter().rev().map(|(kind, it, _)| (kind, it)));
         others.remove(window);
         let own = others.into_values().chain(&never_waiting).map(|it| ("greedy", it));
         let unaffected = Vec::from_iter(own.chain([("honest", sample)]));
+
         let results = join_all(unaffected.iter().map(|(tenant, it)| is_rejected(tenant, it))).await;
         for ((tenant, (target, _)), is_rejected) in unaffected.iter().zip(results) {
             assert!(!is_rejected, "{target} of {tenant} waits for the window {window}");

@@ -32,8 +32,10 @@ fn rights(name: &str, admin: bool) -> Rights {
 fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
     let nobody = Some("nobody".parse().unwrap());
     let lease = "1".parse().unwrap();
+
     // A list without any readable prefix asks for one item, only to learn the revision.
     let page = Page { limit: 1, ..Page::default() };
+
     Some(Some(match (method, path.trim_start_matches("/v1/{mode}")) {
         (
             "GET",
@@ -56,16 +58,19 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
 
 /// Sends a valid request to a route, and returns the status.
 async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, prefix: &str) -> u16 {
+    // Every path parameter gets the value 1, except that the conflict has to exist.
     let uri = path.replace("/v1/{mode}", prefix).replace("conflicts/{id}", "conflicts/c1");
     let uri = uri
         .split('/')
         .map(|part| if part.starts_with('{') { "1" } else { part })
         .collect::<Vec<_>>()
         .join("/");
+
     let mut request = Request::builder().method(method).uri(uri.replace("/watch", "/watch?name=1"));
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {token}"));
     }
+
     let body =
         if (method, path) == ("PUT", "/v1/faults") { "{}" } else { valid_body(method, path) };
     api.respond(request.body(Body::from(body)).unwrap()).await.status().as_u16()
@@ -80,15 +85,18 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
             .filter_map(|registry| registry.asked.lock().unwrap().take())
             .collect::<Vec<_>>()
     };
+
     let [nobody, admin] =
         [rights("nobody", false), rights("root", true)].map(|rights| create_credential(&rights));
     let credentials = Credentials::parse(&format!("{}\n{}", nobody.line, admin.line)).unwrap();
     let state = state(registries[0].clone(), registries[1].clone());
     let api = router(with_credentials(state, Trusted::new(credentials)));
+
     let document =
         api.respond(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
     let document: Value =
         serde_json::from_slice(&to_bytes(document, usize::MAX).await.unwrap()).unwrap();
+
     let mut rejected = 0;
     let mut reached_by_admin = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
@@ -96,6 +104,9 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
             let method = method.to_uppercase();
             for prefix in ["/v1/cp", "/v1/ap", "/v1"] {
                 let route = format!("{method} {path} under {prefix}");
+
+                // Without a credential, only the public routes respond, and none of them asks a
+                // registry.
                 let is_public = operation["security"].as_array().is_some_and(Vec::is_empty);
                 assert_eq!(
                     call(&api, None, &method, path, prefix).await != 401,
@@ -104,6 +115,8 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
                 );
                 assert_eq!(asked(), [], "{route}");
 
+                // Without permissions, a route either rejects the request or makes only a harmless
+                // one.
                 let status = call(&api, Some(&nobody.token), &method, path, prefix).await;
                 let expected = open_route(&method, path);
                 assert_eq!(status == 403, expected.is_none(), "{route}: {status}");
@@ -117,6 +130,8 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
             }
         }
     }
+
+    // The lower bounds fail if the loop has skipped routes. Each route counts once per prefix.
     assert!(rejected >= 3 * 21 && reached_by_admin >= 3 * 10, "{rejected} {reached_by_admin}");
 }
 
@@ -126,9 +141,11 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
 async fn the_service_rejects_a_client_without_permissions_on_its_own() {
     let cp = Scripted::new(Mode::Cp);
     let service = Service::new(backends(cp.clone(), cp.clone()));
+
     let deadline = Instant::now() + Duration::from_secs(5);
     let write = WriteOptions { deadline, forward: true, acks: 1, reserves: true };
     let read = QueryOptions::new(deadline, Consistency::Linearizable);
+
     let name = || "a".parse().unwrap();
     let register = Action::register(name(), "x".parse().unwrap(), Meta::empty(), None);
     let watch = |filter| WatchRequest { filter, from: WatchFrom::Now, initial: false };
@@ -136,11 +153,13 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
         Filter { names: vec![name()], ..Filter::default() },
         Filter { groups: vec!["g".parse().unwrap()], ..Filter::default() },
     ];
+
     let callers = [
         (Principal::with(rights("nobody", false)), false),
         (Principal::unknown(), false),
         (Principal::with(rights("root", true)), true),
     ];
+
     for (caller, may) in &callers {
         let allowed = [
             service.execute(caller, Mode::Cp, register.clone(), write).await.is_ok(),
@@ -164,6 +183,7 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
             service.set_faults(caller, Faults::default()).is_ok(),
             service.acknowledge_conflict(caller, &"c1".parse().unwrap()).is_ok(),
         ];
+
         assert_eq!(allowed, [*may; 11], "{caller:?}");
         assert_eq!(cp.asked.lock().unwrap().take().is_some(), *may, "{caller:?}");
     }

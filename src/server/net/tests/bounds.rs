@@ -10,6 +10,7 @@ use crate::net::transport::{NodeInfo, Purpose};
 /// The handshake of an abandoned connection may finish after that of a newer one.
 #[test]
 fn t7_only_the_connections_that_arrived_last_are_read() {
+    // Each row has the peer (`None` for a non-member), and how many of its connections are read.
     for (member, purpose, read_max) in [
         (Some(2), Purpose::Replication, 1),
         (None, Purpose::Replication, 4),
@@ -18,6 +19,8 @@ fn t7_only_the_connections_that_arrived_last_are_read() {
     ] {
         let incoming = IncomingConnections::default();
         let places = Vec::from_iter((0..100).map(|_| incoming.arrive()));
+
+        // The handshakes finish in the reverse order of arrival.
         let signals = places.into_iter().rev().map(|place| incoming.add(place, member, purpose));
         let newest_first = Vec::from_iter(signals);
 
@@ -30,6 +33,8 @@ fn t7_only_the_connections_that_arrived_last_are_read() {
 async fn t7_a_long_first_frame_is_not_read() {
     let one = transport(1).await;
     let two = transport(2).await;
+
+    // The hello is read before the peer is authenticated, so it may have at most 1 KiB.
     for (len, is_accepted) in [(200, true), (2_000, false)] {
         one.set_own_info(NodeInfo { release: "x".repeat(len), ..NodeInfo::default() });
         let dial = one.dial(2, &two.local_addr().to_string(), Purpose::Probe).await;
@@ -40,6 +45,8 @@ async fn t7_a_long_first_frame_is_not_read() {
 #[test]
 fn t7_rejections_of_invented_ids_do_not_pile_up() {
     let log = RejectionLog::default();
+
+    // The log keeps at most 1,024 rejections, however many ids a third party invents.
     (0..3_000).for_each(|id| log.add_by_me(id, "it is of another cluster"));
     assert!(log.subscribe().borrow().by_me.len() < 2_000);
 }

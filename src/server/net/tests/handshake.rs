@@ -18,6 +18,8 @@ use crate::raft::types::ClusterMember;
 #[test]
 fn the_handshake_has_its_golden_bytes() {
     let mut golden = Golden::new("net/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+
+    // The handshake, with every reply and every purpose of a connection.
     let from =
         NodeIdentity { cluster: "blue".into(), node: 1, incarnation: 300, policy: "oldest".into() };
     let info = NodeInfo {
@@ -54,12 +56,15 @@ fn the_handshake_has_its_golden_bytes() {
         Bootstrap => Purpose::Bootstrap,
         Relay => Purpose::Relay,
     }));
+
+    // The request to a seed, and each of its responses.
     let cluster = Some("blue".into());
     let join_at = Some("h:2".into());
     golden.parts(vec![(
         "SeedQuestion",
         SeedQuestion { disk: 400, cluster, replaces: true, stays_learner: false, join_at },
     )]);
+
     let member = ClusterMember {
         name: "db-1".into(),
         addr: "h:2".into(),
@@ -91,9 +96,12 @@ fn the_handshake_has_its_golden_bytes() {
         Bootstrapping => SeedResponse::Bootstrapping(empty),
         OtherCluster => SeedResponse::OtherCluster,
     }));
+
     let mut frame = BytesMut::new();
     encode_frame(b"payload", &mut frame).unwrap();
     golden.bytes("a frame", &frame);
+
+    // The report in which a node shares what it has measured about its links.
     golden.parts(variants!(Measurement {
         Unknown => Measurement::Unknown,
         Silent => Measurement::Silent,
@@ -104,5 +112,6 @@ fn the_handshake_has_its_golden_bytes() {
     }));
     let links = [(2, [Measurement::Works, Measurement::MessageLost])].into();
     golden.parts(vec![("LinkReport", LinkReport { from: 1, round: 7, is_probing: true, links })]);
+
     golden.check();
 }

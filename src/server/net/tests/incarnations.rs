@@ -15,6 +15,7 @@ use crate::raft::types::ClusterMember;
 use crate::tests::clusters::test_env;
 use crate::tests::clusters::transport::bind;
 
+/// The time limit for something that must happen. It is generous, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
 
 fn member(node: NodeId) -> ClusterMember {
@@ -56,25 +57,30 @@ async fn connect(from: &PeerTransport, to: &PeerTransport) -> Result<[Connection
 async fn t9_whoever_dials_a_restart_replaces_its_predecessor_and_an_older_copy_is_rejected() {
     for does_peer_dial in [false, true] {
         let peer = start(1, &[10]).await;
+
         // Returns the peer's end of the connection first.
         let connect_with = async |node: &PeerTransport| match does_peer_dial {
             true => connect(&peer, node).await,
             false => connect(node, &peer).await.map(|[theirs, own]| [own, theirs]),
         };
+
         let first = start(2, &[20]).await;
         let [mut old, _kept_open] = connect_with(&first).await.unwrap();
 
         // The first incarnation may still be running on another copy of the directory.
         let second = start(2, &[20, 21]).await;
         let [mut current, _kept_open] = connect_with(&second).await.unwrap();
+
         assert!(old.writer.send(b"x").await.is_err());
         assert!(timeout(SOON, old.reader.recv()).await.unwrap().is_err());
 
         // This directory was copied before the second start, and has had more starts since.
         let copy = start(2, &[20, 22, 23]).await;
+
         let rejected = connect_with(&copy).await.err().expect("the copy is rejected");
         assert!(rejected.to_string().contains("runs on an older copy"), "{rejected}");
 
+        // The rejected copy has not displaced the running incarnation.
         current.writer.send(b"x").await.unwrap();
         connect_with(&second).await.unwrap();
     }
@@ -84,10 +90,13 @@ async fn t9_whoever_dials_a_restart_replaces_its_predecessor_and_an_older_copy_i
 #[tokio::test]
 async fn t9_nothing_is_stored_against_a_node_that_is_not_a_member() {
     let one = start(1, &[10]).await;
+
+    // Two incarnations that know nothing of each other may both connect as the non-member 3.
     for incarnation in [30, 31] {
         connect(&start(3, &[incarnation]).await, &one).await.unwrap();
     }
 
+    // A rejection is stored for the member 2, but not for the non-member 3.
     let rule = rule(1, &[10]);
     for (node, expected) in [(2, Admission::Rejected("a copy".into())), (3, Admission::Guest)] {
         rule.reject(node, "a copy");
@@ -104,8 +113,11 @@ async fn t9_a_seed_that_leads_to_a_copy_does_not_move_a_running_member() {
     one.set_addresses([(2, known.clone())]);
     connect(&one, &two).await.unwrap();
 
+    // The incarnation 21 is no successor of the running one, so its address is ignored.
     one.relocate(2, 21, "copy:7501").await;
     assert_eq!(one.address(2), Some(known));
+
+    // The running incarnation itself may move.
     one.relocate(2, 20, "original:7501").await;
     assert_eq!(one.address(2).as_deref(), Some("original:7501"));
 }

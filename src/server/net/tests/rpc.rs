@@ -14,9 +14,13 @@ use crate::net::rpc::{self, LateResponse, RpcClient, RpcError};
 use crate::net::transport::{NodeIdentity, PeerTransport, Purpose};
 use crate::tests::clusters::test_env;
 
+/// The time limit for something that must happen. It is generous, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
+
+/// The time to wait for something that must not happen.
 const BRIEFLY: Duration = Duration::from_millis(150);
 
+/// Returns a node's transport on a free port.
 pub async fn transport(node: u64) -> PeerTransport {
     let identity = NodeIdentity {
         cluster: "test".into(),
@@ -51,6 +55,7 @@ fn connected(connection: Connection, late: LateResponse) -> RpcClient {
     client
 }
 
+/// Sends a request whose deadline is `time` from now.
 async fn ask(client: &RpcClient, text: &'static str, time: Duration) -> Result<Bytes, RpcError> {
     let response = client.ask(Bytes::from_static(text.as_bytes()), Instant::now() + time);
     timeout(SOON + SOON, response).await.expect("the call ends at its deadline")
@@ -60,6 +65,8 @@ async fn ask(client: &RpcClient, text: &'static str, time: Duration) -> Result<B
 async fn responses_are_matched_to_their_requests_in_any_order() {
     let one = transport(1).await;
     let two = transport(2).await;
+
+    // The server echoes a request after 10 ms per byte, so a short request overtakes a long one.
     let echo = |_: u64, bytes: &[u8]| {
         let text = Bytes::copy_from_slice(bytes);
         let pause = 10 * bytes.len() as u64;
@@ -70,8 +77,10 @@ async fn responses_are_matched_to_their_requests_in_any_order() {
         (bytes != b"bad").then_some(result)
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), echo));
+
     let dial = async || one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let client = connected(dial().await, LateResponse::ClosesSilentConnection);
+
     let (slow, fast, none) = tokio::join!(
         ask(&client, "a slow request", SOON),
         ask(&client, "f", SOON),
@@ -81,6 +90,7 @@ async fn responses_are_matched_to_their_requests_in_any_order() {
         (&slow.unwrap()[..], &fast.unwrap()[..], &none.unwrap()[..]),
         (&b"a slow request"[..], &b"f"[..], &b""[..])
     );
+
     // An unreadable request closes the connection, which immediately fails all pending requests.
     let (pending, bad) = tokio::join!(
         ask(
@@ -96,16 +106,21 @@ async fn responses_are_matched_to_their_requests_in_any_order() {
 
 #[tokio::test]
 async fn a_request_that_never_reached_a_connection_was_not_sent() {
+    // No connection serves the queue, so the request is withdrawn at its deadline.
     let (client, mut queue) = rpc::client(1);
     assert_eq!(ask(&client, "x", BRIEFLY).await, Err(RpcError::NotSent));
+
     // The withdrawn request still takes the only place in the queue.
     assert_eq!(ask(&client, "y", SOON).await, Err(RpcError::Overloaded));
+
+    // A request is also not sent if the queue gives up on connecting.
     let (other_client, mut other_queue) = rpc::client(8);
     let (result, ()) = tokio::join!(ask(&other_client, "x", SOON), async {
         assert!(other_queue.wait().await);
         other_queue.give_up();
     });
     assert_eq!(result, Err(RpcError::NotSent));
+
     // A connection that comes later does not send the withdrawn request.
     let (connection, mut other, _transports) = pair().await;
     tokio::spawn(async move {
@@ -121,8 +136,12 @@ async fn a_request_that_never_reached_a_connection_was_not_sent() {
 async fn a_request_that_is_longer_than_a_frame_fails_alone() {
     let (connection, mut other, _transports) = pair().await;
     let client = connected(connection, LateResponse::ClosesSilentConnection);
+
+    // Together with its id, this request exceeds a frame.
     let long = Bytes::from(vec![0; FRAME_LEN_MAX]);
     assert_eq!(client.ask(long, Instant::now() + SOON).await, Err(RpcError::Overloaded));
+
+    // The connection still carries the next request, which has an id of 8 bytes and 1 byte of text.
     let (_, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
     assert_eq!(read.unwrap().len(), 8 + 1);
 }
@@ -134,6 +153,7 @@ async fn a_request_that_reached_a_connection_may_have_arrived() {
     let client = connected(connection, LateResponse::ClosesSilentConnection);
     let (result, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
     assert_eq!((result, read.unwrap().len()), (Err(RpcError::Lost), 8 + 1));
+
     // The peer reads the request, and then the connection breaks.
     let (connection, mut other, _transports) = pair().await;
     let client = connected(connection, LateResponse::ClosesSilentConnection);
@@ -151,17 +171,22 @@ async fn a_request_that_reached_a_connection_may_have_arrived() {
 async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
     let (connection, mut other, _transports) = pair().await;
     let client = connected(connection, LateResponse::ClosesSilentConnection);
+
+    // Several requests miss their deadlines, but the connection is silent for less than a second.
     let hurried = async {
         for _ in 0..5 {
             assert_eq!(ask(&client, "now", Duration::from_millis(1)).await, Err(RpcError::Lost));
             sleep(BRIEFLY / 2).await;
         }
     };
+
+    // The peer responds only to the first request, after the others have timed out.
     let responding = async {
         let first = other.reader.recv().await.unwrap();
         sleep(BRIEFLY * 4).await;
         other.writer.send(&first).await.unwrap();
     };
+
     let (patient, (), ()) = tokio::join!(ask(&client, "x", SOON), hurried, responding);
     assert_eq!(&patient.unwrap()[..], b"x");
 }
@@ -170,6 +195,9 @@ async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
 async fn a_connection_that_is_silent_for_long_is_closed() {
     let (connection, mut other, _transports) = pair().await;
     let client = connected(connection, LateResponse::ClosesSilentConnection);
+
+    // The peer never responds. The overdue request closes the connection after a second of silence,
+    // which also fails the request with the distant deadline.
     let (late, patient, read) =
         tokio::join!(ask(&client, "a", BRIEFLY), ask(&client, "b", SOON + SOON), async {
             while other.reader.recv().await.is_ok() {}
@@ -181,11 +209,13 @@ async fn a_connection_that_is_silent_for_long_is_closed() {
 async fn an_overdue_request_that_a_partition_delays_never_arrives() {
     let (connection, mut other, [one, _two]) = pair().await;
     let client = connected(connection, LateResponse::ClosesConnection);
+
     one.faults().set([(
         (2, Direction::Outgoing),
         InjectedFault { drop: true, ..InjectedFault::default() },
     )]);
     assert_eq!(ask(&client, "stale", BRIEFLY).await, Err(RpcError::Lost));
+
     // The connection is closed before the link is healed.
     sleep(5 * BRIEFLY).await;
     one.faults().set([]);
@@ -193,7 +223,7 @@ async fn an_overdue_request_that_a_partition_delays_never_arrives() {
     assert!(read.is_err(), "{read:?}");
 }
 
-/// Returns the frame of a request.
+/// Returns the frame of a request: an id of 8 bytes, followed by `len` zeros.
 fn request(id: u64, len: usize) -> Vec<u8> {
     let mut frame = vec![0; 8 + len];
     frame[..8].copy_from_slice(&id.to_le_bytes());
@@ -204,6 +234,8 @@ fn request(id: u64, len: usize) -> Vec<u8> {
 async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() {
     let one = transport(1).await;
     let two = transport(2).await;
+
+    // The handler counts the requests, and never finishes one.
     let begun = Arc::new(AtomicUsize::new(0));
     let counter = begun.clone();
     let response = move |_: u64, _: &[u8]| {
@@ -211,6 +243,7 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
         Some(std::future::pending::<Bytes>())
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), response));
+
     let mut connection =
         one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     connection.writer.send(&request(0, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
@@ -220,6 +253,9 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
         }
     };
     timeout(SOON, reading).await.expect("the first request is read");
+
+    // The server processes at most two whole frames' worth of bytes, which is four of these
+    // requests. It then stops reading, and the sender blocks.
     let sending = async {
         for id in 1..10 {
             connection.writer.send(&request(id, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
@@ -233,6 +269,8 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
 async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
     let one = transport(1).await;
     let two = transport(2).await;
+
+    // Each response has a quarter of a frame, and the server holds at most four unread frames.
     let made = Arc::new(AtomicUsize::new(0));
     let counter = made.clone();
     let response = move |_: u64, _: &[u8]| {
@@ -240,8 +278,11 @@ async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
         Some(std::future::ready(Bytes::from(vec![0; FRAME_LEN_MAX / 4])))
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), response));
+
     let mut connection =
         one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+
+    // The peer keeps sending tiny requests until the server closes the connection.
     let begun = Instant::now();
     for id in 0.. {
         if connection.writer.send(&request(id, 0)).await.is_err() {
@@ -250,6 +291,7 @@ async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
         assert!(begun.elapsed() < SOON, "the connection stays open");
         sleep(Duration::from_millis(10)).await;
     }
+
     // TCP alone would close the connection two seconds later.
     assert!(made.load(Ordering::Relaxed) < 40, "{made:?}");
 }
@@ -262,9 +304,11 @@ async fn t6_a_panic_while_a_peers_request_is_read_or_handled_does_not_end_the_pr
     ) {
         return;
     }
+
     crate::end_process_on_panic();
     let one = transport(1).await;
     let two = transport(2).await;
+
     let respond = |_: u64, bytes: &[u8]| {
         assert_ne!(bytes, b"bug in the decoder");
         let text = Bytes::copy_from_slice(bytes);
@@ -274,13 +318,17 @@ async fn t6_a_panic_while_a_peers_request_is_read_or_handled_does_not_end_the_pr
         })
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), respond));
+
     let connect = async || {
         let connection =
             one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
         connected(connection, LateResponse::ClosesSilentConnection)
     };
 
+    // A panic in the decoder fails the request.
     assert!(ask(&connect().await, "bug in the decoder", SOON).await.is_err());
+
+    // A panic in the handler leaves the connection open for the next request.
     let client = connect().await;
     let responded = tokio::select! {
         biased;

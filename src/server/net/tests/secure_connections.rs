@@ -19,13 +19,17 @@ use crate::net::transport::{DialError, NodeIdentity, NodeInfo, PeerTransport, Pu
 use crate::tests::clusters::test_env;
 use crate::trust::Trusted;
 
+/// The time limit for something that must happen. It is generous, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
+
+/// The time to wait for something that must not happen.
 const BRIEFLY: Duration = Duration::from_millis(150);
 
 fn identity(node: u64, incarnation: u64) -> NodeIdentity {
     NodeIdentity { cluster: "test".into(), node, incarnation, policy: "oldest".into() }
 }
 
+/// Returns a cluster key in hexadecimal, which repeats this byte.
 fn key(byte: u8) -> String {
     format!("{byte:02x}").repeat(32)
 }
@@ -38,14 +42,18 @@ fn tls(authority: &Authority, dir: &Path, named: u64) -> PeerTls {
     PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, &name).unwrap()
 }
 
+/// Returns a node's security settings. `keys` has one key per line: the node creates its proofs
+/// with the first key, and accepts all of them.
 fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
     PeerSecurity { tls: Trusted::new(tls), keys: Trusted::new(ClusterKeys::parse(keys).unwrap()) }
 }
 
+/// Starts a node's transport on a free port. Without `security`, it uses plain TCP.
 async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> PeerTransport {
     let at = "127.0.0.1:0".parse().unwrap();
     let network = test_env().network;
     let bound = network.bind(at).await.unwrap();
+
     let name = format!("node-{}", identity.node);
     let transport = PeerTransport::new(network, bound, identity, FaultTable::new(1), security);
     transport.set_own_info(NodeInfo { name, ..NodeInfo::default() });
@@ -67,6 +75,7 @@ impl Cluster {
         tls(&self.authority, self.dir.path(), named)
     }
 
+    /// Starts a node with its own certificate and the cluster's key.
     async fn node(&self, node: u64, incarnation: u64) -> PeerTransport {
         bind(identity(node, incarnation), Some(security(self.tls(node), &key(1)))).await
     }
@@ -92,6 +101,8 @@ async fn frames_and_faults_are_the_same_through_tls() {
     let mut a = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let mut b = accepted.recv().await.unwrap();
     assert_eq!((a.peer, a.peer_incarnation, b.peer, b.peer_incarnation), (2, 200, 1, 100));
+
+    // A frame that spans many TLS records arrives whole.
     let large = vec![7u8; 3_000_000];
     let sender = tokio::spawn(async move {
         a.writer.send(b"first").await.unwrap();
@@ -101,6 +112,8 @@ async fn frames_and_faults_are_the_same_through_tls() {
     assert_eq!(&b.reader.recv().await.unwrap()[..], b"first");
     assert_eq!(b.reader.recv().await.unwrap().len(), 3_000_000);
     let mut a = sender.await.unwrap();
+
+    // A partition in one direction holds a frame until it heals, while the other direction works.
     one.faults().set([(
         (2, Direction::Outgoing),
         InjectedFault { drop: true, ..InjectedFault::default() },
@@ -111,15 +124,19 @@ async fn frames_and_faults_are_the_same_through_tls() {
     assert_eq!(&timeout(SOON, a.reader.recv()).await.unwrap().unwrap()[..], b"back");
     one.faults().set([]);
     assert_eq!(&timeout(SOON, b.reader.recv()).await.unwrap().unwrap()[..], b"held");
+
     // The peer sees the end when the writing half alone is dropped, as with plain TCP.
     let reader = a.reader;
     let writer = a.writer;
     drop(writer);
     assert!(timeout(SOON, b.reader.recv()).await.unwrap().is_err());
     drop(reader);
+
     assert!(one.probe(2, &two.local_addr().to_string(), Instant::now() + SOON).await);
 }
 
+/// Dials a node, and returns the reason for the rejection. Asserts that the reason is one line, and
+/// that the dialling node has recorded it.
 async fn rejection(from: &PeerTransport, at: &PeerTransport) -> String {
     let to = at.identity().node;
     match timeout(SOON, from.dial(to, &at.local_addr().to_string(), Purpose::Forward))
@@ -154,16 +171,19 @@ async fn a_certificate_must_name_the_node_that_presents_it() {
     let _accepted = cluster.node(1, 100).await;
     let two = cluster.node(2, 200).await;
     let _taken = two.accept(Purpose::Forward);
+
     // A node claims to be node 1, but presents node 9's certificate.
     let thief = bind(identity(1, 100), Some(security(cluster.tls(9), &key(1)))).await;
     let reason = rejection(&thief, &two).await;
     assert!(reason.contains("node-1.quorate"), "{reason}");
     assert_eq!(two.rejections().borrow().of(1), Some(reason.as_str()));
+
     // A node responds as node 2, but presents node 9's certificate.
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(9), &key(1)))).await;
     let _taken = impostor.accept(Purpose::Forward);
     let one = cluster.node(1, 100).await;
     assert!(rejection(&one, &impostor).await.contains("node-2.quorate"));
+
     // The operator is warned when the node starts.
     let files = cluster.authority.issue(cluster.dir.path(), "own", &certificate_name("node-9"));
     let ca = cluster.authority.file(cluster.dir.path(), "ca");
@@ -180,10 +200,13 @@ async fn a_node_without_the_cluster_key_is_rejected_in_both_directions() {
     let cluster = Cluster::new();
     let one = cluster.node(1, 100).await;
     let _taken = one.accept(Purpose::Forward);
+
+    // The dialling node has a valid certificate, but a wrong key.
     let thief = bind(identity(77, 1), Some(security(cluster.tls(77), &key(2)))).await;
     let reason = rejection(&thief, &one).await;
     assert!(reason.contains("--cluster-key-file"), "{reason}");
-    // This node accepts the right key, but creates its own proof with a wrong key.
+
+    // The dialled node accepts the right key, but creates its own proof with a wrong key.
     let both = format!("{}\n{}", key(2), key(1));
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(2), &both))).await;
     let _taken = impostor.accept(Purpose::Forward);
@@ -195,15 +218,18 @@ async fn a_node_without_the_cluster_key_is_rejected_in_both_directions() {
 async fn a_node_without_a_certificate_from_the_ca_is_rejected_and_both_sides_report_why() {
     let cluster = Cluster::new();
     let other = Cluster::new();
+
     let two = cluster.node(2, 200).await;
     let foreign = other.node(1, 100).await;
     assert!(rejection(&foreign, &two).await.contains("certificates"));
     assert!(rejection_at(&two).await.contains("TLS"));
+
     // A node with TLS and a node without TLS reject each other.
     let two = cluster.node(2, 200).await;
     let plain = bind(identity(1, 100), None).await;
     assert!(rejection(&plain, &two).await.contains("--peer-cert"));
     assert!(rejection_at(&two).await.contains("TLS"));
+
     let one = cluster.node(1, 100).await;
     let plain = bind(identity(2, 200), None).await;
     assert!(rejection(&one, &plain).await.contains("--peer-cert"));
@@ -215,13 +241,17 @@ async fn slow_handshakes_time_out_and_do_not_keep_other_nodes_out() {
     let cluster = Cluster::new();
     let one = cluster.node(1, 100).await;
     let two = cluster.node(2, 200).await;
+
+    // None of these connections ever completes a TLS handshake.
     let mut slow = Vec::new();
     for sent in [&b""[..], b"\x16", b"\x16\x03\x01\x02\x00\x01", b"GET / HTTP/1.1\r\n"] {
         let mut stream = TcpStream::connect(two.local_addr()).await.unwrap();
         stream.write_all(sent).await.unwrap();
         slow.push(stream);
     }
+
     shake_hands(&one, &two).await;
+
     for mut stream in slow {
         let _ = timeout(SOON, stream.read_to_end(&mut Vec::new()))
             .await
@@ -239,6 +269,9 @@ async fn the_cluster_key_is_changed_while_nodes_run() {
     let two = bind(identity(2, 200), Some(secured[1].clone())).await;
     let set_keys =
         |at: usize, text: &str| secured[at].keys.replace(ClusterKeys::parse(text).unwrap());
+
+    // A rotation has three stages: accept the new key, use it, and drop the old one. The nodes take
+    // each stage one after the other, and must be able to connect at every point.
     for text in [format!("{old}\n{new}"), format!("{new}\n{old}"), new] {
         for at in 0..2 {
             set_keys(at, &text);
@@ -246,6 +279,8 @@ async fn the_cluster_key_is_changed_while_nodes_run() {
             shake_hands(&two, &one).await;
         }
     }
+
+    // A node that goes back to the old key is now rejected.
     set_keys(0, &old);
     assert!(rejection(&one, &two).await.contains("--cluster-key-file"));
 }
@@ -255,6 +290,9 @@ async fn the_cluster_key_is_changed_while_nodes_run() {
 async fn t1_a_certificate_of_another_ca_is_rejected_although_its_owner_trusts_the_cluster() {
     let cluster = Cluster::new();
     let dir = cluster.dir.path();
+
+    // The attacker has the cluster's key and trusts the cluster's CA, but another CA has signed its
+    // certificate.
     let files = Authority::new().issue(dir, "foreign", &certificate_name("node-2"));
     let ca = cluster.authority.file(dir, "ca");
     let tls = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, "node-2").unwrap();
@@ -273,6 +311,8 @@ async fn t1_a_certificate_of_another_ca_is_rejected_although_its_owner_trusts_th
 #[tokio::test]
 async fn t1_a_proof_of_the_key_is_required_and_works_only_for_the_name_of_its_author() {
     let cluster = Cluster::new();
+
+    // Node 1 dials a thief with node 9's certificate, who records the hello.
     let network = test_env().network;
     let port = network.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let one = cluster.node(1, 100).await;
@@ -284,6 +324,8 @@ async fn t1_a_proof_of_the_key_is_required_and_works_only_for_the_name_of_its_au
     let frame = read_frame(&mut reader, &mut BytesMut::new(), 1_024).await.unwrap();
     let seen: Hello = from_payload(&frame).unwrap();
 
+    // The thief replays the proof under its own name, and then tries without a proof. The last case
+    // is the control: with node 1's name and certificate, the same proof is accepted.
     let two = cluster.node(2, 200).await;
     for (named, proof, is_accepted) in
         [(9, seen.proof, false), (9, None, false), (1, seen.proof, true)]
@@ -298,6 +340,7 @@ async fn t1_a_proof_of_the_key_is_required_and_works_only_for_the_name_of_its_au
         let (_, mut reader, mut writer) = cluster.tls(named).dial(stream).await.unwrap();
         writer.write_all(&frame).await.unwrap();
         writer.flush().await.unwrap();
+
         let reply = read_frame(&mut reader, &mut BytesMut::new(), 1_024).await.unwrap();
         let reply: HelloReply = from_payload(&reply).unwrap();
         assert_eq!(matches!(reply, HelloReply::Accepted { .. }), is_accepted, "{reply:?}");
@@ -311,18 +354,20 @@ async fn t1_either_end_closes_an_idle_connection_when_its_key_or_ca_is_withdrawn
         let secured = [1, 2].map(|node| security(cluster.tls(node), &key(1)));
         let one = bind(identity(1, 100), Some(secured[0].clone())).await;
         let two = bind(identity(2, 200), Some(secured[1].clone())).await;
+
         let mut accepted = two.accept(Purpose::Forward);
         let dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
         let mut ends = [dialled, accepted.recv().await.unwrap()];
         let PeerSecurity { tls, keys } = &secured[end];
         let node = end as u64 + 1;
 
-        // Files that change but still pass close nothing.
+        // A reload closes nothing as long as the connection's key and CA are still accepted.
         keys.replace(ClusterKeys::parse(&format!("{}\n{}", key(2), key(1))).unwrap());
         tls.replace(cluster.tls(node));
         sleep(Duration::from_millis(10)).await;
         ends[end].writer.send(b"kept").await.unwrap();
 
+        // Withdrawing the key or the CA closes the connection, although no frame is in transit.
         match is_key {
             true => keys.replace(ClusterKeys::parse(&key(2)).unwrap()),
             false => tls.replace(Cluster::new().tls(node)),
@@ -337,6 +382,8 @@ async fn t1_a_report_of_removal_counts_only_with_the_certificate_of_the_dialled_
     let cluster = Cluster::new();
     let one = cluster.node(1, 100).await;
     one.set_admission_rule(super::incarnations::rule(1, &[100]));
+
+    // The dialled node claims that node 1 was removed, first with the certificate of another node.
     for (named, counts) in [(9, false), (2, true)] {
         let two = bind(identity(2, 200), Some(security(cluster.tls(named), &key(1)))).await;
         two.reject_removed([1]);

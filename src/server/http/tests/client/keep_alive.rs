@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::http::tests::support::{Asked, Scripted, Server, state};
 use crate::registry::{CommandFailure, KeepAlive};
 
+/// The time limit for something that must happen. It is generous, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(30);
 const TTL: Duration = Duration::from_secs(3);
 
@@ -22,6 +23,7 @@ fn reply<T>(mode: Mode, value: T) -> Reply<T> {
     Reply { value, revision, provenance: Provenance::default() }
 }
 
+/// Returns a reply from an `ap` server that may be missing recent changes.
 fn unsure<T>(value: T) -> Reply<T> {
     Reply {
         provenance: Provenance { is_sure: Some(false), ..Provenance::default() },
@@ -33,6 +35,7 @@ fn token(number: u64) -> Token {
     Token::Ap(ApToken { hlc: number, node: 1, run: 1, number })
 }
 
+/// Returns the entry of the name `billing`, with the fencing token 5.
 fn entry(owner: &str) -> Entry {
     Entry {
         holder: Holder::Owner("billing".parse().unwrap(), owner.parse().unwrap()),
@@ -51,6 +54,7 @@ fn kept() -> KeepAliveReply {
     KeepAliveReply { expires_in_ms: TTL.as_millis() as u64, ..KeepAliveReply::default() }
 }
 
+/// Starts a server with this registry. The registry of the other mode is still starting.
 async fn server(registry: &Arc<Scripted>) -> Server {
     let other = Scripted::new(if registry.mode == Mode::Cp { Mode::Ap } else { Mode::Cp });
     Server::start(match registry.mode {
@@ -60,14 +64,17 @@ async fn server(registry: &Arc<Scripted>) -> Server {
     .await
 }
 
+/// Sets the result of all further keep-alives.
 fn says(registry: &Scripted, result: Result<KeepAliveReply, Rejection>) {
     *registry.kept.lock().unwrap() = Ok(reply(registry.mode, vec![result]));
 }
 
+/// Sets the outcome of all further commands.
 fn does(registry: &Scripted, outcome: Outcome) {
     *registry.outcome.lock().unwrap() = Ok(reply(registry.mode, outcome));
 }
 
+/// Returns a client of these servers, and lets the registry grant it the lease `l1`.
 fn client(registry: &Scripted, servers: &[&Server]) -> Client {
     does(
         registry,
@@ -101,11 +108,16 @@ async fn asked(registry: &Scripted, wanted: impl Fn(&Asked) -> bool) {
 async fn a_lease_without_keep_alives_is_lost_and_stays_lost() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
+
+    // No keep-alive is confirmed, so the client has to give up the lease when its TTL has passed.
     *registry.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let lease = lease(&registry, &[&server]).await;
     assert!(lease.is_held() && lease.remaining() <= TTL);
+
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
     assert!(!lease.is_held() && lease.remaining().is_zero());
+
+    // The application has been notified of the loss, so a late success must not revive the lease.
     says(&registry, Ok(kept()));
     sleep(Duration::from_millis(50)).await;
     assert!(!lease.is_held());
@@ -115,6 +127,7 @@ async fn a_lease_without_keep_alives_is_lost_and_stays_lost() {
 async fn a_lease_that_the_registry_has_ended_is_lost_immediately() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
+
     for rejection in [Rejection::LeaseExpired, Rejection::LeaseUnknown, Rejection::LeaseForeign] {
         says(&registry, Err(rejection));
         let lease = lease(&registry, &[&server]).await;
@@ -127,15 +140,21 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let unaware = Scripted::new(Mode::Ap);
     let aware = Scripted::new(Mode::Ap);
     let servers = [server(&unaware).await, server(&aware).await];
+
     says(&unaware, Err(Rejection::LeaseUnknown));
     says(&aware, Ok(kept()));
+
+    // The first server creates the lease, but then rejects its keep-alives as unknown.
     let lease = client(&unaware, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
+
+    // The second server knows the lease, so the client continues there.
     let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
     let status = LeaseStatus { expires_in_ms: info.ttl_ms, info, entries: Vec::new(), next: None };
     *aware.result.lock().unwrap() = Ok(reply(Mode::Ap, QueryResult::Lease(status)));
     asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id()))
         .await;
     assert!(lease.is_held());
+
     // An unsure server may still hear of the lease, so it counts as lost only when its time is up.
     *aware.kept.lock().unwrap() = Ok(unsure(vec![Err(Rejection::LeaseUnknown)]));
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
@@ -146,16 +165,20 @@ async fn a_single_lease_is_lost_when_another_server_is_sure_and_lacks_it_too() {
     let here = Scripted::new(Mode::Ap);
     let sure = Scripted::new(Mode::Ap);
     let servers = [server(&here).await, server(&sure).await];
+
+    // The first server is unsure, so its rejection alone does not end the lease.
     *here.kept.lock().unwrap() = Ok(unsure(vec![Err(Rejection::LeaseUnknown)]));
     *sure.result.lock().unwrap() =
         Ok(reply(Mode::Ap, QueryResult::Rejected(Rejection::LeaseUnknown)));
     let lease = client(&here, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
+
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unknown));
 }
 
 /// Returns a lease that has taken `billing` over for `a`, with token 5.
 async fn lease_with_name(registry: &Arc<Scripted>, server: &Server) -> Lease {
     says(registry, Ok(KeepAliveReply { digest: [token(5)].into_iter().collect(), ..kept() }));
+
     let lease = lease(registry, &[server]).await;
     let client = Client::builder().endpoints([server.url()]).mode(Mode::Ap).build().unwrap();
     does(registry, Outcome::Granted { entry: entry("a"), hides: None });
@@ -168,6 +191,8 @@ async fn an_unconfirmed_name_is_registered_again_and_lost_if_somebody_else_has_i
     let registry = Scripted::new(Mode::Ap);
     let server = server(&registry).await;
     let lease = lease_with_name(&registry, &server).await;
+
+    // The server cannot confirm the grant, and another owner has the name by now.
     does(&registry, Outcome::Rejected(Rejection::NameTaken { current: entry("b") }));
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     let loss = timeout(SOON, lease.next_loss()).await.unwrap();
@@ -183,6 +208,9 @@ async fn a_name_in_doubt_is_not_taken_over_again() {
     let registry = Scripted::new(Mode::Ap);
     let server = server(&registry).await;
     let _lease = lease_with_name(&registry, &server).await;
+
+    // The first registration was a takeover. Repeating it could evict a legitimate successor, so
+    // the client may ask only for a free name.
     *registry.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     asked(&registry, |asked| {
@@ -197,9 +225,11 @@ async fn a_single_lease_does_not_register_an_unconfirmed_name_again() {
     let server = server(&registry).await;
     let client = client(&registry, &[&server]);
     let lease = client.single_lease(TTL).await.unwrap();
-    // Another registration would succeed.
+
+    // Another registration would succeed, so the loss below shows that the client has tried none.
     does(&registry, Outcome::Granted { entry: entry("a"), hides: None });
     lease.register("billing", "a", "{}").await.unwrap();
+
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     assert_eq!(
         timeout(SOON, lease.next_loss()).await,
@@ -212,6 +242,7 @@ async fn a_lost_conflict_is_reported_once_and_acknowledged() {
     let registry = Scripted::new(Mode::Ap);
     let server = server(&registry).await;
     let lease = lease_with_name(&registry, &server).await;
+
     let contender =
         |owner: &str| Contender { owner: owner.parse().unwrap(), token: token(5), node: 1 };
     let record = ConflictRecord {
@@ -227,10 +258,16 @@ async fn a_lost_conflict_is_reported_once_and_acknowledged() {
         let seen = seen.iter().map(|id| id.parse().unwrap()).collect::<Vec<_>>();
         move |asked: &Asked| matches!(asked, Asked::KeepAlive(keep) if keep.seen == seen)
     };
+
+    // The client reports the conflict, and acknowledges it in a keep-alive.
     assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Conflict(record)));
     asked(&registry, seen(&["c1"])).await;
+
+    // Once the server stops listing the conflict, the client stops acknowledging it.
     says(&registry, Ok(kept()));
     asked(&registry, seen(&[])).await;
+
+    // The conflict is not reported again, and it has cost only the name.
     assert!(timeout(Duration::from_millis(100), lease.next_loss()).await.is_err());
     assert!(lease.is_held());
 }
@@ -240,8 +277,10 @@ async fn a_closed_lease_is_revoked() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
     says(&registry, Ok(kept()));
+
     let lease = lease(&registry, &[&server]).await;
     let id = lease.id();
+
     does(&registry, Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(lease.close().await, Ok(DeleteOutcome::Now));
     let last = registry.asked.lock().unwrap().clone();
@@ -253,9 +292,11 @@ async fn many_leases_are_kept_alive_in_one_request() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
     let client = Client::builder().endpoints([server.url()]).build().unwrap();
+
     let leases = ["l1", "l2"].map(|id| id.parse().unwrap());
     let results = vec![Ok(kept()), Err(Rejection::LeaseExpired)];
     *registry.kept.lock().unwrap() = Ok(reply(Mode::Cp, results.clone()));
+
     assert_eq!(client.call(Call::keep_alive_each(client.mode(), &leases, &[])).await, Ok(results));
     let wanted = KeepAlive { leases: leases.to_vec(), ..KeepAlive::default() };
     assert_eq!(*registry.asked.lock().unwrap(), Some(Asked::KeepAlive(wanted)));

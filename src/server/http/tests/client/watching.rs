@@ -41,10 +41,12 @@ impl TwoServers {
         self.registries[server].watches.lock().unwrap().push_back(Ok(receiver));
     }
 
+    /// Lets the next watch of a server fail.
     fn rejects(&self, server: usize, failure: WatchFailure) {
         self.registries[server].watches.lock().unwrap().push_back(Err(failure));
     }
 
+    /// Returns where the last watch at a server began, and whether it asked for the initial state.
     fn asked(&self, server: usize) -> (WatchFrom, bool) {
         match self.registries[server].asked.lock().unwrap().clone() {
             Some(Asked::Watch(Watched { from, initial, .. })) => (from, initial),
@@ -53,10 +55,12 @@ impl TwoServers {
     }
 }
 
+/// Returns an event after which a watch can resume at this revision.
 fn at(event: WatchEvent, revision: u64) -> WatchMessage {
     WatchMessage { event, position: Some(Revision::Cp(revision).into()) }
 }
 
+/// Returns an event without a position to resume from.
 fn nowhere(event: WatchEvent) -> WatchMessage {
     WatchMessage { event, position: None }
 }
@@ -91,6 +95,7 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
     let two = TwoServers::start().await;
     two.script(0, vec![at(WatchEvent::Progress { quorum: Some(true) }, 4), changed(5)]);
     two.script(1, vec![changed(6)]);
+
     let mut watch = two.client.watch(Filter::default());
     let seen = updates(&mut watch, 3).await;
     assert_eq!(
@@ -101,6 +106,7 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
             WatchUpdate::Change(change(6))
         ]
     );
+
     assert_eq!(two.asked(0), (WatchFrom::Now, false));
     assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
     assert_eq!(watch.position(), Some(&Revision::Cp(6).into()));
@@ -109,11 +115,14 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
 #[tokio::test]
 async fn an_incomplete_state_is_read_again_from_the_beginning() {
     let two = TwoServers::start().await;
+
+    // The first stream ends before `Synced`, so its state may be incomplete.
     two.script(0, vec![nowhere(WatchEvent::State(Vec::new()))]);
     two.script(
         1,
         vec![nowhere(WatchEvent::State(Vec::new())), at(WatchEvent::Synced, 4), changed(5)],
     );
+
     let mut watch = two.client.watch(Filter::default()).with_state();
     let seen = updates(&mut watch, 3).await;
     let state = || WatchUpdate::State(Vec::new());
@@ -124,15 +133,20 @@ async fn an_incomplete_state_is_read_again_from_the_beginning() {
 #[tokio::test]
 async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
     let two = TwoServers::start().await;
+
+    // The second server cannot continue after revision 4. The client abandons that stream,
+    // including its change, and opens another one for a new state.
     two.script(0, vec![at(WatchEvent::Synced, 4)]);
     two.script(1, vec![at(WatchEvent::Resync, 9), changed(10)]);
     two.script(1, vec![at(WatchEvent::Synced, 11)]);
+
     let mut watch = two.client.watch(Filter::default()).with_state();
     let state = || WatchUpdate::State(Vec::new());
     assert_eq!(
         updates(&mut watch, 3).await,
         [state(), WatchUpdate::Synced, WatchUpdate::Reloading]
     );
+
     assert!(!watch.is_current());
     assert_eq!(updates(&mut watch, 1).await, [WatchUpdate::Synced]);
     assert_eq!(two.asked(1), (WatchFrom::Now, true));
@@ -140,6 +154,7 @@ async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
     // Without a state, changes after the reported position follow.
     let two = TwoServers::start().await;
     two.script(0, vec![at(WatchEvent::Resync, 9), changed(10)]);
+
     let mut watch = two.client.watch(Filter::default()).resume(Revision::Cp(3));
     assert_eq!(
         updates(&mut watch, 2).await,
@@ -151,9 +166,11 @@ async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
 #[tokio::test]
 async fn changes_that_may_be_missing_are_reported() {
     let two = TwoServers::start().await;
+
     // The stream broke before it had a position, so changes may be missing.
     two.script(0, Vec::new());
     two.script(1, vec![changed(6)]);
+
     let mut watch = two.client.watch(Filter::default());
     assert_eq!(updates(&mut watch, 2).await, [WatchUpdate::Resync, WatchUpdate::Change(change(6))]);
 }
@@ -161,8 +178,11 @@ async fn changes_that_may_be_missing_are_reported() {
 #[tokio::test]
 async fn a_slow_reader_continues_where_it_was() {
     let two = TwoServers::start().await;
+
+    // A server ends the stream of a reader that has fallen too far behind.
     two.script(0, vec![changed(5), nowhere(WatchEvent::Overflow)]);
     two.script(1, vec![changed(6)]);
+
     let mut watch = two.client.watch(Filter::default());
     assert_eq!(
         updates(&mut watch, 2).await,
@@ -174,11 +194,14 @@ async fn a_slow_reader_continues_where_it_was() {
 #[tokio::test]
 async fn a_watch_leaves_a_server_without_a_leader() {
     let two = TwoServers::start().await;
+
+    // This stream stays open, so only the `Stalled` event can make the client leave it.
     let (kept_open, receiver) = channel(2);
     kept_open.try_send(changed(5)).unwrap();
     kept_open.try_send(nowhere(WatchEvent::Stalled)).unwrap();
     two.registries[0].watches.lock().unwrap().push_back(Ok(receiver));
     two.script(1, vec![changed(6)]);
+
     let mut watch = two.client.watch(Filter::default());
     let seen = updates(&mut watch, 3).await;
     assert_eq!(
@@ -191,6 +214,7 @@ async fn a_watch_leaves_a_server_without_a_leader() {
 async fn a_watch_after_a_compacted_revision_fails() {
     let two = TwoServers::start().await;
     two.rejects(0, WatchFailure::Compacted { oldest: Revision::Cp(7) });
+
     let mut watch = two.client.watch(Filter::default()).after(Revision::Cp(3));
     let ended = timeout(SOON, watch.next()).await.unwrap();
     assert_eq!(ended, Err(WatchError::Compacted { after: Revision::Cp(3).into() }));
@@ -199,9 +223,12 @@ async fn a_watch_after_a_compacted_revision_fails() {
 #[tokio::test]
 async fn failing_servers_are_asked_again_and_the_interruption_is_reported_once() {
     let two = TwoServers::start().await;
+
     // Both servers fail until they get a script.
     let mut watch = two.client.watch(Filter::default());
     assert!(matches!(next(&mut watch).await, WatchUpdate::Interrupted(_)));
+
+    // The next update is a change, and not a second interruption.
     two.script(0, vec![changed(6)]);
     two.script(1, vec![changed(6)]);
     assert_eq!(next(&mut watch).await, WatchUpdate::Change(change(6)));
