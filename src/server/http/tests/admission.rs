@@ -239,7 +239,8 @@ fn own_address() -> Option<IpAddr> {
 
     // Connecting a UDP socket sends nothing, but makes the kernel choose a source address.
     socket.connect("192.0.2.1:9").ok()?;
-    Some(socket.local_addr().unwrap().ip()).filter(|own| !own.is_loopback())
+    let own = socket.local_addr().unwrap().ip();
+    if own.is_loopback() { None } else { Some(own) }
 }
 
 /// Returns the status of a GET with this `Host` header.

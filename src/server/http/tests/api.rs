@@ -2,6 +2,7 @@
 //! table.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_api::path::quote;
 use quorate_api::{
@@ -228,58 +229,31 @@ async fn two_writers_cannot_silently_overwrite_each_others_metadata() {
 
 #[tokio::test]
 async fn the_plain_requests_work() {
-    use std::time::Duration;
     let server = Server::start(reference()).await;
     let caller = ServerClient::new(&server.url()).unwrap();
     let timeout = Duration::from_secs(2);
+    let options = CallOptions::with_timeout(timeout);
 
-    assert_eq!(
-        caller.call(Call::cluster(), &CallOptions::with_timeout(timeout)).await.unwrap().leader,
-        Some(2)
-    );
+    assert_eq!(caller.call(Call::cluster(), &options).await.unwrap().leader, Some(2));
 
     // The cluster has the conflicts `c1` and `c2`, so there are two pages of one record.
-    let page =
-        caller.call(Call::conflicts(None, 1), &CallOptions::with_timeout(timeout)).await.unwrap();
+    let page = caller.call(Call::conflicts(None, 1), &options).await.unwrap();
     assert_eq!((page.conflicts.len(), page.next.as_deref()), (1, Some("c1")));
-    assert_eq!(
-        caller
-            .call(Call::conflicts(Some("c1"), 1), &CallOptions::with_timeout(timeout))
-            .await
-            .unwrap()
-            .next,
-        None
-    );
+    assert_eq!(caller.call(Call::conflicts(Some("c1"), 1), &options).await.unwrap().next, None);
 
-    caller
-        .call(Call::acknowledge_conflict("c2"), &CallOptions::with_timeout(timeout))
-        .await
-        .unwrap();
-    let none =
-        caller.call(Call::acknowledge_conflict("c3"), &CallOptions::with_timeout(timeout)).await;
+    caller.call(Call::acknowledge_conflict("c2"), &options).await.unwrap();
+    let none = caller.call(Call::acknowledge_conflict("c3"), &options).await;
     assert!(matches!(none, Err(Cause::Rejected { code: Code::NotFound, .. })), "{none:?}");
 
-    let mut faults =
-        caller.call(Call::faults(), &CallOptions::with_timeout(timeout)).await.unwrap();
+    let mut faults = caller.call(Call::faults(), &options).await.unwrap();
     faults.peers.entry(2).or_default().incoming.drop = true;
-    assert_eq!(
-        caller.call(Call::set_faults(&faults), &CallOptions::with_timeout(timeout)).await.unwrap(),
-        faults
-    );
-    assert!(
-        caller.call(Call::probe(timeout), &CallOptions::with_timeout(timeout)).await.unwrap()[&2]
-    );
+    assert_eq!(caller.call(Call::set_faults(&faults), &options).await.unwrap(), faults);
+    assert!(caller.call(Call::probe(timeout), &options).await.unwrap()[&2]);
 
     // `cp` is ready, and `ap` is still starting.
-    assert!(
-        caller
-            .call(Call::ready(Some(Mode::Cp)), &CallOptions::with_timeout(timeout))
-            .await
-            .unwrap()
-            .ready
-    );
+    assert!(caller.call(Call::ready(Some(Mode::Cp)), &options).await.unwrap().ready);
     assert_eq!(
-        caller.call(Call::ready(Some(Mode::Ap)), &CallOptions::with_timeout(timeout)).await,
+        caller.call(Call::ready(Some(Mode::Ap)), &options).await,
         Err(Cause::Server(FailureReason::Starting))
     );
 }

@@ -14,6 +14,13 @@ use crate::registry::{CommandFailure, QueryFailure};
 /// The end of the year 9999, in milliseconds.
 const TIME_MAX: u64 = 253_402_207_200_000;
 
+/// The kind of entry that a generated request and its result are about.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EntryKind {
+    Name,
+    Member,
+}
+
 /// Generates an identifier, such as a name or an owner. The last alternative is the longest one
 /// that is allowed: 512 bytes.
 pub fn ident<T: std::str::FromStr + std::fmt::Debug>() -> impl Strategy<Value = T> {
@@ -64,10 +71,12 @@ pub fn revision(mode: Mode) -> BoxedStrategy<Revision> {
 }
 
 /// Generates the entry of a name or of a group's member.
-fn entry(mode: Mode, name: bool) -> impl Strategy<Value = Entry> {
-    let holder = match name {
-        true => (ident(), ident()).prop_map(|(name, owner)| Holder::Owner(name, owner)).boxed(),
-        false => {
+fn entry(mode: Mode, kind: EntryKind) -> impl Strategy<Value = Entry> {
+    let holder = match kind {
+        EntryKind::Name => {
+            (ident(), ident()).prop_map(|(name, owner)| Holder::Owner(name, owner)).boxed()
+        }
+        EntryKind::Member => {
             (ident(), ident()).prop_map(|(group, member)| Holder::Member(group, member)).boxed()
         }
     };
@@ -86,13 +95,13 @@ fn entry(mode: Mode, name: bool) -> impl Strategy<Value = Entry> {
     })
 }
 
-pub fn rejection(mode: Mode, name: bool) -> impl Strategy<Value = Rejection> {
+fn rejection(mode: Mode, kind: EntryKind) -> impl Strategy<Value = Rejection> {
     prop_oneof![
-        entry(mode, name).prop_map(|current| Rejection::NameTaken { current }),
+        entry(mode, kind).prop_map(|current| Rejection::NameTaken { current }),
         Just(Rejection::NotFound),
-        option::of(entry(mode, name)).prop_map(|current| Rejection::TokenStale { current }),
-        option::of(entry(mode, name)).prop_map(|current| Rejection::RevisionStale { current }),
-        entry(mode, name).prop_map(|current| Rejection::NameExists { current }),
+        option::of(entry(mode, kind)).prop_map(|current| Rejection::TokenStale { current }),
+        option::of(entry(mode, kind)).prop_map(|current| Rejection::RevisionStale { current }),
+        entry(mode, kind).prop_map(|current| Rejection::NameExists { current }),
         Just(Rejection::LeaseUnknown),
         Just(Rejection::LeaseExpired),
     ]
@@ -113,23 +122,26 @@ fn condition(mode: Mode) -> impl Strategy<Value = Condition> {
 pub fn command(
     mode: Mode,
 ) -> impl Strategy<Value = (Action, Result<Reply<Outcome>, CommandFailure>)> {
-    let grant = move |name: bool| {
+    let grant = move |kind: EntryKind| {
         let hidden = (ident(), token(mode)).prop_map(|(owner, token)| HiddenOwner { owner, token });
         prop_oneof![
             // Only a name has another owner to hide.
-            (entry(mode, name), option::of(hidden)).prop_map(move |(entry, hides)| {
-                Outcome::Granted { entry, hides: if name { hides } else { None } }
+            (entry(mode, kind), option::of(hidden)).prop_map(move |(entry, hides)| {
+                Outcome::Granted {
+                    entry,
+                    hides: if kind == EntryKind::Name { hides } else { None },
+                }
             }),
-            entry(mode, name).prop_map(|entry| Outcome::Held { entry }),
-            rejection(mode, name).prop_map(Outcome::Rejected),
+            entry(mode, kind).prop_map(|entry| Outcome::Held { entry }),
+            rejection(mode, kind).prop_map(Outcome::Rejected),
         ]
     };
 
-    let end = move |name: bool| {
+    let end = move |kind: EntryKind| {
         prop_oneof![
             Just(Outcome::Ended(DeleteOutcome::Now)),
             Just(Outcome::Ended(DeleteOutcome::Before)),
-            rejection(mode, name).prop_map(Outcome::Rejected),
+            rejection(mode, kind).prop_map(Outcome::Rejected),
         ]
     };
 
@@ -150,17 +162,17 @@ pub fn command(
         .prop_map(|(group, member, token)| Action::Leave { group, member, token });
 
     // Each command is paired only with the outcomes that it can have.
-    let said = prop_oneof![
-        (register, grant(true)),
-        (join, grant(false)),
-        (unregister, end(true)),
-        (leave, end(false)),
+    let exchange = prop_oneof![
+        (register, grant(EntryKind::Name)),
+        (join, grant(EntryKind::Member)),
+        (unregister, end(EntryKind::Name)),
+        (leave, end(EntryKind::Member)),
     ];
 
     // A third of the commands succeed, a third are not applied, and a third end in doubt.
-    (said, revision(mode), provenance(), failure(mode), 0..3).prop_map(
-        |((action, value), revision, provenance, reason, kind)| {
-            let result = match kind {
+    (exchange, revision(mode), provenance(), failure(mode), 0..3).prop_map(
+        |((action, value), revision, provenance, reason, fate)| {
+            let result = match fate {
                 0 => Ok(Reply { value, revision, provenance }),
                 1 => Err(CommandFailure::NotApplied(reason)),
                 _ => Err(CommandFailure::Unknown(reason)),
@@ -174,15 +186,15 @@ pub fn command(
 pub fn query(
     mode: Mode,
 ) -> impl Strategy<Value = (Query, Result<Reply<QueryResult>, QueryFailure>)> {
-    let found = move |name: bool| {
+    let found = move |kind: EntryKind| {
         prop_oneof![
-            entry(mode, name).prop_map(QueryResult::Entry),
-            rejection(mode, name).prop_map(QueryResult::Rejected),
+            entry(mode, kind).prop_map(QueryResult::Entry),
+            rejection(mode, kind).prop_map(QueryResult::Rejected),
         ]
     };
 
-    let entries = move |name: bool| {
-        (vec(entry(mode, name), 0..4), option::of("\\PC{1,9}"))
+    let entries = move |kind: EntryKind| {
+        (vec(entry(mode, kind), 0..4), option::of("\\PC{1,9}"))
             .prop_map(|(entries, next)| QueryResult::Entries { entries, next })
     };
 
@@ -198,15 +210,15 @@ pub fn query(
         .prop_map(|(group, page, node)| Query::Members { group, page, node });
 
     // Each query is paired only with the results that it can have.
-    let asked = prop_oneof![
-        (whereis, found(true)),
-        (membership, found(false)),
-        (page(true).prop_map(|page| Query::Names { page }), entries(true)),
-        (members, entries(false)),
+    let exchange = prop_oneof![
+        (whereis, found(EntryKind::Name)),
+        (membership, found(EntryKind::Member)),
+        (page(true).prop_map(|page| Query::Names { page }), entries(EntryKind::Name)),
+        (members, entries(EntryKind::Member)),
         (page(true).prop_map(|page| Query::Groups { page }), groups),
     ];
 
-    (asked, revision(mode), provenance(), option::of(failure(mode))).prop_map(
+    (exchange, revision(mode), provenance(), option::of(failure(mode))).prop_map(
         |((query, value), revision, provenance, failure)| {
             let result = match failure {
                 None => Ok(Reply { value, revision, provenance }),
@@ -218,8 +230,8 @@ pub fn query(
 }
 
 /// Generates a page of a list. Only some lists can be narrowed by a prefix.
-fn page(prefixed: bool) -> impl Strategy<Value = Page> {
-    let prefix = if prefixed { "\\PC{0,9}".boxed() } else { Just(String::new()).boxed() };
+fn page(has_prefix: bool) -> impl Strategy<Value = Page> {
+    let prefix = if has_prefix { "\\PC{0,9}".boxed() } else { Just(String::new()).boxed() };
     (prefix, option::of("\\PC{0,9}"), 1..=1_000_usize).prop_map(|(prefix, after, limit)| Page {
         prefix,
         after,

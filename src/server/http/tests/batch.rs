@@ -3,11 +3,13 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
-use quorate_api::{Action, BatchBody, DeleteOutcome, FailureReason, Mode, Outcome, batch};
+use quorate_api::{
+    Action, BatchBody, DeleteOutcome, FailureReason, Mode, Outcome, Rejection, Revision, batch,
+};
 use test_support::raw;
 
 use super::arbitrary::command;
-use super::support::{Asked, Scripted, Server, reference, state};
+use super::support::{Asked, CommandResult, Scripted, Server, reference, state};
 use crate::registry::CommandFailure;
 
 #[tokio::test]
@@ -120,51 +122,45 @@ async fn one_malformed_command_fails_the_whole_batch() {
     assert_eq!((response.status, response.header("allow")), (405, Some("POST")));
 }
 
+/// Returns a generated command with its outcome. A batch has no failures of single commands, so a
+/// generated failure is replaced by an outcome that fits the command.
+fn with_outcome((action, result): (Action, CommandResult)) -> (Action, Outcome) {
+    let outcome = match (result, &action) {
+        (Ok(reply), _) => reply.value,
+        (Err(_), Action::Unregister { .. } | Action::Leave { .. }) => {
+            Outcome::Ended(DeleteOutcome::Now)
+        }
+        (Err(_), _) => Outcome::Rejected(Rejection::LeaseExpired),
+    };
+    (action, outcome)
+}
+
+/// Checks that the server parses the client's commands, and the client the server's results.
+fn check_round_trip(mode: Mode, commands: Vec<(Action, Outcome)>) -> Result<(), TestCaseError> {
+    let (actions, outcomes): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
+
+    let sent = batch::commands(&actions).unwrap();
+    let body: BatchBody = serde_json::from_slice(&sent).unwrap();
+    let parsed = body.commands.iter().map(|item| batch::read_command(mode, item).unwrap());
+    prop_assert_eq!(&Vec::from_iter(parsed), &actions);
+
+    let revision = match mode {
+        Mode::Cp => Revision::Cp(1),
+        Mode::Ap => Revision::Ap("x".into()),
+    };
+    let response = batch::results(&outcomes, &revision);
+    prop_assert_eq!(batch::read_results(mode, &actions, &response).unwrap(), outcomes);
+    Ok(())
+}
+
 #[test]
 fn batches_and_their_results_are_read_back_as_they_were_written() {
     let test = || {
         for mode in Mode::ALL {
-            let outcome = move |(action, said): (Action, Result<_, _>)| {
-                let ended = matches!(action, Action::Unregister { .. } | Action::Leave { .. });
-                let said = said.map(|reply: quorate_api::Reply<Outcome>| reply.value);
-
-                // A generated failure is replaced by an outcome that fits.
-                let outcome = said.ok().unwrap_or(if ended {
-                    Outcome::Ended(DeleteOutcome::Now)
-                } else {
-                    Outcome::Rejected(quorate_api::Rejection::LeaseExpired)
-                });
-                (action, outcome)
-            };
-            let commands = vec(command(mode).prop_map(outcome), 1..5);
-
-            let mut runner = TestRunner::new(Config {
-                cases: 200,
-                failure_persistence: None,
-                ..Config::default()
-            });
-
-            let check = |said: Vec<(Action, Outcome)>| {
-                let (actions, outcomes): (Vec<_>, Vec<_>) = said.into_iter().unzip();
-                let sent = batch::commands(&actions).unwrap();
-                let read: BatchBody = serde_json::from_slice(&sent).unwrap();
-                let back = read
-                    .commands
-                    .iter()
-                    .map(|item| batch::read_command(mode, item).unwrap())
-                    .collect::<Vec<_>>();
-                prop_assert_eq!(&back, &actions);
-
-                let revision = match mode {
-                    Mode::Cp => quorate_api::Revision::Cp(1),
-                    Mode::Ap => quorate_api::Revision::Ap("x".into()),
-                };
-                let response = batch::results(&outcomes, &revision);
-                prop_assert_eq!(batch::read_results(mode, &actions, &response).unwrap(), outcomes);
-                Ok(())
-            };
-
-            runner.run(&commands, check).unwrap();
+            let batches = vec(command(mode).prop_map(with_outcome), 1..5);
+            let config = Config { cases: 200, failure_persistence: None, ..Config::default() };
+            let mut runner = TestRunner::new(config);
+            runner.run(&batches, |commands| check_round_trip(mode, commands)).unwrap();
         }
     };
 

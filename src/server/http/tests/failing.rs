@@ -44,12 +44,16 @@ const CANNOT_FAIL: [(&str, &str); 9] = [
 /// Fails for this reason, or never responds.
 /// A registry, messaging and cluster that fail in every operation.
 #[derive(Clone)]
-struct Broken(Mode, Option<FailureReason>);
+struct Broken {
+    mode: Mode,
+    /// The reason for every failure. With `None`, the operations hang instead.
+    reason: Option<FailureReason>,
+}
 
 impl Broken {
     /// Returns the reason for the failure, or hangs if there is none.
     async fn reason(&self) -> FailureReason {
-        match &self.1 {
+        match &self.reason {
             Some(reason) => reason.clone(),
             None => std::future::pending().await,
         }
@@ -69,7 +73,7 @@ impl Broken {
 #[async_trait]
 impl Registry for Broken {
     fn mode(&self) -> Mode {
-        self.0
+        self.mode
     }
 
     async fn execute(
@@ -201,11 +205,11 @@ impl Cluster for Broken {
         _: Option<&RecordId>,
         _: usize,
     ) -> Result<Vec<ConflictRecord>, FailureReason> {
-        Err(self.1.clone().unwrap_or(FailureReason::Starting))
+        Err(self.reason.clone().unwrap_or(FailureReason::Starting))
     }
 
     fn acknowledge_conflict(&self, _: &RecordId) -> Result<bool, FailureReason> {
-        Err(self.1.clone().unwrap_or(FailureReason::Starting))
+        Err(self.reason.clone().unwrap_or(FailureReason::Starting))
     }
 
     fn faults(&self) -> Option<Faults> {
@@ -223,17 +227,37 @@ impl Cluster for Broken {
 
 /// Returns the state of a server whose backends all fail for this reason, or hang if it is `None`.
 fn broken(reason: Option<FailureReason>) -> HttpState {
-    let of = |mode| Arc::new(Broken(mode, reason.clone()));
+    let backend = |mode| Arc::new(Broken { mode, reason: reason.clone() });
     state_of(Backends {
-        messages: of(Mode::Cp),
-        cluster: of(Mode::Cp),
-        ..backends(of(Mode::Cp), of(Mode::Ap))
+        messages: backend(Mode::Cp),
+        cluster: backend(Mode::Cp),
+        ..backends(backend(Mode::Cp), backend(Mode::Ap))
     })
 }
 
-/// Returns every described route that may fail, in both modes: the method, the path template, and a
-/// concrete path.
-async fn routes() -> Vec<(String, String, String)> {
+/// A route in one mode, with a URL that reaches it.
+struct SampleRequest {
+    method: String,
+    /// The path template, as in `/openapi.json`.
+    path: String,
+    url: String,
+}
+
+/// Returns a URL for a path template, in which every parameter but the mode has the value 1.
+fn sample_url(path: &str, mode: &str) -> String {
+    let mut url = path.replace("{mode}", mode);
+    for parameter in ["{id}", "{name}", "{group}", "{member}", "{owner}", "{credential}"] {
+        url = url.replace(parameter, "1");
+    }
+
+    if path == "/v1/{mode}/watch" {
+        url.push_str("?name=a");
+    }
+    url
+}
+
+/// Returns a request for every described route that may fail, in both modes.
+async fn routes() -> Vec<SampleRequest> {
     let server = Server::start(reference()).await;
     let described = raw::send(server.addr, "GET", "/openapi.json", &[], b"").await.json();
 
@@ -242,20 +266,16 @@ async fn routes() -> Vec<(String, String, String)> {
     for (path, item) in described["paths"].as_object().unwrap() {
         for method in item.as_object().unwrap().keys().filter(|key| *key != "parameters") {
             let method = method.to_uppercase();
-            let before = exempt.len();
-            exempt.retain(|of| *of != (method.as_str(), path.as_str()));
-            if exempt.len() < before {
+            let route = (method.as_str(), path.as_str());
+            if let Some(index) = exempt.iter().position(|exempt| *exempt == route) {
+                exempt.remove(index);
                 continue;
             }
-            let asked = ["id", "name", "group", "member", "owner", "credential"]
-                .iter()
-                .fold(path.clone(), |at, part| at.replace(&format!("{{{part}}}"), "1"));
-            for mode in if path.contains("{mode}") { &["cp", "ap"][..] } else { &["cp"][..] } {
-                let mut asked = asked.replace("{mode}", mode);
-                if path == "/v1/{mode}/watch" {
-                    asked.push_str("?name=a");
-                }
-                routes.push((method.clone(), path.clone(), asked));
+
+            let modes: &[&str] = if path.contains("{mode}") { &["cp", "ap"] } else { &["cp"] };
+            for mode in modes {
+                let url = sample_url(path, mode);
+                routes.push(SampleRequest { method: method.clone(), path: path.clone(), url });
             }
         }
     }
@@ -284,10 +304,10 @@ async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
 
     for (reason, status, code) in reasons {
         let server = Server::start(broken(Some(reason))).await;
-        for (method, path, asked) in &routes {
+        for SampleRequest { method, path, url } in &routes {
             let response =
-                raw::send(server.addr, method, asked, &[], valid_body(method, path).as_bytes())
-                    .await;
+                raw::send(server.addr, method, url, &[], valid_body(method, path).as_bytes()).await;
+
             let status = match path.as_str() {
                 // The snapshot may have been started, regardless of the failure.
                 "/v1/cluster/snapshot" if status != 500 => 504,
@@ -302,9 +322,9 @@ async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
             assert_eq!(
                 (response.status, response.code().as_str()),
                 (status, code),
-                "{method} {asked}: {response:?}"
+                "{method} {url}: {response:?}"
             );
-            assert_eq!(response.header("location"), None, "{method} {asked}");
+            assert_eq!(response.header("location"), None, "{method} {url}");
         }
     }
 }
@@ -314,23 +334,25 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
     let routes = routes().await;
     let server = Server::start(broken(None)).await;
 
-    let ask = |(method, path, asked): &(String, String, String)| {
+    let ask = |SampleRequest { method, path, url }: &SampleRequest| {
         let body = valid_body(method, path).as_bytes();
         let method = method.clone();
         let addr = server.addr;
-        let asked = format!("{asked}{}timeout_ms=100", if asked.contains('?') { '&' } else { '?' });
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let url = format!("{url}{separator}timeout_ms=100");
+
         async move {
-            let response = raw::send(addr, &method, &asked, &[], body);
+            let response = raw::send(addr, &method, &url, &[], body);
             let response = tokio::time::timeout(Duration::from_secs(5), response).await;
-            let response = response.unwrap_or_else(|_| panic!("{method} {asked} is still waiting"));
+            let response = response.unwrap_or_else(|_| panic!("{method} {url} is still waiting"));
 
             // The routes for conflicts are synchronous, so they fail immediately instead of
             // hanging.
-            let at_once = asked.contains("/conflicts");
+            let is_synchronous = url.contains("/conflicts");
             assert_eq!(
                 response.code(),
-                if at_once { "starting" } else { "timeout" },
-                "{method} {asked}: {response:?}"
+                if is_synchronous { "starting" } else { "timeout" },
+                "{method} {url}: {response:?}"
             );
         }
     };

@@ -106,8 +106,8 @@ fn rejected(outcome: Outcome) -> Rejection {
 async fn lease(subject: &dyn Subject, id: Option<&str>, ttl_ms: u64) -> LeaseId {
     let id = id.map(|id| id.parse().unwrap());
     match subject.execute(Action::CreateLease { lease: id, ttl_ms, credential: None }).await {
-        Outcome::LeaseCreated { lease, ttl_ms: lives } => {
-            assert_eq!(lives, ttl_ms);
+        Outcome::LeaseCreated { lease, ttl_ms: granted_ms } => {
+            assert_eq!(granted_ms, ttl_ms);
             lease
         }
         other => panic!("no lease: {other:?}"),
@@ -415,7 +415,7 @@ async fn a_keep_alive_shows_every_entry_that_has_ended(subject: &dyn Subject) {
 }
 
 /// Summarises a change.
-fn short(change: &Change) -> String {
+fn summarise(change: &Change) -> String {
     let text = |entry: &Entry| match &entry.holder {
         Holder::Owner(name, owner) => format!("{name}={owner}"),
         Holder::Member(group, member) => format!("{group}/{member}"),
@@ -424,15 +424,15 @@ fn short(change: &Change) -> String {
         Change::Registered { entry, .. } => format!("registered {}", text(entry)),
         Change::Updated { entry, .. } => format!("updated {}", text(entry)),
         Change::Ended { entry, reason, .. } => {
-            format!("ended {} {}", text(entry), word_for(reason))
+            format!("ended {} {}", text(entry), reason_name(reason))
         }
         Change::Joined { entry } => format!("joined {}", text(entry)),
-        Change::Left { entry, reason } => format!("left {} {}", text(entry), word_for(reason)),
+        Change::Left { entry, reason } => format!("left {} {}", text(entry), reason_name(reason)),
         other => format!("{other:?}"),
     }
 }
 
-fn word_for(reason: &EndReason) -> &'static str {
+fn reason_name(reason: &EndReason) -> &'static str {
     match reason {
         EndReason::Given => "given",
         EndReason::LeaseExpired => "expired",
@@ -442,11 +442,11 @@ fn word_for(reason: &EndReason) -> &'static str {
 }
 
 /// Returns the changes of the next events, up to and including `last`.
-async fn changes_to(watch: &mut Box<dyn SuiteWatch>, last: &str) -> Vec<String> {
+async fn changes_until(watch: &mut Box<dyn SuiteWatch>, last: &str) -> Vec<String> {
     let mut found = Vec::new();
     loop {
         if let (SuiteEvent::Change(event), _) = watch.next().await {
-            found.extend(event.changes.iter().map(short));
+            found.extend(event.changes.iter().map(summarise));
         }
         if found.iter().any(|change| change == last) {
             return found;
@@ -512,16 +512,16 @@ async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
 
     // The two changes of the revocation may come in either order, so they are sorted.
     let last = "ended seen/0=a given";
-    let changes = changes_to(&mut watch, last).await;
-    let mut in_one = changes[3..5].to_vec();
-    in_one.sort();
+    let changes = changes_until(&mut watch, last).await;
+    let mut revoked = changes[3..5].to_vec();
+    revoked.sort();
     assert_eq!(changes[..3], ["registered seen/1=a", "updated seen/1=a", "joined seen/m"]);
-    assert_eq!(in_one, ["ended seen/1=a revoked", "left seen/m revoked"], "{changes:?}");
+    assert_eq!(revoked, ["ended seen/1=a revoked", "left seen/m revoked"], "{changes:?}");
     assert_eq!(changes[5..], ["registered seen/1=b", "ended seen/1=b given", last]);
 
     // A second reader from the same position gets the same events.
     let mut again = subject.watch(filter, Some(synced)).await;
-    assert_eq!(changes_to(&mut again, last).await, changes);
+    assert_eq!(changes_until(&mut again, last).await, changes);
 }
 
 /// Checks protocol C5 and A1–A3 on a running clock: a lease expires eventually, but no sooner than

@@ -73,7 +73,7 @@ pub async fn unread(addr: SocketAddr) -> TcpStream {
 }
 
 /// Starts a registration, sends this part of the body, and stops.
-async fn begun(addr: SocketAddr, headers: &str, part: &[u8]) -> TcpStream {
+async fn begin_registration(addr: SocketAddr, headers: &str, part: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     let head =
         format!("PUT /v1/cp/names/a?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n");
@@ -83,7 +83,7 @@ async fn begun(addr: SocketAddr, headers: &str, part: &[u8]) -> TcpStream {
 }
 
 /// Repeats a request until its response has the wanted status.
-async fn until(mut status: impl AsyncFnMut() -> u16, wanted: u16) {
+async fn wait_for_status(mut status: impl AsyncFnMut() -> u16, wanted: u16) {
     let begun = Instant::now();
     while status().await != wanted {
         assert!(begun.elapsed() < SOON, "{wanted} does not come");
@@ -112,7 +112,7 @@ async fn long_requests_beyond_the_memory_of_connections_get_429_and_evict_nothin
             break response;
         }
         assert!(unfinished.len() < 100, "so many requests cannot fit");
-        unfinished.push(begun(server.addr, &length, &padding).await);
+        unfinished.push(begin_registration(server.addr, &length, &padding).await);
     };
 
     assert_eq!(rejected.status, 429);
@@ -146,13 +146,15 @@ async fn only_received_body_bytes_count_against_the_limit() {
     for at in 0..300 {
         let length =
             if at % 2 == 0 { "Transfer-Encoding: chunked" } else { "Content-Length: 1048576" };
-        silent.push(begun(server.addr, length, b"").await);
+        silent.push(begin_registration(server.addr, length, b"").await);
     }
     assert_eq!(put().await.status, 201);
 
     // One request sends all but the last byte of its body, and fills the limit.
-    let slow = begun(server.addr, "Content-Length: 1048576", &vec![b' '; (1 << 20) - 1]).await;
-    until(async || put().await.status, 429).await;
+    let slow =
+        begin_registration(server.addr, "Content-Length: 1048576", &vec![b' '; (1 << 20) - 1])
+            .await;
+    wait_for_status(async || put().await.status, 429).await;
 
     let rejected = put().await;
     assert_eq!(
@@ -165,7 +167,7 @@ async fn only_received_body_bytes_count_against_the_limit() {
 
     // Closing the connection frees the room.
     drop(slow);
-    until(async || put().await.status, 200).await;
+    wait_for_status(async || put().await.status, 200).await;
 }
 
 #[tokio::test]
@@ -193,18 +195,18 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
     assert_eq!(put(&other).await, 201);
 
     // One body of almost 1 MiB fills the team's half of the bytes.
-    let full = begun(server.addr, &head, &vec![b' '; (1 << 20) - 1]).await;
-    until(async || put(&team).await, 429).await;
+    let full = begin_registration(server.addr, &head, &vec![b' '; (1 << 20) - 1]).await;
+    wait_for_status(async || put(&team).await, 429).await;
     assert_eq!(put(&other).await, 200);
     drop(full);
-    until(async || put(&team).await, 200).await;
+    wait_for_status(async || put(&team).await, 200).await;
 
     // Four requests without any body bytes fill the team's half of the requests.
     let mut silent = Vec::new();
     for _ in 0..4 {
-        silent.push(begun(server.addr, &head, b"").await);
+        silent.push(begin_registration(server.addr, &head, b"").await);
     }
-    until(async || put(&team).await, 429).await;
+    wait_for_status(async || put(&team).await, 429).await;
     assert_eq!(put(&other).await, 200);
 }
 
@@ -275,7 +277,7 @@ async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
 
     // Closing the connection frees the room.
     drop(held);
-    until(async || list().await.status, 200).await;
+    wait_for_status(async || list().await.status, 200).await;
 }
 
 #[tokio::test]

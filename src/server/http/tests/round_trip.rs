@@ -48,19 +48,19 @@ fn commands_and_their_outcomes_come_through_unchanged() {
 
 fn commands_come_through() {
     for pair in [pair(Mode::Cp), pair(Mode::Ap)] {
-        let test = |(action, said)| {
-            *pair.registry.outcome.lock().unwrap() = Clone::clone(&said);
-            let heard = pair.runtime.block_on(
+        let test = |(action, scripted)| {
+            *pair.registry.outcome.lock().unwrap() = Clone::clone(&scripted);
+            let received = pair.runtime.block_on(
                 pair.caller.call(Call::execute(pair.mode, &action), &CallOptions::default()),
             );
 
-            let expected = said.map_err(|failure| match failure {
+            let expected = scripted.map_err(|failure| match failure {
                 CommandFailure::NotApplied(reason) => {
                     CommandError::NotApplied(Cause::Server(reason))
                 }
                 CommandFailure::Unknown(reason) => CommandError::Unknown(Cause::Server(reason)),
             });
-            prop_assert_eq!(heard, expected);
+            prop_assert_eq!(received, expected);
             prop_assert_eq!(
                 pair.registry.asked.lock().unwrap().take(),
                 Some(Asked::Command(action))
@@ -78,14 +78,14 @@ fn queries_and_their_responses_come_through_unchanged() {
 
 fn queries_come_through() {
     for pair in [pair(Mode::Cp), pair(Mode::Ap)] {
-        let test = |(query, said)| {
-            *pair.registry.result.lock().unwrap() = Clone::clone(&said);
-            let heard = pair.runtime.block_on(
+        let test = |(query, scripted)| {
+            *pair.registry.result.lock().unwrap() = Clone::clone(&scripted);
+            let received = pair.runtime.block_on(
                 pair.caller.call(Call::query(pair.mode, &query), &CallOptions::default()),
             );
 
-            let expected = said.map_err(|QueryFailure(reason)| Cause::Server(reason));
-            prop_assert_eq!(heard, expected);
+            let expected = scripted.map_err(|QueryFailure(reason)| Cause::Server(reason));
+            prop_assert_eq!(received, expected);
             prop_assert_eq!(pair.registry.asked.lock().unwrap().take(), Some(Asked::Query(query)));
             Ok(())
         };

@@ -67,17 +67,17 @@ impl Subject for Direct {
     }
 
     async fn execute(&self, action: Action) -> Outcome {
-        self.0.execute(action, &command_call()).await.unwrap().value
+        self.0.execute(action, &command_options()).await.unwrap().value
     }
 
     async fn query(&self, query: Query) -> QueryResult {
         let consistency = Consistency::default_of(self.0.mode());
-        let call = QueryOptions::new(Instant::now() + SOON, consistency);
-        self.0.query(query, &call).await.unwrap().value
+        let options = QueryOptions::new(Instant::now() + SOON, consistency);
+        self.0.query(query, &options).await.unwrap().value
     }
 
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome> {
-        self.0.batch(actions, &command_call()).await.unwrap().value
+        self.0.batch(actions, &command_options()).await.unwrap().value
     }
 
     async fn keep_alive(
@@ -86,7 +86,7 @@ impl Subject for Direct {
         tokens: Vec<Token>,
     ) -> Result<KeepAliveReply, Rejection> {
         let keep = KeepAlive { leases: vec![lease.clone()], tokens, ..KeepAlive::default() };
-        self.0.keep_alive(keep, &command_call()).await.unwrap().value.remove(0)
+        self.0.keep_alive(keep, &command_options()).await.unwrap().value.remove(0)
     }
 
     async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch> {
@@ -97,7 +97,7 @@ impl Subject for Direct {
     }
 }
 
-fn command_call() -> CommandOptions {
+fn command_options() -> CommandOptions {
     CommandOptions::new(Instant::now() + SOON)
 }
 

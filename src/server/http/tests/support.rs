@@ -41,7 +41,7 @@ const MAX_STREAMS_DEFAULT: usize = 4_096;
 pub struct Scripted {
     pub mode: Mode,
     /// The result of every command after those in `first_outcomes`.
-    pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
+    pub outcome: Mutex<CommandResult>,
     /// The results of the next commands; `None` hangs. Any further command gets `outcome`.
     pub first_outcomes: Mutex<VecDeque<Option<CommandResult>>>,
     /// The result of every query after those in `first_responses`. It also decides whether the
@@ -139,11 +139,11 @@ impl Registry for Scripted {
         _: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Query(query));
-        self.first_responses
-            .lock()
-            .unwrap()
-            .pop_front()
-            .map_or_else(|| self.result.lock().unwrap().clone(), Ok)
+
+        match self.first_responses.lock().unwrap().pop_front() {
+            Some(reply) => Ok(reply),
+            None => self.result.lock().unwrap().clone(),
+        }
     }
 
     async fn batch(
@@ -159,7 +159,7 @@ impl Registry for Scripted {
         &self,
         keep: KeepAlive,
         _: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<KeepAliveResult>>, CommandFailure> {
         *self.asked.lock().unwrap() = Some(Asked::KeepAlive(keep));
         self.kept.lock().unwrap().clone()
     }
@@ -222,7 +222,7 @@ impl Registry for Silent {
         &self,
         _: KeepAlive,
         _: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<KeepAliveResult>>, CommandFailure> {
         std::future::pending().await
     }
 
@@ -424,13 +424,9 @@ impl Cluster for FixedCluster {
     }
 
     fn set_faults(&self, faults: Faults) -> bool {
-        match &self.faults {
-            Some(inner) => {
-                *inner.lock().unwrap() = faults;
-                true
-            }
-            None => false,
-        }
+        let Some(current) = &self.faults else { return false };
+        *current.lock().unwrap() = faults;
+        true
     }
 
     async fn probe(&self, _: Instant) -> BTreeMap<NodeId, bool> {
@@ -560,11 +556,15 @@ impl Messaging for MemoryMessaging {
         };
         let message = Arc::new(InboxMessage { to, token, text });
 
-        let open = self.open.lock().unwrap();
-        let own = open.iter().filter(|(reader, _)| *reader == owner);
-        let taken =
-            own.filter_map(|(_, queue)| Some(u64::from(queue.upgrade()?.put(&message)))).sum();
-        Ok(Reply { value: Some(taken), revision, provenance: Provenance::default() })
+        let mut receivers = 0;
+        for (reader, queue) in self.open.lock().unwrap().iter() {
+            if *reader == owner
+                && let Some(queue) = queue.upgrade()
+            {
+                receivers += u64::from(queue.put(&message));
+            }
+        }
+        Ok(Reply { value: Some(receivers), revision, provenance: Provenance::default() })
     }
 
     fn open(&self, _: Mode, owner: &str) -> InboxReader {

@@ -23,10 +23,11 @@ async fn every_route_rejects_a_body_or_a_condition_that_it_has_not_declared() {
 
     let is_rejected = async |request, reason| {
         let response = api.respond(request).await;
-        response.status() == 400 && {
-            let problem = to_bytes(response.into_body(), usize::MAX).await.unwrap();
-            String::from_utf8_lossy(&problem).contains(reason)
+        if response.status() != 400 {
+            return false;
         }
+        let problem = to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        String::from_utf8_lossy(&problem).contains(reason)
     };
 
     for (path, item) in document["paths"].as_object().unwrap() {

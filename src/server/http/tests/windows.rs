@@ -57,8 +57,9 @@ async fn m7_a_full_window_rejects_only_the_requests_of_its_tenant_and_kind() {
             let target = format!("{target}?timeout_ms={timeout_ms}");
             server.api.respond(server.request(tenant, &target, body))
         };
-        let is_rejected =
-            |tenant: &str, sample: &Sample| send(tenant, sample, 10).map(|it| it.status() == 429);
+        let is_rejected = |tenant: &str, sample: &Sample| {
+            send(tenant, sample, 10).map(|response| response.status() == 429)
+        };
 
         // The greedy tenant fills the window. A single poll takes a request as far as the registry.
         let mut in_progress = Vec::new();
@@ -74,12 +75,14 @@ async fn m7_a_full_window_rejects_only_the_requests_of_its_tenant_and_kind() {
         assert!(is_rejected("greedy", sample).await, "more than {count} of {} fit", sample.0);
 
         // The tenant's other windows, and the same window of the other tenant, are still open.
-        let mut others = BTreeMap::from_iter(cases.iter().rev().map(|(kind, it, _)| (kind, it)));
+        let mut others =
+            BTreeMap::from_iter(cases.iter().rev().map(|(window, sample, _)| (window, sample)));
         others.remove(window);
-        let own = others.into_values().chain(&never_waiting).map(|it| ("greedy", it));
+        let own = others.into_values().chain(&never_waiting).map(|sample| ("greedy", sample));
         let unaffected = Vec::from_iter(own.chain([("honest", sample)]));
 
-        let results = join_all(unaffected.iter().map(|(tenant, it)| is_rejected(tenant, it))).await;
+        let results =
+            join_all(unaffected.iter().map(|(tenant, sample)| is_rejected(tenant, sample))).await;
         for ((tenant, (target, _)), is_rejected) in unaffected.iter().zip(results) {
             assert!(!is_rejected, "{target} of {tenant} waits for the window {window}");
         }

@@ -24,26 +24,32 @@ fn rights(name: &str, admin: bool) -> Rights {
     Rights { admin, ..Rights::none(name.parse().unwrap()) }
 }
 
-/// For a route that is open to every credential, returns the registry request (if any) that it
-/// makes for `nobody`. Returns `None` for all other routes, so that a new route is expected to
-/// reject the request.
+/// The expected response of a route to a credential without permissions.
+enum RouteAccess {
+    Forbidden,
+    /// The route serves every credential, and makes this registry request, if any.
+    Open(Option<Asked>),
+}
+
+/// Returns what a route does for the credential `nobody`. A route that is not listed here is
+/// forbidden, so that a new route is expected to reject the request.
 ///
 /// `permissions.rs` checks that the responses have nothing that the client may not read.
-fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
+fn expected_access(method: &str, path: &str) -> RouteAccess {
     let nobody = Some("nobody".parse().unwrap());
     let lease = "1".parse().unwrap();
 
     // A list without any readable prefix asks for one item, only to learn the revision.
     let page = Page { limit: 1, ..Page::default() };
 
-    Some(Some(match (method, path.trim_start_matches("/v1/{mode}")) {
+    let request = match (method, path.trim_start_matches("/v1/{mode}")) {
         (
             "GET",
             "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe",
         )
         | ("GET", "/v1/cluster/nodes/{id}/relay")
         | ("GET", "/v1/credential" | "/v1/ap/conflicts") => {
-            return Some(None);
+            return RouteAccess::Open(None);
         }
         ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),
         ("GET", "/groups") => Asked::Query(Query::Groups { page }),
@@ -52,8 +58,9 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
         ("POST", "/leases/keepalive" | "/leases/{id}/keepalive") => {
             Asked::KeepAlive(KeepAlive { leases: vec![lease], by: nobody, ..KeepAlive::default() })
         }
-        _ => return None,
-    }))
+        _ => return RouteAccess::Forbidden,
+    };
+    RouteAccess::Open(Some(request))
 }
 
 /// Sends a valid request to a route, and returns the status.
@@ -118,9 +125,12 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
                 // Without permissions, a route either rejects the request or makes only a harmless
                 // one.
                 let status = call(&api, Some(&nobody.token), &method, path, prefix).await;
-                let expected = open_route(&method, path);
-                assert_eq!(status == 403, expected.is_none(), "{route}: {status}");
-                assert_eq!(asked(), Vec::from_iter(expected.flatten()), "{route}");
+                let (is_forbidden, request) = match expected_access(&method, path) {
+                    RouteAccess::Forbidden => (true, None),
+                    RouteAccess::Open(request) => (false, request),
+                };
+                assert_eq!(status == 403, is_forbidden, "{route}: {status}");
+                assert_eq!(asked(), Vec::from_iter(request), "{route}");
                 rejected += usize::from(status == 403);
 
                 // The control: the request is valid, and only the credential has stopped it.

@@ -340,6 +340,18 @@ async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
     }
 }
 
+/// Returns whether a line of `/proc/net/tcp` is an established connection from or to this port,
+/// whose keep-alive timer is running.
+#[cfg(target_os = "linux")]
+fn has_keep_alive_timer(line: &str, port: u16) -> bool {
+    let fields = line.split_whitespace().collect::<Vec<_>>();
+    let [_, local, remote, state, _, timer, ..] = fields[..] else { return false };
+
+    // The kernel prints ports in hexadecimal. State 1 is "established", and timer 2 "keep-alive".
+    let port = format!(":{port:04X}");
+    (local.ends_with(&port) || remote.ends_with(&port)) && state == "01" && timer.starts_with("02:")
+}
+
 /// During a partition, the dialling side drops its connection without notifying the other side.
 #[cfg(target_os = "linux")]
 #[tokio::test]
@@ -348,19 +360,12 @@ async fn an_idle_connection_is_checked_by_both_sides() {
     let two = transport(identity(2)).await;
     let _open = pair(&one, &two).await;
 
-    // The kernel's table of sockets shows ports in hexadecimal. Both ends of the connection must
-    // appear there with a keep-alive timer.
-    let port = format!(":{:04X}", two.local_addr().port());
+    // Both ends of the connection must appear in the kernel's table of sockets.
+    let port = two.local_addr().port();
     let begun = Instant::now();
     loop {
-        // Local and remote address, state (1: established), queues, timer (2: keep-alive).
         let connections = std::fs::read_to_string("/proc/net/tcp").unwrap();
-        let checked = connections.lines().filter(|line| {
-            let fields = line.split_whitespace().collect::<Vec<_>>();
-            (fields[1].ends_with(&port) || fields[2].ends_with(&port))
-                && fields[3] == "01"
-                && fields[5].starts_with("02:")
-        });
+        let checked = connections.lines().filter(|line| has_keep_alive_timer(line, port));
         if checked.count() == 2 {
             return;
         }

@@ -65,18 +65,18 @@ async fn server(registry: &Arc<Scripted>) -> Server {
 }
 
 /// Sets the result of all further keep-alives.
-fn says(registry: &Scripted, result: Result<KeepAliveReply, Rejection>) {
+fn set_keep_alive(registry: &Scripted, result: Result<KeepAliveReply, Rejection>) {
     *registry.kept.lock().unwrap() = Ok(reply(registry.mode, vec![result]));
 }
 
 /// Sets the outcome of all further commands.
-fn does(registry: &Scripted, outcome: Outcome) {
+fn set_outcome(registry: &Scripted, outcome: Outcome) {
     *registry.outcome.lock().unwrap() = Ok(reply(registry.mode, outcome));
 }
 
 /// Returns a client of these servers, and lets the registry grant it the lease `l1`.
 fn client(registry: &Scripted, servers: &[&Server]) -> Client {
-    does(
+    set_outcome(
         registry,
         Outcome::LeaseCreated { lease: "l1".parse().unwrap(), ttl_ms: TTL.as_millis() as u64 },
     );
@@ -92,7 +92,7 @@ async fn lease(registry: &Scripted, servers: &[&Server]) -> Lease {
 }
 
 /// Waits until the registry has received a matching request.
-async fn asked(registry: &Scripted, wanted: impl Fn(&Asked) -> bool) {
+async fn wait_for_request(registry: &Scripted, wanted: impl Fn(&Asked) -> bool) {
     let found = async {
         loop {
             if registry.asked.lock().unwrap().as_ref().is_some_and(&wanted) {
@@ -118,7 +118,7 @@ async fn a_lease_without_keep_alives_is_lost_and_stays_lost() {
     assert!(!lease.is_held() && lease.remaining().is_zero());
 
     // The application has been notified of the loss, so a late success must not revive the lease.
-    says(&registry, Ok(kept()));
+    set_keep_alive(&registry, Ok(kept()));
     sleep(Duration::from_millis(50)).await;
     assert!(!lease.is_held());
 }
@@ -129,7 +129,7 @@ async fn a_lease_that_the_registry_has_ended_is_lost_immediately() {
     let server = server(&registry).await;
 
     for rejection in [Rejection::LeaseExpired, Rejection::LeaseUnknown, Rejection::LeaseForeign] {
-        says(&registry, Err(rejection));
+        set_keep_alive(&registry, Err(rejection));
         let lease = lease(&registry, &[&server]).await;
         assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Ended));
     }
@@ -141,8 +141,8 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let aware = Scripted::new(Mode::Ap);
     let servers = [server(&unaware).await, server(&aware).await];
 
-    says(&unaware, Err(Rejection::LeaseUnknown));
-    says(&aware, Ok(kept()));
+    set_keep_alive(&unaware, Err(Rejection::LeaseUnknown));
+    set_keep_alive(&aware, Ok(kept()));
 
     // The first server creates the lease, but then rejects its keep-alives as unknown.
     let lease = client(&unaware, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
@@ -151,8 +151,11 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
     let status = LeaseStatus { expires_in_ms: info.ttl_ms, info, entries: Vec::new(), next: None };
     *aware.result.lock().unwrap() = Ok(reply(Mode::Ap, QueryResult::Lease(status)));
-    asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id()))
-        .await;
+    wait_for_request(
+        &aware,
+        |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id()),
+    )
+    .await;
     assert!(lease.is_held());
 
     // An unsure server may still hear of the lease, so it counts as lost only when its time is up.
@@ -177,11 +180,14 @@ async fn a_single_lease_is_lost_when_another_server_is_sure_and_lacks_it_too() {
 
 /// Returns a lease that has taken `billing` over for `a`, with token 5.
 async fn lease_with_name(registry: &Arc<Scripted>, server: &Server) -> Lease {
-    says(registry, Ok(KeepAliveReply { digest: [token(5)].into_iter().collect(), ..kept() }));
+    set_keep_alive(
+        registry,
+        Ok(KeepAliveReply { digest: [token(5)].into_iter().collect(), ..kept() }),
+    );
 
     let lease = lease(registry, &[server]).await;
     let client = Client::builder().endpoints([server.url()]).mode(Mode::Ap).build().unwrap();
-    does(registry, Outcome::Granted { entry: entry("a"), hides: None });
+    set_outcome(registry, Outcome::Granted { entry: entry("a"), hides: None });
     lease.register_with(client.register("billing", "a").takeover()).await.unwrap();
     lease
 }
@@ -193,8 +199,8 @@ async fn an_unconfirmed_name_is_registered_again_and_lost_if_somebody_else_has_i
     let lease = lease_with_name(&registry, &server).await;
 
     // The server cannot confirm the grant, and another owner has the name by now.
-    does(&registry, Outcome::Rejected(Rejection::NameTaken { current: entry("b") }));
-    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    set_outcome(&registry, Outcome::Rejected(Rejection::NameTaken { current: entry("b") }));
+    set_keep_alive(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     let loss = timeout(SOON, lease.next_loss()).await.unwrap();
     assert_eq!(loss, NameLoss::Taken { was: entry("a").holder, current: entry("b") });
 
@@ -212,8 +218,8 @@ async fn a_name_in_doubt_is_not_taken_over_again() {
     // The first registration was a takeover. Repeating it could evict a legitimate successor, so
     // the client may ask only for a free name.
     *registry.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
-    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
-    asked(&registry, |asked| {
+    set_keep_alive(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    wait_for_request(&registry, |asked| {
         matches!(asked, Asked::Command(Action::Register { condition: Condition::Free, .. }))
     })
     .await;
@@ -227,10 +233,10 @@ async fn a_single_lease_does_not_register_an_unconfirmed_name_again() {
     let lease = client.single_lease(TTL).await.unwrap();
 
     // Another registration would succeed, so the loss below shows that the client has tried none.
-    does(&registry, Outcome::Granted { entry: entry("a"), hides: None });
+    set_outcome(&registry, Outcome::Granted { entry: entry("a"), hides: None });
     lease.register("billing", "a", "{}").await.unwrap();
 
-    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    set_keep_alive(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     assert_eq!(
         timeout(SOON, lease.next_loss()).await,
         Ok(NameLoss::Unconfirmed { was: entry("a").holder })
@@ -253,7 +259,7 @@ async fn a_lost_conflict_is_reported_once_and_acknowledged() {
         at: UnixMillis(1_600_000_000_000),
         acknowledged: false,
     };
-    says(&registry, Ok(KeepAliveReply { lost: vec![record.clone()], ..kept() }));
+    set_keep_alive(&registry, Ok(KeepAliveReply { lost: vec![record.clone()], ..kept() }));
     let seen = |seen: &[&str]| {
         let seen = seen.iter().map(|id| id.parse().unwrap()).collect::<Vec<_>>();
         move |asked: &Asked| matches!(asked, Asked::KeepAlive(keep) if keep.seen == seen)
@@ -261,11 +267,11 @@ async fn a_lost_conflict_is_reported_once_and_acknowledged() {
 
     // The client reports the conflict, and acknowledges it in a keep-alive.
     assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Conflict(record)));
-    asked(&registry, seen(&["c1"])).await;
+    wait_for_request(&registry, seen(&["c1"])).await;
 
     // Once the server stops listing the conflict, the client stops acknowledging it.
-    says(&registry, Ok(kept()));
-    asked(&registry, seen(&[])).await;
+    set_keep_alive(&registry, Ok(kept()));
+    wait_for_request(&registry, seen(&[])).await;
 
     // The conflict is not reported again, and it has cost only the name.
     assert!(timeout(Duration::from_millis(100), lease.next_loss()).await.is_err());
@@ -276,12 +282,12 @@ async fn a_lost_conflict_is_reported_once_and_acknowledged() {
 async fn a_closed_lease_is_revoked() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
-    says(&registry, Ok(kept()));
+    set_keep_alive(&registry, Ok(kept()));
 
     let lease = lease(&registry, &[&server]).await;
     let id = lease.id();
 
-    does(&registry, Outcome::Ended(DeleteOutcome::Now));
+    set_outcome(&registry, Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(lease.close().await, Ok(DeleteOutcome::Now));
     let last = registry.asked.lock().unwrap().clone();
     assert_eq!(last, Some(Asked::Command(Action::RevokeLease { lease: id, by: None })));

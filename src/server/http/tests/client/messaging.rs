@@ -19,11 +19,11 @@ use crate::http::tests::support::{
 use crate::service::Backends;
 
 /// The response to `/livez`.
-const LIVES: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+const LIVEZ_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
 /// Starts a server that passes `/livez`, and sends this response to all other requests. Returns its
 /// address and a request counter.
-async fn responding(response: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
+async fn start_canned_server(response: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let asked = Arc::new(AtomicUsize::new(0));
@@ -34,7 +34,7 @@ async fn responding(response: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
             let mut request = [0; 4_096];
             let _ = stream.read(&mut request).await;
             if request.starts_with(b"GET /livez") {
-                let _ = stream.write_all(LIVES).await;
+                let _ = stream.write_all(LIVEZ_RESPONSE).await;
                 continue;
             }
 
@@ -106,7 +106,7 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
         "HTTP/1.1 200 OK\r\nContent-Length: 20\r\n\r\n{\"rec",
         "HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n",
     ] {
-        let (first, asked) = responding(lost).await;
+        let (first, asked) = start_canned_server(lost).await;
         let sent = send_through(first).await;
         assert!(matches!(sent, Err(Error::Unknown(_))), "{lost:?}: {sent:?}");
         assert_eq!(asked.load(Ordering::Relaxed), 1);
@@ -124,7 +124,7 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
         r#"{"title":"x","status":503,"code":"no_leader","outcome":"not_applied","#,
         r#""retryable":true, "detail":"x"}"#
     );
-    let (first, _) = responding(rejected).await;
+    let (first, _) = start_canned_server(rejected).await;
     assert_eq!(send_through(first).await, Ok(1));
 
     // No message arrived twice.
@@ -136,9 +136,10 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
 #[tokio::test]
 async fn an_inbox_continues_at_another_server_after_a_gap() {
     // Both servers share their inboxes, like the servers of one cluster.
-    let post = Arc::new(MemoryMessaging::default());
-    let start =
-        || Server::start(state_of(Backends { messages: post.clone(), ..reference_backends() }));
+    let messaging = Arc::new(MemoryMessaging::default());
+    let start = || {
+        Server::start(state_of(Backends { messages: messaging.clone(), ..reference_backends() }))
+    };
     let servers = [start().await, start().await];
     let urls = servers.each_ref().map(Server::url);
     let mut inbox = client(urls.each_ref().map(String::as_str)).inbox("n").unwrap();
@@ -170,7 +171,7 @@ async fn gaps_are_reported_and_events_of_later_versions_are_ignored() {
         "event: gap\ndata: {\"lost\":3}\n\n",
         "event: message\ndata: {\"token\":\"7\",\"message\":1}\n\n",
     );
-    let (addr, asked) = responding(stream).await;
+    let (addr, asked) = start_canned_server(stream).await;
     let mut inbox = client([format!("http://{addr}").as_str()]).inbox("o").unwrap();
 
     assert_eq!(text(next(&mut inbox).await), "1");
@@ -189,7 +190,7 @@ async fn a_rejected_inbox_is_an_error() {
          Content-Length: 82\r\n\r\n",
         r#"{"title":"x","status":401,"code":"unauthorized","detail":"show","retryable":false}"#
     );
-    let (addr, _) = responding(rejected).await;
+    let (addr, _) = start_canned_server(rejected).await;
     let mut inbox = client([format!("http://{addr}").as_str()]).inbox("o").unwrap();
 
     let opened = timeout(SOON, inbox.opened()).await.unwrap();

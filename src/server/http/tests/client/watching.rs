@@ -42,12 +42,12 @@ impl TwoServers {
     }
 
     /// Lets the next watch of a server fail.
-    fn rejects(&self, server: usize, failure: WatchFailure) {
+    fn script_failure(&self, server: usize, failure: WatchFailure) {
         self.registries[server].watches.lock().unwrap().push_back(Err(failure));
     }
 
     /// Returns where the last watch at a server began, and whether it asked for the initial state.
-    fn asked(&self, server: usize) -> (WatchFrom, bool) {
+    fn last_watch(&self, server: usize) -> (WatchFrom, bool) {
         match self.registries[server].asked.lock().unwrap().clone() {
             Some(Asked::Watch(Watched { from, initial, .. })) => (from, initial),
             other => panic!("no watch: {other:?}"),
@@ -56,12 +56,12 @@ impl TwoServers {
 }
 
 /// Returns an event after which a watch can resume at this revision.
-fn at(event: WatchEvent, revision: u64) -> WatchMessage {
+fn positioned(event: WatchEvent, revision: u64) -> WatchMessage {
     WatchMessage { event, position: Some(Revision::Cp(revision).into()) }
 }
 
 /// Returns an event without a position to resume from.
-fn nowhere(event: WatchEvent) -> WatchMessage {
+fn unpositioned(event: WatchEvent) -> WatchMessage {
     WatchMessage { event, position: None }
 }
 
@@ -71,7 +71,7 @@ fn change(revision: u64) -> ChangeSet {
 }
 
 fn changed(revision: u64) -> WatchMessage {
-    at(WatchEvent::Change(Arc::new(change(revision))), revision)
+    positioned(WatchEvent::Change(Arc::new(change(revision))), revision)
 }
 
 async fn next(watch: &mut Watch) -> WatchUpdate {
@@ -93,7 +93,7 @@ async fn updates(watch: &mut Watch, count: usize) -> Vec<WatchUpdate> {
 #[tokio::test]
 async fn a_watch_continues_at_another_server_after_its_last_update() {
     let two = TwoServers::start().await;
-    two.script(0, vec![at(WatchEvent::Progress { quorum: Some(true) }, 4), changed(5)]);
+    two.script(0, vec![positioned(WatchEvent::Progress { quorum: Some(true) }, 4), changed(5)]);
     two.script(1, vec![changed(6)]);
 
     let mut watch = two.client.watch(Filter::default());
@@ -107,8 +107,8 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
         ]
     );
 
-    assert_eq!(two.asked(0), (WatchFrom::Now, false));
-    assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
+    assert_eq!(two.last_watch(0), (WatchFrom::Now, false));
+    assert_eq!(two.last_watch(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
     assert_eq!(watch.position(), Some(&Revision::Cp(6).into()));
 }
 
@@ -117,17 +117,21 @@ async fn an_incomplete_state_is_read_again_from_the_beginning() {
     let two = TwoServers::start().await;
 
     // The first stream ends before `Synced`, so its state may be incomplete.
-    two.script(0, vec![nowhere(WatchEvent::State(Vec::new()))]);
+    two.script(0, vec![unpositioned(WatchEvent::State(Vec::new()))]);
     two.script(
         1,
-        vec![nowhere(WatchEvent::State(Vec::new())), at(WatchEvent::Synced, 4), changed(5)],
+        vec![
+            unpositioned(WatchEvent::State(Vec::new())),
+            positioned(WatchEvent::Synced, 4),
+            changed(5),
+        ],
     );
 
     let mut watch = two.client.watch(Filter::default()).with_state();
     let seen = updates(&mut watch, 3).await;
     let state = || WatchUpdate::State(Vec::new());
     assert_eq!(seen, [state(), WatchUpdate::Synced, WatchUpdate::Change(change(5))]);
-    assert_eq!(two.asked(1), (WatchFrom::Now, true));
+    assert_eq!(two.last_watch(1), (WatchFrom::Now, true));
 }
 
 #[tokio::test]
@@ -136,9 +140,9 @@ async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
 
     // The second server cannot continue after revision 4. The client abandons that stream,
     // including its change, and opens another one for a new state.
-    two.script(0, vec![at(WatchEvent::Synced, 4)]);
-    two.script(1, vec![at(WatchEvent::Resync, 9), changed(10)]);
-    two.script(1, vec![at(WatchEvent::Synced, 11)]);
+    two.script(0, vec![positioned(WatchEvent::Synced, 4)]);
+    two.script(1, vec![positioned(WatchEvent::Resync, 9), changed(10)]);
+    two.script(1, vec![positioned(WatchEvent::Synced, 11)]);
 
     let mut watch = two.client.watch(Filter::default()).with_state();
     let state = || WatchUpdate::State(Vec::new());
@@ -149,18 +153,18 @@ async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
 
     assert!(!watch.is_current());
     assert_eq!(updates(&mut watch, 1).await, [WatchUpdate::Synced]);
-    assert_eq!(two.asked(1), (WatchFrom::Now, true));
+    assert_eq!(two.last_watch(1), (WatchFrom::Now, true));
 
     // Without a state, changes after the reported position follow.
     let two = TwoServers::start().await;
-    two.script(0, vec![at(WatchEvent::Resync, 9), changed(10)]);
+    two.script(0, vec![positioned(WatchEvent::Resync, 9), changed(10)]);
 
     let mut watch = two.client.watch(Filter::default()).resume(Revision::Cp(3));
     assert_eq!(
         updates(&mut watch, 2).await,
         [WatchUpdate::Resync, WatchUpdate::Change(change(10))]
     );
-    assert_eq!(two.asked(0), (WatchFrom::Resume(Revision::Cp(3).into()), false));
+    assert_eq!(two.last_watch(0), (WatchFrom::Resume(Revision::Cp(3).into()), false));
 }
 
 #[tokio::test]
@@ -180,7 +184,7 @@ async fn a_slow_reader_continues_where_it_was() {
     let two = TwoServers::start().await;
 
     // A server ends the stream of a reader that has fallen too far behind.
-    two.script(0, vec![changed(5), nowhere(WatchEvent::Overflow)]);
+    two.script(0, vec![changed(5), unpositioned(WatchEvent::Overflow)]);
     two.script(1, vec![changed(6)]);
 
     let mut watch = two.client.watch(Filter::default());
@@ -188,7 +192,7 @@ async fn a_slow_reader_continues_where_it_was() {
         updates(&mut watch, 2).await,
         [WatchUpdate::Change(change(5)), WatchUpdate::Change(change(6))]
     );
-    assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
+    assert_eq!(two.last_watch(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
 }
 
 #[tokio::test]
@@ -198,7 +202,7 @@ async fn a_watch_leaves_a_server_without_a_leader() {
     // This stream stays open, so only the `Stalled` event can make the client leave it.
     let (kept_open, receiver) = channel(2);
     kept_open.try_send(changed(5)).unwrap();
-    kept_open.try_send(nowhere(WatchEvent::Stalled)).unwrap();
+    kept_open.try_send(unpositioned(WatchEvent::Stalled)).unwrap();
     two.registries[0].watches.lock().unwrap().push_back(Ok(receiver));
     two.script(1, vec![changed(6)]);
 
@@ -213,7 +217,7 @@ async fn a_watch_leaves_a_server_without_a_leader() {
 #[tokio::test]
 async fn a_watch_after_a_compacted_revision_fails() {
     let two = TwoServers::start().await;
-    two.rejects(0, WatchFailure::Compacted { oldest: Revision::Cp(7) });
+    two.script_failure(0, WatchFailure::Compacted { oldest: Revision::Cp(7) });
 
     let mut watch = two.client.watch(Filter::default()).after(Revision::Cp(3));
     let ended = timeout(SOON, watch.next()).await.unwrap();
