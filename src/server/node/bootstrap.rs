@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord, IdentityStore};
+use super::poll::{InitialMember, Observation, Observations, Round};
 use super::seeds::{
     EmptyNode, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
@@ -68,60 +69,6 @@ impl Delay {
 
     fn rejected(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), pause: PAUSE_REJECTED }
-    }
-}
-
-/// The responses to one round of requests.
-#[derive(Default)]
-struct Round {
-    /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
-    nodes: Vec<(String, SeedReply)>,
-    /// The seeds at which no node responded.
-    silent_seeds: Vec<String>,
-    /// The reason why a handshake was rejected.
-    rejection: Option<String>,
-}
-
-/// A node that has responded in an earlier round. It still counts when it disappears from DNS or
-/// behind a partition.
-struct Observation {
-    name: String,
-    has_cluster: bool,
-}
-
-/// Observations by their addresses.
-type Observations = BTreeMap<String, Observation>;
-
-/// A node with an empty disk, as a member of the cluster that it would bootstrap.
-struct InitialMember {
-    member: ClusterMember,
-    state: EmptyNode,
-}
-
-impl Round {
-    fn add(&mut self, address: String, reply: SeedReply) {
-        if self.nodes.iter().all(|(_, known)| known.incarnation != reply.incarnation) {
-            self.nodes.push((address, reply));
-        }
-    }
-
-    fn has_node(&self, name: &str) -> bool {
-        self.nodes.iter().any(|(_, reply)| reply.name == name)
-    }
-
-    fn initial_members(&self) -> Vec<InitialMember> {
-        let initial_member = |(address, reply): &(String, SeedReply)| {
-            let state = reply.response.empty_node()?;
-            let member = ClusterMember {
-                name: reply.name.clone(),
-                addr: address.clone(),
-                disk: state.disk,
-                stays_learner: false,
-                version: reply.version,
-            };
-            Some(InitialMember { member, state })
-        };
-        self.nodes.iter().filter_map(initial_member).collect()
     }
 }
 

@@ -5,13 +5,15 @@
 //! - [`config`], [`flags`]: flags and environment variables
 //! - [`security`]: certificates, credentials and keys, which are reloaded when they change
 //! - [`startup`]: the stages of the start
+//! - [`settings`]: what the configuration means for the transport and the registries
 //! - [`node`]: the running node, and its stop
 //! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
 //! - [`identity`]: the data directory's node and cluster
 //! - [`directory`]: the files of the data directory, which must stay in place while the node runs
 //! - [`starts`]: the ids by which peers detect an outdated copy of the data directory
 //! - [`seeds`]: the requests that a node sends to its seeds
-//! - [`bootstrap`]: how a node with an empty disk joins or bootstraps a cluster
+//! - [`poll`]: what a node with an empty disk learns from the responses
+//! - [`bootstrap`]: how such a node joins or bootstraps a cluster
 //! - [`newcomers`]: how members add such a node, or let it replace a member
 //! - [`seed_check`]: how a member finds peers that have moved, and other clusters
 //! - [`restore`]: a new cluster from a backup
@@ -39,12 +41,14 @@ mod monitor;
 mod newcomers;
 #[expect(clippy::module_inception, reason = "the file is named after its type")]
 pub mod node;
+mod poll;
 mod relay;
 pub mod restore;
 pub mod security;
 mod seed_check;
 pub mod seeds;
 mod self_check;
+mod settings;
 mod starts;
 mod startup;
 mod status_changes;
