@@ -75,8 +75,11 @@ impl Delay {
 impl Newcomer {
     /// Returns this node's response to another node's poll.
     pub fn respond(&self) -> SeedResponse {
-        let proposal =
-            self.identity.current().commitment.or_else(|| self.own_proposal.borrow().clone());
+        let proposal = match self.identity.current().commitment {
+            Some(commitment) => Some(commitment),
+            None => self.own_proposal.borrow().clone(),
+        };
+
         SeedResponse::Bootstrapping(EmptyNode {
             disk: self.disk,
             seeds: self.config.seeds.clone(),
@@ -89,139 +92,163 @@ impl Newcomer {
     /// Returns the reason why this node must not bootstrap a cluster, if there is one.
     fn objection(&self) -> Option<String> {
         let name = &self.name;
-        let claimed = self
-            .transport
-            .rejections()
-            .borrow()
-            .claimed
-            .filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
-        match (&self.config.cluster_id, claimed) {
-            (_, Some((peer, _))) => Some(format!(
+
+        // A cluster may have grown beyond its seeds. If the seeds then lose their disks, only the
+        // dials of the remaining members show that the cluster still exists.
+        let claimed = self.transport.rejections().borrow().claimed;
+        if let Some((peer, dialled_at)) = claimed
+            && dialled_at.elapsed() < CLAIM_TIMEOUT
+        {
+            return Some(format!(
                 "server {peer} considers server {name} a member of a running cluster, but the disk \
                  of server {name} is empty: add servers of that cluster to --seeds. {RESTORE}"
-            )),
-            (Some(id), None) => Some(format!(
+            ));
+        }
+
+        // A new cluster gets a random id, so it can never be the one that the operator has named.
+        if let Some(id) = &self.config.cluster_id {
+            return Some(format!(
                 "no seed is in a cluster, and server {name} will not bootstrap one, because it has \
                  --cluster-id {id}: add a server of that cluster to --seeds, or restore a backup \
                  (`quorate restore --help`). For a new, empty cluster, leave --cluster-id out"
-            )),
-            (None, None) => self.config.expected_nodes().is_none().then(|| {
-                format!(
-                    "server {name} has a single seed, so it only joins, and that seed is not in a \
-                     cluster yet. To bootstrap a new cluster, start all of its servers with \
-                     --bootstrap-expect and their number"
-                )
-            }),
+            ));
         }
+
+        // A single seed may be a DNS name, which does not say how many nodes to wait for.
+        if self.config.expected_nodes().is_none() {
+            return Some(format!(
+                "server {name} has a single seed, so it only joins, and that seed is not in a \
+                 cluster yet. To bootstrap a new cluster, start all of its servers with \
+                 --bootstrap-expect and their number"
+            ));
+        }
+
+        None
     }
 
     /// Waits until this node has a cluster. In the meantime, `waiting` reports the reason for the
     /// delay.
     pub async fn find_cluster(&self, waiting: &watch::Sender<String>) -> ClusterRecord {
         let began = Instant::now();
-        let mut logged = String::new();
+        let mut logged_reason = String::new();
         let mut observations = Observations::new();
+
         loop {
-            let Delay { reason, pause } = match self.try_to_enter(&mut observations, began).await {
-                Ok(record) => return record,
-                Err(delay) => delay,
-            };
+            let round = self.poll(&mut observations).await;
+            let Delay { reason, pause } =
+                match self.join_or_bootstrap(&round, &observations, began).await {
+                    Ok(record) => return record,
+                    Err(delay) => delay,
+                };
+
             waiting.send_replace(reason.clone());
-            if reason != logged && began.elapsed() > LOG_AFTER {
+            if reason != logged_reason && began.elapsed() > LOG_AFTER {
                 tracing::warn!("this server does not serve yet: {reason}");
-                logged = reason;
+                logged_reason = reason;
             }
+
             sleep(pause).await;
         }
     }
 
+    /// Returns this node's request. With `join_at`, it asks the leader to add this node.
     fn question(&self, join_at: Option<String>) -> SeedQuestion {
-        let Config { cluster_id, replaces, is_learner, .. } = &*self.config;
-        let disk = self.disk;
-        let cluster = cluster_id.clone();
-        SeedQuestion { disk, cluster, replaces: *replaces, stays_learner: *is_learner, join_at }
+        SeedQuestion {
+            disk: self.disk,
+            cluster: self.config.cluster_id.clone(),
+            replaces: self.config.replaces,
+            stays_learner: self.config.is_learner,
+            join_at,
+        }
     }
 
-    /// Polls all seeds, and then any previously seen nodes that were not found through a seed.
-    async fn ask_all(&self, observations: &mut Observations) -> Round {
-        let question = self.question(None);
-        let config = &self.config;
-        let seeds = if config.seeds.is_empty() {
-            std::slice::from_ref(&self.address)
-        } else {
-            &config.seeds
-        };
-        let ask_seed = async |seed: &String| {
-            if *seed != self.address {
-                return survey(&self.transport, config, seed, &question).await;
-            }
-            // Do not dial this node's own address, which may be unreachable from here behind NAT.
-            let incarnation = self.transport.identity().incarnation;
-            let version = config.versions.max;
-            let reply = SeedReply {
-                name: self.name.clone(),
-                incarnation,
-                version,
-                response: self.respond(),
-            };
-            SeedSurvey { nodes: vec![(seed.clone(), reply)], failures: Vec::new() }
-        };
+    /// Runs one round of requests, and remembers the nodes that have responded.
+    async fn poll(&self, observations: &mut Observations) -> Round {
+        let mut round = self.poll_seeds().await;
 
-        let mut round = Round::default();
-        for (seed, mut survey) in seeds.iter().zip(join_all(seeds.iter().map(ask_seed)).await) {
-            if survey.nodes.is_empty() {
-                round.silent_seeds.push(seed.clone());
-            }
-            // With the length first, db-9 comes before db-10.
-            survey.nodes.sort_by_key(|(_, reply)| (reply.name.len(), reply.name.clone()));
-            for (address, reply) in survey.nodes {
-                round.add(address, reply);
-            }
-            for (_, error) in survey.failures {
-                if let DialError::Rejected(reason) = error {
-                    round.rejection = Some(reason);
-                }
-            }
-        }
-
+        // A node that no seed leads to any more may still be running at its old address.
         observations.retain(|_, observation| !round.has_node(&observation.name));
-        let ask_again = async |address: &String| {
-            (address.clone(), ask(&self.transport, address, &question).await)
-        };
-        for (address, result) in join_all(observations.keys().map(ask_again)).await {
-            match result {
-                Ok(reply) => round.add(address, reply),
-                // Forget an empty node that was stopped. Our error message tells the operator to
-                // stop some nodes when there are too many.
-                Err(DialError::Unreachable(error))
-                    if error.kind() == ErrorKind::ConnectionRefused
-                        && !observations[&address].has_cluster =>
-                {
-                    observations.remove(&address);
-                }
-                Err(_) => {}
-            }
-        }
+        self.poll_missing(&mut round, observations).await;
+
         for (address, reply) in &round.nodes {
             let has_cluster = reply.response.empty_node().is_none();
-            observations
-                .insert(address.clone(), Observation { name: reply.name.clone(), has_cluster });
+            let observation = Observation { name: reply.name.clone(), has_cluster };
+            observations.insert(address.clone(), observation);
         }
         round
     }
 
-    /// Runs one round of requests, and joins or bootstraps a cluster if the responses allow it.
-    async fn try_to_enter(
+    /// Polls all seeds concurrently. A node without seeds is its own only seed.
+    async fn poll_seeds(&self) -> Round {
+        let seeds = if self.config.seeds.is_empty() {
+            std::slice::from_ref(&self.address)
+        } else {
+            &self.config.seeds
+        };
+        let surveys = join_all(seeds.iter().map(|seed| self.poll_seed(seed))).await;
+
+        let mut round = Round::default();
+        for (seed, survey) in seeds.iter().zip(surveys) {
+            round.add_survey(seed, survey);
+        }
+        round
+    }
+
+    async fn poll_seed(&self, seed: &str) -> SeedSurvey {
+        // Do not dial this node's own address, which may be unreachable from here behind NAT.
+        if seed == self.address {
+            let reply = SeedReply {
+                name: self.name.clone(),
+                incarnation: self.transport.identity().incarnation,
+                version: self.config.versions.max,
+                response: self.respond(),
+            };
+            return SeedSurvey { nodes: vec![(seed.to_owned(), reply)], failures: Vec::new() };
+        }
+
+        survey(&self.transport, &self.config, seed, &self.question(None)).await
+    }
+
+    /// Polls nodes of earlier rounds at their last addresses, and adds their responses to `round`.
+    async fn poll_missing(&self, round: &mut Round, missing: &mut Observations) {
+        let question = self.question(None);
+        let requests = missing.keys().map(async |address: &String| {
+            (address.clone(), ask(&self.transport, address, &question).await)
+        });
+
+        for (address, result) in join_all(requests).await {
+            match result {
+                Ok(reply) => round.add(address, reply),
+
+                // Forget an empty node that was stopped. Our error message advises the operator to
+                // stop some nodes when there are too many.
+                Err(DialError::Unreachable(error))
+                    if error.kind() == ErrorKind::ConnectionRefused
+                        && !missing[&address].has_cluster =>
+                {
+                    missing.remove(&address);
+                }
+
+                // The node may be running behind a partition, or have a cluster on its disk.
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Joins or bootstraps a cluster, if the responses of a round allow it.
+    async fn join_or_bootstrap(
         &self,
-        observations: &mut Observations,
+        round: &Round,
+        observations: &Observations,
         began: Instant,
     ) -> Result<ClusterRecord, Delay> {
-        let round = self.ask_all(observations).await;
         let mut leader = None;
         let mut rejection = round.rejection.clone();
         for (_, reply) in &round.nodes {
             match &reply.response {
-                SeedResponse::Member(record) => return self.check(record.clone()),
+                // A cluster already has this disk on record, from its bootstrap or from a join
+                // whose response was lost.
+                SeedResponse::Member(record) => return self.check_record(record.clone()),
                 SeedResponse::Leader { address, .. } => leader = Some(address),
                 SeedResponse::Wait(reason) => rejection = Some(reason.clone()),
                 SeedResponse::OtherCluster => {
@@ -231,24 +258,22 @@ impl Newcomer {
                 SeedResponse::Empty { .. } | SeedResponse::Bootstrapping(_) => {}
             }
         }
+
+        // One member that knows the leader is enough, even if others have rejected this node.
         if let Some(leader) = leader {
-            let own = round
-                .nodes
-                .iter()
-                .find(|(_, reply)| reply.incarnation == self.transport.identity().incarnation);
-            let address = match own {
-                Some((address, _)) if self.config.advertise_peer.is_none() => address,
-                _ => &self.address,
-            };
-            return self.join(leader, address.clone()).await;
+            return self.join(leader, self.join_address(round)).await;
         }
+
+        // A node that rejects this one may be in a cluster, which rules out a bootstrap.
         if let Some(reason) = rejection {
             return Err(Delay::rejected(reason));
         }
 
+        // No response shows a cluster, but one may exist among nodes that have not responded.
         let initial_members = round.initial_members();
-        self.check_initial_members(&round, &initial_members)?;
-        check_unreachable(&round, observations)?;
+        self.check_initial_members(round, &initial_members)?;
+        check_unreachable(round, observations)?;
+
         // The members of a cluster that has grown may not be seeds, but they dial the nodes that
         // they know about once a second.
         if began.elapsed() < self.config.found_after {
@@ -256,33 +281,32 @@ impl Newcomer {
                 "this server is looking for an existing cluster that knows it",
             ));
         }
+
         self.bootstrap(&initial_members).await
     }
 
-    async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
-        let question = self.question(None);
-        let response = |reply: SeedReply| reply.response;
-        let mut responded = ask(&self.transport, leader, &question).await.map(response);
-        if let Ok(SeedResponse::Leader { others, .. }) = &responded {
-            // If a voter could reach only the leader, the cluster might lose its quorum when the
-            // leader stops.
-            let replies =
-                join_all(others.iter().map(|member| ask(&self.transport, member, &question))).await;
-            if let Some((member, Err(error))) =
-                others.iter().zip(replies).find(|(_, reply)| reply.is_err())
-            {
-                let error = format!(
-                    "this server will join once it also reaches the member at {member} ({error})"
-                );
-                return Err(Delay::rejected(error));
-            }
-            responded =
-                ask(&self.transport, leader, &self.question(Some(address))).await.map(response);
+    /// Returns the address under which this node joins. Without `--advertise-peer`, an address at
+    /// which the seeds lead to this node is preferred, because that address is known to work.
+    fn join_address(&self, round: &Round) -> String {
+        match round.address_of(self.transport.identity().incarnation) {
+            Some(found) if self.config.advertise_peer.is_none() => found.to_owned(),
+            _ => self.address.clone(),
         }
-        match responded {
-            Ok(SeedResponse::Member(record)) => self.check(record),
-            Ok(SeedResponse::Wait(error)) | Err(DialError::Rejected(error)) => {
-                Err(Delay::rejected(error))
+    }
+
+    /// Asks the leader to add this node at `address` (protocol T10).
+    async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
+        // The first request changes nothing. It returns the members that this node has to reach.
+        let mut reply = ask(&self.transport, leader, &self.question(None)).await;
+        if let Ok(SeedReply { response: SeedResponse::Leader { others, .. }, .. }) = &reply {
+            self.check_reaches(others).await?;
+            reply = ask(&self.transport, leader, &self.question(Some(address))).await;
+        }
+
+        match reply.map(|reply| reply.response) {
+            Ok(SeedResponse::Member(record)) => self.check_record(record),
+            Ok(SeedResponse::Wait(reason)) | Err(DialError::Rejected(reason)) => {
+                Err(Delay::rejected(reason))
             }
             Ok(_) => Err(Delay::brief("the leader is changing")),
             Err(DialError::Unreachable(_)) => Err(Delay::rejected(format!(
@@ -292,12 +316,30 @@ impl Newcomer {
         }
     }
 
+    /// Checks that the members at these addresses respond. If a voter could reach only the leader,
+    /// the cluster might lose its quorum when the leader stops.
+    async fn check_reaches(&self, members: &[String]) -> Result<(), Delay> {
+        let question = self.question(None);
+        let requests = members.iter().map(|member| ask(&self.transport, member, &question));
+        let replies = join_all(requests).await;
+
+        for (member, reply) in members.iter().zip(replies) {
+            if let Err(error) = reply {
+                return Err(Delay::rejected(format!(
+                    "this server will join once it also reaches the member at {member} ({error})"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that exactly the expected number of empty nodes respond, and that their flags agree.
     fn check_initial_members(
         &self,
         round: &Round,
         initial_members: &[InitialMember],
     ) -> Result<(), Delay> {
+        // A seed that does not respond may be in a cluster.
         if !round.silent_seeds.is_empty() {
             return Err(Delay::brief(format!(
                 "no response from {} of --seeds yet: start those servers, or check that the seeds \
@@ -306,169 +348,240 @@ impl Newcomer {
             )));
         }
 
-        let me = &self.name;
         let mut addresses = BTreeMap::new();
         for InitialMember { member: ClusterMember { name, addr, .. }, state } in initial_members {
-            let reason = if let Some(objection) =
-                state.objection.clone().or_else(|| self.objection())
-            {
-                objection
-            } else if state.seeds != self.config.seeds {
-                let theirs = state.seeds.join(",");
-                format!(
-                    "server {me} and server {name} have different --seeds: make them equal \
-                     ({name}: {theirs})"
-                )
-            } else if state.expected != self.config.expected_nodes() {
-                format!(
-                    "server {me} and server {name} expect different numbers of servers: make \
-                     --bootstrap-expect equal"
-                )
-            } else if let Some(other) = addresses.insert(name, addr) {
-                format!(
+            self.check_agreement(name, state)?;
+
+            // A cluster looks up its members by name, so names must be unique.
+            if let Some(other) = addresses.insert(name, addr) {
+                return Err(Delay::rejected(format!(
                     "the seeds {other} and {addr} are both server {name}: give each server its own \
                      --name"
-                )
-            } else {
-                continue;
-            };
-            return Err(Delay::rejected(reason));
+                )));
+            }
         }
 
-        let count = initial_members.len();
-        let expected = self.config.expected_nodes().unwrap_or_default();
-        if count == expected || injected!(self.config.bugs, BootstrapAnyNumber) {
+        if injected!(self.config.bugs, BootstrapAnyNumber) {
             return Ok(());
         }
-        let names = list_names(initial_members.iter().map(|initial_member| &initial_member.member));
-        Err(Delay::rejected(match count < expected {
-            true => format!(
-                "--seeds leads to {count} of the {expected} servers that bootstrap the cluster \
-                 ({names}): start the others, and check that --seeds resolves to their --peer \
-                 addresses"
-            ),
-            false => format!(
-                "--seeds leads to {count} empty servers ({names}), more than the expected \
-                 {expected}: start all of them with --bootstrap-expect {count}, or stop all but \
-                 {expected} until the cluster exists"
-            ),
-        }))
+        check_count(initial_members, self.config.expected_nodes().unwrap_or_default())
+    }
+
+    /// Checks that this node and the empty node `name` may bootstrap a cluster together.
+    fn check_agreement(&self, name: &str, state: &EmptyNode) -> Result<(), Delay> {
+        // The objection of a single node vetoes the bootstrap for all.
+        if let Some(objection) = &state.objection {
+            return Err(Delay::rejected(objection));
+        }
+        if let Some(objection) = self.objection() {
+            return Err(Delay::rejected(objection));
+        }
+
+        // With different flags, the nodes would disagree on the members or on the coordinator.
+        let own_name = &self.name;
+        if state.seeds != self.config.seeds {
+            let their_seeds = state.seeds.join(",");
+            return Err(Delay::rejected(format!(
+                "server {own_name} and server {name} have different --seeds: make them equal \
+                 ({name}: {their_seeds})"
+            )));
+        }
+        if state.expected != self.config.expected_nodes() {
+            return Err(Delay::rejected(format!(
+                "server {own_name} and server {name} expect different numbers of servers: make \
+                 --bootstrap-expect equal"
+            )));
+        }
+
+        Ok(())
     }
 
     /// Takes the next step of the two-phase commit among the expected nodes.
     async fn bootstrap(&self, initial_members: &[InitialMember]) -> Result<ClusterRecord, Delay> {
         let coordinator = &initial_members[0];
-        if coordinator.member.disk != self.disk {
+        let is_coordinator = coordinator.member.disk == self.disk;
+
+        // This node may have come first in an earlier round, before DNS changed. Abandoning its
+        // proposal releases the nodes that have committed to it.
+        if !is_coordinator {
             self.own_proposal.send_replace(None);
         }
-        if initial_members.iter().all(|initial_member| initial_member.member.disk != self.disk) {
+
+        if initial_members.iter().all(|node| node.member.disk != self.disk) {
             return Err(Delay::brief(
                 "this server is not among its seeds, and joins once they have bootstrapped a \
                  cluster",
             ));
         }
-        if let Some(commitment) = self.identity.current().commitment {
-            if !is_abandoned(&commitment, initial_members) {
-                return Err(Delay::brief(format!(
-                    "this server has agreed to bootstrap a cluster of {}, and waits for the first \
-                     of them. If that server is gone permanently and none of the others is in a \
-                     cluster, restart this server with an empty --data",
-                    list_names(&commitment.members)
-                )));
-            }
-            self.commit_to(None).await?;
-        }
-        if coordinator.member.disk == self.disk {
+
+        // A node that has committed can neither make a proposal nor support another one.
+        self.release_commitment(initial_members).await?;
+
+        if is_coordinator {
             return self.coordinate(initial_members);
         }
 
-        if let Some(proposal) =
-            coordinator.state.proposal.clone().filter(|proposal| is_for(proposal, initial_members))
+        // The coordinator may see other nodes than this node does, so its proposal is checked.
+        let members = initial_members.iter().map(|node| &node.member);
+        if let Some(proposal) = &coordinator.state.proposal
+            && proposes_exactly(proposal, members)
         {
-            self.commit_to(Some(proposal)).await?;
+            self.store_commitment(Some(proposal.clone())).await?;
         }
-        let first = &coordinator.member.name;
+
+        // This node learns the outcome in a later round, when a seed returns the cluster's record.
         Err(Delay::brief(format!(
-            "server {first} has yet to bootstrap the cluster: its log says what it waits for"
+            "server {} has yet to bootstrap the cluster: its log says what it waits for",
+            coordinator.member.name
         )))
+    }
+
+    /// Gives up this node's commitment, if it has one. Fails while the proposal can still succeed,
+    /// because the coordinator may already have counted the commitment.
+    async fn release_commitment(&self, initial_members: &[InitialMember]) -> Result<(), Delay> {
+        let Some(commitment) = self.identity.current().commitment else { return Ok(()) };
+
+        if !is_abandoned(&commitment, initial_members) {
+            return Err(Delay::brief(format!(
+                "this server has agreed to bootstrap a cluster of {}, and waits for the first of \
+                 them. If that server is gone permanently and none of the others is in a cluster, \
+                 restart this server with an empty --data",
+                list_names(&commitment.members)
+            )));
+        }
+
+        self.store_commitment(None).await
     }
 
     /// Proposes a cluster of these nodes, and returns its record once all have committed to it.
     fn coordinate(&self, initial_members: &[InitialMember]) -> Result<ClusterRecord, Delay> {
-        let members = initial_members
-            .iter()
-            .map(|initial_member| initial_member.member.clone())
-            .collect::<Vec<_>>();
-        let current =
-            self.own_proposal.borrow().clone().filter(|proposal| is_for(proposal, initial_members));
-        let proposal = current.unwrap_or_else(|| BootstrapProposal {
-            id: self.env.random(),
-            members: members.clone(),
-        });
-        self.own_proposal.send_replace(Some(proposal.clone()));
+        let members = initial_members.iter().map(|node| node.member.clone()).collect::<Vec<_>>();
+        let proposal = self.propose(&members);
 
-        let agrees = |initial_member: &InitialMember| {
-            initial_member.state.proposal.as_ref() == Some(&proposal)
-        };
-        if let Some(undecided) =
-            initial_members[1..].iter().find(|initial_member| !agrees(initial_member))
-            && !injected!(self.config.bugs, BootstrapUncommitted)
-        {
-            return Err(Delay::brief(format!(
-                "server {} has not agreed yet to bootstrap a cluster of {}: its log says what it \
-                 waits for",
-                undecided.member.name,
-                list_names(&members)
-            )));
+        if injected!(self.config.bugs, BootstrapUncommitted) {
+            return Ok(self.new_cluster(members));
         }
 
+        // Every other node must have committed. A node commits to one proposal at a time, so of two
+        // proposals that share a node, at most one gets past this check.
+        for participant in &initial_members[1..] {
+            if participant.state.proposal.as_ref() != Some(&proposal) {
+                return Err(Delay::brief(format!(
+                    "server {} has not agreed yet to bootstrap a cluster of {}: its log says what \
+                     it waits for",
+                    participant.member.name,
+                    list_names(&members)
+                )));
+            }
+        }
+
+        Ok(self.new_cluster(members))
+    }
+
+    /// Publishes this node's proposal for these nodes, and returns it.
+    fn propose(&self, members: &[ClusterMember]) -> BootstrapProposal {
+        debug_assert_eq!(
+            self.identity.current().commitment,
+            None,
+            "a node that has committed makes no proposal (protocol T4)"
+        );
+
+        // A change of nodes abandons the previous proposal. The new one has a new id, so that no
+        // earlier commitment counts for it.
+        let previous = self.own_proposal.borrow().clone();
+        let proposal = match previous {
+            Some(previous) if proposes_exactly(&previous, members) => previous,
+            _ => BootstrapProposal { id: self.env.random(), members: members.to_vec() },
+        };
+
+        self.own_proposal.send_replace(Some(proposal.clone()));
+        proposal
+    }
+
+    /// Returns the record of a new cluster, in which the coordinator is node 1.
+    fn new_cluster(&self, members: Vec<ClusterMember>) -> ClusterRecord {
         assert_eq!(members[0].disk, self.disk, "only the first node coordinates (protocol T4)");
         assert!(self.config.cluster_id.is_none(), "--cluster-id vetoes a bootstrap (protocol T4)");
+
+        // The cluster starts with the highest version that all nodes support (protocol V2).
         let version = members.iter().map(|member| member.version).fold(u16::MAX, u16::min);
+        let initial_members = members.len() as u64;
         let members = (1..)
             .zip(members)
             .map(|(id, member)| (id, ClusterMember { version, ..member }))
             .collect();
-        Ok(ClusterRecord {
-            cluster: format!("{:016x}", self.env.random()),
-            initial_members: initial_members.len() as u64,
-            members,
-        })
+
+        ClusterRecord { cluster: format!("{:016x}", self.env.random()), initial_members, members }
     }
 
-    async fn commit_to(&self, proposal: Option<BootstrapProposal>) -> Result<(), Delay> {
+    /// Stores or clears this node's commitment. Responses show the change only once it is durable.
+    async fn store_commitment(&self, proposal: Option<BootstrapProposal>) -> Result<(), Delay> {
+        debug_assert!(
+            proposal.is_none() || self.own_proposal.borrow().is_none(),
+            "committing to {proposal:?} while coordinating another proposal (protocol T4)"
+        );
+
         match self.identity.on_disk(|identity| identity.set_commitment(proposal)).await {
-            Some(stored) => stored.map_err(|error| Delay::rejected(error.to_string())),
+            Some(Ok(())) => Ok(()),
+            Some(Err(error)) => Err(Delay::rejected(error.to_string())),
             None => Err(Delay::rejected("this server is about to stop")),
         }
     }
 
-    /// Checks what another node has sent, before it is stored permanently (protocol T2).
-    fn check(&self, record: ClusterRecord) -> Result<ClusterRecord, Delay> {
-        let is_sound = record.has_disk(self.disk)
-            && !record.cluster.is_empty()
-            && !record.members.contains_key(&NO_ID);
-        match is_sound && self.config.cluster_id.as_ref().is_none_or(|id| *id == record.cluster) {
-            true => Ok(record),
-            false => {
-                Err(Delay::rejected("a seed has sent the record of another cluster: check --seeds"))
-            }
+    /// Checks a record that another node has sent, before it is stored permanently (protocol T2).
+    fn check_record(&self, record: ClusterRecord) -> Result<ClusterRecord, Delay> {
+        // On disk, an empty cluster id and the node id `NO_ID` both mean "in no cluster".
+        let is_well_formed = !record.cluster.is_empty() && !record.members.contains_key(&NO_ID);
+        let is_wanted = self.config.cluster_id.as_ref().is_none_or(|id| *id == record.cluster);
+
+        if !is_well_formed || !is_wanted || !record.has_disk(self.disk) {
+            return Err(Delay::rejected(
+                "a seed has sent the record of another cluster: check --seeds",
+            ));
         }
+        Ok(record)
     }
 }
 
-/// Fails if previously seen nodes that no longer respond might have a cluster: either one of them
-/// had one, or there are enough of them to bootstrap one.
+/// Checks that there are exactly as many empty nodes as expected. If fewer were enough, each side
+/// of a partition could bootstrap a cluster. If there are more, two disjoint sets of them could.
+fn check_count(initial_members: &[InitialMember], expected: usize) -> Result<(), Delay> {
+    let count = initial_members.len();
+    if count == expected {
+        return Ok(());
+    }
+
+    let names = list_names(initial_members.iter().map(|node| &node.member));
+    let reason = if count < expected {
+        format!(
+            "--seeds leads to {count} of the {expected} servers that bootstrap the cluster \
+             ({names}): start the others, and check that --seeds resolves to their --peer addresses"
+        )
+    } else {
+        format!(
+            "--seeds leads to {count} empty servers ({names}), more than the expected {expected}: \
+             start all of them with --bootstrap-expect {count}, or stop all but {expected} until \
+             the cluster exists"
+        )
+    };
+    Err(Delay::rejected(reason))
+}
+
+/// Checks that there can be no cluster among the nodes that have stopped responding.
 fn check_unreachable(round: &Round, observations: &Observations) -> Result<(), Delay> {
     let unreachable = observations
         .iter()
         .filter(|(_, observation)| !round.has_node(&observation.name))
         .collect::<Vec<_>>();
-    if unreachable.len() < round.nodes.len()
-        && unreachable.iter().all(|(_, observation)| !observation.has_cluster)
-    {
+
+    // The round has the expected number of nodes. If as many are unreachable, they may have
+    // bootstrapped a cluster among themselves.
+    let could_bootstrap = unreachable.len() >= round.nodes.len();
+    let had_cluster = unreachable.iter().any(|(_, observation)| observation.has_cluster);
+    if !could_bootstrap && !had_cluster {
         return Ok(());
     }
+
     let nodes = unreachable
         .iter()
         .map(|(address, observation)| format!("{} at {address}", observation.name));
@@ -479,30 +592,32 @@ fn check_unreachable(round: &Round, observations: &Observations) -> Result<(), D
     )))
 }
 
-/// Returns whether a proposal has exactly these nodes, in this order.
-fn is_for(proposal: &BootstrapProposal, initial_members: &[InitialMember]) -> bool {
-    proposal
-        .members
-        .iter()
-        .map(|member| member.disk)
-        .eq(initial_members.iter().map(|initial_member| initial_member.member.disk))
+/// Returns whether a proposal has exactly the disks of these members, in this order.
+fn proposes_exactly<'a>(
+    proposal: &BootstrapProposal,
+    members: impl IntoIterator<Item = &'a ClusterMember>,
+) -> bool {
+    let proposed_disks = proposal.members.iter().map(|member| member.disk);
+    proposed_disks.eq(members.into_iter().map(|member| member.disk))
 }
 
 /// Returns whether these nodes' responses prove that no cluster from this proposal exists, or ever
 /// will.
-fn is_abandoned(proposal: &BootstrapProposal, initial_members: &[InitialMember]) -> bool {
+fn is_abandoned(proposal: &BootstrapProposal, empty_nodes: &[InitialMember]) -> bool {
+    // The coordinator is still empty, so it has not bootstrapped the cluster. If it no longer
+    // reports the proposal, it never will.
     let coordinator_disk = proposal.members.first().map(|member| member.disk);
-    match initial_members
-        .iter()
-        .find(|initial_member| Some(initial_member.member.disk) == coordinator_disk)
-    {
-        Some(coordinator) => coordinator.state.proposal.as_ref() != Some(proposal),
-        // The coordinator may have bootstrapped the cluster before it lost its disk, so all
-        // proposed members must report that they are empty.
-        None => proposal.members.iter().all(|member| {
-            initial_members.iter().any(|initial_member| initial_member.member.name == member.name)
-        }),
+    let coordinator = empty_nodes.iter().find(|node| Some(node.member.disk) == coordinator_disk);
+    if let Some(coordinator) = coordinator {
+        return coordinator.state.proposal.as_ref() != Some(proposal);
     }
+
+    // The coordinator may have bootstrapped the cluster before it lost its disk, so all proposed
+    // members must report that they are empty. They are matched by name, which outlives a disk.
+    proposal
+        .members
+        .iter()
+        .all(|proposed| empty_nodes.iter().any(|node| node.member.name == proposed.name))
 }
 
 /// Returns the message for a node whose `--cluster-id` is not the id of its seed's cluster.

@@ -49,27 +49,31 @@ impl CpSlot {
         config: &RaftConfig,
         transport: &PeerTransport,
     ) -> Result<bool, RaftStartError> {
+        debug_assert!(!*self.has_started.borrow(), "node {} starts cp twice", config.node);
+
+        // Until `cp` runs and measures the disk itself, the node reports this state.
         let usage = self.disk_before_start.measure().await;
-        self.disk_before_start.set(BudgetState {
-            usage,
-            capacity: DiskCapacity::Full,
-            awaits_purge: false,
-        });
+        let state = BudgetState { usage, capacity: DiskCapacity::Full, awaits_purge: false };
+        self.disk_before_start.set(state);
         if usage.free() < FREE_MIN {
             return Ok(false);
         }
-        match raft::start(config.clone(), transport.clone()).await {
-            Ok(node) => self.node.store(Some(Arc::new(node))),
+
+        let node = match raft::start(config.clone(), transport.clone()).await {
+            Ok(node) => node,
+            // Another program can fill the disk after any check.
             Err(RaftStartError::Unusable { source, .. }) if is_disk_full(&source) => {
                 return Ok(false);
             }
             Err(error) => return Err(error),
-        }
+        };
+
+        self.node.store(Some(Arc::new(node)));
         self.has_started.send_replace(true);
         Ok(true)
     }
 
-    /// Starts `cp` as soon as the disk has room, unless it has started. Any other error ends the
+    /// Starts `cp` as soon as the disk has room, unless it has started. Any other error stops the
     /// node, as it would have at the start.
     pub async fn start_when_there_is_room(
         self: Arc<Self>,
@@ -79,21 +83,25 @@ impl CpSlot {
         if self.get().is_some() {
             return;
         }
+
         let data = config.data_dir.display();
         tracing::warn!(
             "the disk of {data} is full: only ap has started; cp starts when you make room on that \
              disk"
         );
+
         loop {
             sleep(RETRY_PERIOD).await;
             match self.try_start(&config, &transport).await {
-                Ok(true) => {
-                    return tracing::info!("the disk of {data} has room again, and cp has started");
-                }
+                Ok(true) => break,
                 Ok(false) => {}
-                Err(error) => return (config.env.fatal)(&format!("cp cannot start: {error}")),
+                Err(error) => {
+                    (config.env.fatal)(&format!("cp cannot start: {error}"));
+                    return;
+                }
             }
         }
+        tracing::info!("the disk of {data} has room again, and cp has started");
     }
 
     /// Returns the `cp` part, unless it has not started yet or has stopped.
@@ -117,8 +125,12 @@ impl CpSlot {
         self.node.swap(None)
     }
 
+    /// Returns the state of the disk, even while `cp` is waiting for room on it.
     pub fn disk_status(&self) -> DiskStatus {
-        self.get().map_or_else(|| self.disk_before_start.status(), |node| node.disk_status())
+        match self.get() {
+            Some(node) => node.disk_status(),
+            None => self.disk_before_start.status(),
+        }
     }
 
     /// Returns the registry alone, because a request that holds the node would delay its stop.
@@ -190,10 +202,10 @@ impl Registry for CpSlot {
     }
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
-        let reason = "this server's disk is full: cp starts when you make room on it";
-        self.registry()
-            .map_err(|_| FailureReason::Internal(reason.to_owned()))?
-            .ready(deadline)
-            .await
+        let Ok(registry) = self.registry() else {
+            let reason = "this server's disk is full: cp starts when you make room on it";
+            return Err(FailureReason::Internal(reason.to_owned()));
+        };
+        registry.ready(deadline).await
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -67,36 +67,52 @@ impl DirectoryWatch {
     /// Notes the files that exist, and stops the node if one was deleted or replaced.
     pub async fn check(&self) {
         let watch = self.clone();
-        if let Ok(Some(lost)) = self.env.spawn_blocking(move || watch.find_lost()).await {
-            (self.env.fatal)(&format!(
-                "{} was deleted or replaced while this server was running, so this server stops. \
-                 If its directory was only moved, start it with that directory as --data; \
-                 otherwise {REPLACE_NODE}",
-                lost.display()
-            ));
-        }
+        let Ok(Some(lost)) = self.env.spawn_blocking(move || watch.find_lost()).await else {
+            return;
+        };
+
+        (self.env.fatal)(&format!(
+            "{} was deleted or replaced while this server was running, so this server stops. If \
+             its directory was only moved, start it with that directory as --data; otherwise \
+             {REPLACE_NODE}",
+            lost.display()
+        ));
     }
 
+    /// Returns the first file that was deleted or replaced.
     fn find_lost(&self) -> Option<PathBuf> {
-        let seen = || self.seen.lock().expect("no panic while held");
         for name in KEPT_OPEN.into_iter().chain(REPLACEABLE) {
-            let path = self.dir.join(name);
-            // This comes first, because a concurrent check may find a file that is just created.
-            let was_seen = seen().contains_key(name);
-            let is_lost = match self.env.disk.file_id(&path) {
-                Ok(id) => *seen().entry(name).or_insert(id) != id && KEPT_OPEN.contains(&name),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => was_seen,
+            match self.is_lost(name) {
+                Ok(true) => return Some(self.dir.join(name)),
+                Ok(false) => {}
                 // The open files still work, and one mistaken `chmod` must not stop all servers.
                 Err(error) => {
-                    tracing::warn!("cannot check {}: {error}", path.display());
+                    tracing::warn!("cannot check {}: {error}", self.dir.join(name).display());
                     return None;
                 }
-            };
-            if is_lost {
-                return Some(path);
             }
         }
         None
+    }
+
+    /// Returns whether a file was deleted or replaced, and remembers a file that is new.
+    fn is_lost(&self, name: &'static str) -> io::Result<bool> {
+        // This is read before the disk. Otherwise a concurrent check could note a file that was
+        // created just after this check missed it, and the file would look deleted.
+        let was_seen = self.seen().contains_key(name);
+
+        let id = match self.env.disk.file_id(&self.dir.join(name)) {
+            Ok(id) => id,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(was_seen),
+            Err(error) => return Err(error),
+        };
+
+        let first_id = *self.seen().entry(name).or_insert(id);
+        Ok(id != first_id && KEPT_OPEN.contains(&name))
+    }
+
+    fn seen(&self) -> MutexGuard<'_, BTreeMap<&'static str, FileId>> {
+        self.seen.lock().expect("no panic while held")
     }
 }
 

@@ -81,12 +81,13 @@ impl StoredIdentity {
         }
     }
 
-    /// Returns this identity as a member of a cluster.
-    fn entering(self, ClusterRecord { cluster, initial_members, members }: ClusterRecord) -> Self {
-        let node = members
-            .iter()
-            .find(|(_, member)| member.disk == self.disk)
-            .map_or(NO_ID, |(id, _)| *id);
+    /// Returns this identity as a member of a cluster, under the node id of its disk.
+    fn into_member(self, record: ClusterRecord) -> Self {
+        let ClusterRecord { cluster, initial_members, members } = record;
+        let own_entry = members.iter().find(|(_, member)| member.disk == self.disk);
+        let node = own_entry.map_or(NO_ID, |(id, _)| *id);
+        debug_assert_ne!(node, NO_ID, "disk {} is not among the members {members:?}", self.disk);
+
         Self {
             version: version_of(&members),
             cluster,
@@ -177,6 +178,12 @@ pub enum IdentityError {
     Copy { dir: String },
 }
 
+impl IdentityError {
+    fn unusable(dir: &Path, source: io::Error) -> Self {
+        Self::Unusable { dir: dir.display().to_string(), source }
+    }
+}
+
 /// One attempt to bootstrap a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapProposal {
@@ -204,21 +211,22 @@ impl ClusterRecord {
     }
 }
 
-/// Returns the name in a data directory, if the directory is in a cluster. [`open`] reports errors.
+/// Returns the name in a data directory, if the directory is in a cluster. Errors are ignored,
+/// because [`open`] reports them afterwards.
 pub fn stored_name(disk: &dyn Disk, dir: &Path) -> Option<String> {
-    let found = parse(dir, &disk.read(&dir.join(FILE)).ok()?).ok()?;
-    (found.node != NO_ID).then_some(found.name)
+    let bytes = disk.read(&dir.join(FILE)).ok()?;
+    let identity = parse(dir, &bytes).ok()?;
+    if identity.node == NO_ID { None } else { Some(identity.name) }
 }
 
 /// Reads the identity of a data directory, and changes nothing.
 pub fn read(dir: &Path) -> Result<StoredIdentity, IdentityError> {
-    let shown = || dir.display().to_string();
     match SystemDisk.read(&dir.join(FILE)) {
         Ok(bytes) => parse(dir, &bytes),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            Err(IdentityError::Missing { dir: shown() })
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(IdentityError::Missing { dir: dir.display().to_string() })
         }
-        Err(source) => Err(IdentityError::Unusable { dir: shown(), source }),
+        Err(error) => Err(IdentityError::unusable(dir, error)),
     }
 }
 
@@ -227,13 +235,21 @@ fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
     struct Format {
         format: u32,
     }
-    let shown = || dir.display().to_string();
-    let damaged =
-        |e: serde_json::Error| IdentityError::Damaged { dir: shown(), reason: e.to_string() };
-    match serde_json::from_slice(bytes).map_err(damaged)? {
-        Format { format: FORMAT } => serde_json::from_slice(bytes).map_err(damaged),
-        Format { format } => Err(IdentityError::AnotherFormat { dir: shown(), theirs: format }),
+
+    let damaged = |error: serde_json::Error| IdentityError::Damaged {
+        dir: dir.display().to_string(),
+        reason: error.to_string(),
+    };
+
+    // The format is read on its own first. Another release may have other fields, and its intact
+    // file must not be reported as damaged.
+    let Format { format } = serde_json::from_slice(bytes).map_err(damaged)?;
+    if format != FORMAT {
+        let dir = dir.display().to_string();
+        return Err(IdentityError::AnotherFormat { dir, theirs: format });
     }
+
+    serde_json::from_slice(bytes).map_err(damaged)
 }
 
 /// Opens a data directory, or makes one, for the node with this name.
@@ -244,76 +260,128 @@ pub fn open(
     cluster_id: Option<&str>,
     speaks: Versions,
 ) -> Result<StoredIdentity, IdentityError> {
-    let shown = || dir.display().to_string();
-    let unusable = |source| IdentityError::Unusable { dir: shown(), source };
     let disk = &*env.disk;
-    disk.create_directory(dir).map_err(|source| match source.kind() {
-        io::ErrorKind::NotADirectory if disk.exists(dir).unwrap_or(false) => {
-            IdentityError::File { dir: shown() }
-        }
-        _ => unusable(source),
-    })?;
-    let found = match disk.read(&dir.join(FILE)) {
-        Ok(bytes) => Some(parse(dir, &bytes)?),
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(unusable(e)),
-        Err(_) if disk.exists(&dir.join(RESTORE_MARK)).map_err(unusable)? => {
-            return Err(IdentityError::UnfinishedRestore { dir: shown() });
-        }
-        // A voter that has lost its identity must not vote a second time in the same term.
-        Err(_) if has_data(disk, dir).map_err(unusable)? => {
-            return Err(IdentityError::Missing { dir: shown() });
-        }
-        Err(_) => None,
+    create_directory(disk, dir)?;
+
+    let Some(stored) = read_unless_new(disk, dir)? else {
+        return create_identity(env, dir, name);
     };
-    // A node may change its name until it is in a cluster. It then gets a new disk id, because a
-    // cluster may already have recorded the old name and id.
-    let Some(found) = found.filter(|found| found.node != NO_ID || found.name == name) else {
-        let identity = StoredIdentity::new(name, env.random());
-        return write(disk, dir, &identity).map(|()| identity).map_err(unusable);
-    };
-    if found.node != NO_ID {
-        if found.name != name {
-            return Err(IdentityError::AnotherNode {
-                dir: shown(),
-                theirs: found.name,
-                ours: name.to_owned(),
-            });
-        }
-        if let Some(ours) = cluster_id.filter(|id| *id != found.cluster) {
-            return Err(IdentityError::AnotherCluster {
-                dir: shown(),
-                theirs: found.cluster,
-                ours: ours.to_owned(),
-            });
-        }
-        if found.removed.contains(&found.node) {
-            return Err(IdentityError::Removed { dir: shown(), node: found.node });
-        }
-        if disk.exists(&dir.join(COPY_MARK)).map_err(unusable)? {
-            return Err(IdentityError::Copy { dir: shown() });
-        }
-        check_version(dir, found.version, speaks)?;
+
+    if stored.node != NO_ID {
+        check_owner(&stored, dir, name, cluster_id)?;
+        check_may_restart(&stored, disk, dir)?;
+        check_version(dir, stored.version, speaks)?;
+    } else if stored.name != name {
+        // A node may change its name until it is in a cluster. It then gets a new disk id, because
+        // a cluster may already have recorded the old name and id.
+        return create_identity(env, dir, name);
     }
+
     // A directory that has become read-only is reported before the node serves.
-    probe_writable(disk, dir).map_err(unusable)?;
-    Ok(found)
+    probe_writable(disk, dir).map_err(|error| IdentityError::unusable(dir, error))?;
+    Ok(stored)
+}
+
+fn create_directory(disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
+    let Err(error) = disk.create_directory(dir) else { return Ok(()) };
+
+    // The same error occurs if a parent is a file, but then `dir` does not exist.
+    if error.kind() == io::ErrorKind::NotADirectory && disk.exists(dir).unwrap_or(false) {
+        return Err(IdentityError::File { dir: dir.display().to_string() });
+    }
+    Err(IdentityError::unusable(dir, error))
+}
+
+/// Reads the identity of a directory. Returns `None` only if the directory is new (protocol S6).
+fn read_unless_new(disk: &dyn Disk, dir: &Path) -> Result<Option<StoredIdentity>, IdentityError> {
+    let unusable = |error| IdentityError::unusable(dir, error);
+
+    // Only "not found" means that the file is missing. After any other error, it may be intact.
+    match disk.read(&dir.join(FILE)) {
+        Ok(bytes) => return parse(dir, &bytes).map(Some),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(unusable(error)),
+    }
+
+    // A restore writes the identity last.
+    if disk.exists(&dir.join(RESTORE_MARK)).map_err(unusable)? {
+        return Err(IdentityError::UnfinishedRestore { dir: dir.display().to_string() });
+    }
+
+    // A voter that has lost its identity must not vote a second time in the same term.
+    if has_data(disk, dir).map_err(unusable)? {
+        return Err(IdentityError::Missing { dir: dir.display().to_string() });
+    }
+
+    Ok(None)
+}
+
+/// Writes the identity of a node that is in no cluster, with a new disk id.
+fn create_identity(env: &Env, dir: &Path, name: &str) -> Result<StoredIdentity, IdentityError> {
+    let identity = StoredIdentity::new(name, env.random());
+    write(&*env.disk, dir, &identity).map_err(|error| IdentityError::unusable(dir, error))?;
+    Ok(identity)
+}
+
+/// Checks that a member's directory belongs to the node and the cluster that the flags name.
+fn check_owner(
+    stored: &StoredIdentity,
+    dir: &Path,
+    name: &str,
+    cluster_id: Option<&str>,
+) -> Result<(), IdentityError> {
+    if stored.name != name {
+        return Err(IdentityError::AnotherNode {
+            dir: dir.display().to_string(),
+            theirs: stored.name.clone(),
+            ours: name.to_owned(),
+        });
+    }
+
+    if let Some(cluster_id) = cluster_id
+        && cluster_id != stored.cluster
+    {
+        return Err(IdentityError::AnotherCluster {
+            dir: dir.display().to_string(),
+            theirs: stored.cluster.clone(),
+            ours: cluster_id.to_owned(),
+        });
+    }
+
+    Ok(())
+}
+
+/// Checks that no earlier incarnation has found itself removed (protocol C12) or a copy (T9).
+fn check_may_restart(
+    stored: &StoredIdentity,
+    disk: &dyn Disk,
+    dir: &Path,
+) -> Result<(), IdentityError> {
+    if stored.removed.contains(&stored.node) {
+        return Err(IdentityError::Removed { dir: dir.display().to_string(), node: stored.node });
+    }
+
+    let mark = dir.join(COPY_MARK);
+    if disk.exists(&mark).map_err(|error| IdentityError::unusable(dir, error))? {
+        return Err(IdentityError::Copy { dir: dir.display().to_string() });
+    }
+
+    Ok(())
 }
 
 /// Rejects a cluster version that this program does not support (protocol V2).
 pub fn check_version(dir: &Path, version: u16, speaks: Versions) -> Result<(), IdentityError> {
-    match (speaks.min..=speaks.max).contains(&version) {
-        true => Ok(()),
-        false => {
-            Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, speaks })
-        }
+    if (speaks.min..=speaks.max).contains(&version) {
+        return Ok(());
     }
+    Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, speaks })
 }
 
 /// Returns the content of the identity file for the only member of a restored cluster.
 pub fn encode_restored(cluster: String, member: ClusterMember) -> io::Result<Vec<u8>> {
     let identity = StoredIdentity::new(&member.name, member.disk);
     let record = ClusterRecord { cluster, initial_members: 1, members: [(1, member)].into() };
-    Ok(serde_json::to_vec_pretty(&identity.entering(record))?)
+    Ok(serde_json::to_vec_pretty(&identity.into_member(record))?)
 }
 
 /// The stored identity of a running node, with what the node knows of its peers.
@@ -371,23 +439,31 @@ impl IdentityStore {
     /// removed stays removed.
     pub fn update(&self, members: BTreeMap<NodeId, ClusterMember>, removed: &BTreeSet<NodeId>) {
         let mut identity = self.identity();
+
+        // A log replay starts with old memberships, which must undo neither an upgrade nor a
+        // removal.
         let version = identity.version.max(version_of(&members));
         let mut next = StoredIdentity { version, members, ..identity.clone() };
         next.removed.extend(removed);
-        // Do not prune by `members`, because a log replay starts with old memberships.
+
+        // For the same reason, a peer is forgotten only when it is removed, and not when `members`
+        // lacks it.
         next.last_starts.retain(|node, _| !removed.contains(node));
         next.rejected.retain(|node, _| !removed.contains(node));
-        if next != *identity {
-            *identity = next;
-            drop(identity);
-            // A failure is not fatal, because the log has the same information after a restart.
-            self.write_or_log();
+
+        if next == *identity {
+            return;
         }
+        *identity = next;
+        drop(identity);
+
+        // A failure is not fatal, because the log has the same information after a restart.
+        self.write_or_log();
     }
 
     /// Stores the cluster that has this node's disk on record. The node serves only after that.
     pub fn set_cluster(&self, record: ClusterRecord) -> Result<(), IdentityError> {
-        self.write_and_set(self.current().entering(record))
+        self.write_and_set(self.current().into_member(record))
     }
 
     /// Stores the proposal that this node supports.
@@ -406,10 +482,8 @@ impl IdentityStore {
     /// until this node is in a cluster.
     fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
         assert_eq!(self.identity().node, NO_ID, "a node never changes its cluster (protocol T4)");
-        self.rewrite(&next).map_err(|source| IdentityError::Unusable {
-            dir: self.dir.display().to_string(),
-            source,
-        })?;
+
+        self.rewrite(&next).map_err(|error| IdentityError::unusable(&self.dir, error))?;
         *self.identity() = next;
         Ok(())
     }
@@ -455,11 +529,16 @@ impl IdentityStore {
         }
     }
 
-    /// Returns whether the identity is on disk. If not, it is written again in the background.
+    /// Writes a member's identity, and returns whether that has succeeded. After a failure, the
+    /// identity is written again in the background.
     fn write_or_log(&self) -> bool {
+        // The copy is taken under this lock, so that a later write never has older content.
         let _writing = self.env.block_on(self.writing.lock());
-        let Err(e) = self.rewrite(&self.current()) else { return true };
-        tracing::error!("cannot write {}: {e}; trying again", self.dir.join(FILE).display());
+        let identity = self.current();
+        debug_assert_ne!(identity.node, NO_ID, "only `write_and_set` writes before a cluster");
+
+        let Err(error) = self.rewrite(&identity) else { return true };
+        tracing::error!("cannot write {}: {error}; trying again", self.dir.join(FILE).display());
         self.changed.notify_one();
         false
     }
@@ -477,41 +556,52 @@ impl IdentityStore {
 }
 
 impl AdmissionRule for IdentityStore {
-    /// Admits unknown nodes only for votes, log entries and snapshots.
+    /// Decides whether a peer may open a connection for a purpose (protocol T1).
     fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
         let identity = self.identity();
-        match (identity.members.get(&peer), purpose) {
-            (_, Purpose::Bootstrap) => Admission::Guest,
-            _ if peer == NO_ID => Admission::Rejected(
-                "a server without an id may only ask for its cluster".to_owned(),
-            ),
-            // The certificate proves the name, and the name determines the id.
-            (Some(known), _) if known.name != info.name || known.disk != info.disk => {
-                Admission::Rejected(format!(
-                    "a server with another name or disk claims to be server {peer}: find that \
-                     process, and stop it"
-                ))
-            }
-            _ if identity.rejected.contains_key(&peer) => {
-                Admission::Rejected(identity.rejected[&peer].clone())
-            }
-            _ if identity.members.contains_key(&peer) => Admission::Member,
-            (
-                _,
-                Purpose::Replication
-                | Purpose::Heartbeat
-                | Purpose::Election
-                | Purpose::Snapshot
-                | Purpose::Probe,
-            ) => Admission::Guest,
-            (
-                _,
-                Purpose::Forward
-                | Purpose::Operations
-                | Purpose::Sync
-                | Purpose::Messages
-                | Purpose::Relay,
-            ) => Admission::Later,
+
+        // Any node may use this node as a seed, because that is how it becomes a member.
+        if purpose == Purpose::Bootstrap {
+            return Admission::Guest;
+        }
+        if peer == NO_ID {
+            let reason = "a server without an id may only ask for its cluster";
+            return Admission::Rejected(reason.to_owned());
+        }
+
+        // The certificate proves the name, and the name determines the id. A node with another disk
+        // lacks the member's votes and log entries.
+        let member = identity.members.get(&peer);
+        if member.is_some_and(|member| member.name != info.name || member.disk != info.disk) {
+            return Admission::Rejected(format!(
+                "a server with another name or disk claims to be server {peer}: find that process, \
+                 and stop it"
+            ));
+        }
+
+        // This peer's log has contradicted what this node knows (protocol T9).
+        if let Some(reason) = identity.rejected.get(&peer) {
+            return Admission::Rejected(reason.clone());
+        }
+
+        if member.is_some() {
+            return Admission::Member;
+        }
+
+        // An unknown peer may have joined while this node was down, and may even be the leader. It
+        // is admitted for Raft, because only its log can bring this node up to date.
+        match purpose {
+            Purpose::Bootstrap
+            | Purpose::Replication
+            | Purpose::Heartbeat
+            | Purpose::Election
+            | Purpose::Snapshot
+            | Purpose::Probe => Admission::Guest,
+            Purpose::Forward
+            | Purpose::Operations
+            | Purpose::Sync
+            | Purpose::Messages
+            | Purpose::Relay => Admission::Later,
         }
     }
 
@@ -530,31 +620,47 @@ impl AdmissionRule for IdentityStore {
     fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool {
         let mut identity = self.identity();
         let last = identity.last_starts.get(&peer).copied();
-        if last == known && last != Some(start) {
-            identity.last_starts.insert(peer, start);
-            self.changed.notify_one();
+
+        // Another connection of the same incarnation has already recorded it.
+        if last == Some(start) {
+            return true;
         }
-        last == known || last == Some(start)
+
+        // Another incarnation has connected during the handshake. Two copies of a directory both
+        // list the start `known`, and only the first of them may be admitted.
+        if last != known {
+            return false;
+        }
+
+        identity.last_starts.insert(peer, start);
+        self.changed.notify_one();
+        true
     }
 
     fn reject(&self, peer: NodeId, reason: &str) {
         let mut identity = self.identity();
+
         // Anyone who knows the cluster id can pose as an unknown node, and must not be able to get
         // that node's id banned.
-        if identity.members.contains_key(&peer)
-            && identity.rejected.insert(peer, reason.to_owned()).is_none()
-        {
+        if !identity.members.contains_key(&peer) {
+            return;
+        }
+
+        let is_new = identity.rejected.insert(peer, reason.to_owned()).is_none();
+        if is_new {
             self.changed.notify_one();
         }
     }
 }
 
+/// Checks that a file can be created in the directory.
 fn probe_writable(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join(".writable");
     match disk.open(&path) {
+        Ok(_file) => disk.remove(&path),
         // `ap` starts on a full disk, and `cp` waits for room.
         Err(error) if is_disk_full(&error) => Ok(()),
-        opened => opened.and_then(|_| disk.remove(&path)),
+        Err(error) => Err(error),
     }
 }
 

@@ -1,6 +1,8 @@
 //! Handles requests from nodes with an empty disk. The leader adds such a node, or lets it replace
 //! the member with the same name (protocol T10).
 
+use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ const REPLACE_AFTER: Duration = Duration::from_secs(10);
 const HEARD_WITHIN: Duration = Duration::from_secs(2);
 
 /// The details of a requesting node, from its handshake.
-pub struct Asker {
+pub struct Requester {
     /// With TLS, the node's certificate proves this name.
     pub name: String,
     /// The highest version that both nodes support.
@@ -39,25 +41,35 @@ pub struct Asker {
 /// Serves seed requests until the task is aborted.
 pub async fn respond_to_all<F, A>(mut accepted: mpsc::Receiver<Connection>, respond: F)
 where
-    F: Fn(Asker, SeedQuestion) -> A + Clone + Send + 'static,
-    A: Future<Output = SeedResponse> + Send,
+    F: Fn(Requester, SeedQuestion) -> A + Clone + Send + 'static,
+    A: Future<Output = SeedResponse> + Send + 'static,
 {
-    let mut responding = JoinSet::new();
-    while let Some(mut connection) = accepted.recv().await {
-        let respond = respond.clone();
-        responding.spawn(contained(timeout(JOIN_TIMEOUT, async move {
-            let question =
-                from_payload(&timeout(RESPONSE_TIMEOUT, connection.reader.recv()).await??)?;
-            let asker = Asker {
-                name: connection.peer_name,
-                version: connection.version,
-                memory: connection.peer_memory,
-            };
-            let response = respond(asker, question).await;
-            connection.writer.send(&to_payload(&response)).await
-        })));
-        while responding.try_join_next().is_some() {}
+    // Each request gets its own task, because a join takes seconds and must not delay the polls of
+    // other nodes. Dropping the set aborts the requests in progress.
+    let mut requests = JoinSet::new();
+    while let Some(connection) = accepted.recv().await {
+        let request = respond_to_one(connection, respond.clone());
+        requests.spawn(contained(timeout(JOIN_TIMEOUT, request)));
+
+        // The set keeps the result of each finished task until it is collected.
+        while requests.try_join_next().is_some() {}
     }
+}
+
+/// Serves the only request of a connection.
+async fn respond_to_one<A: Future<Output = SeedResponse>>(
+    mut connection: Connection,
+    respond: impl FnOnce(Requester, SeedQuestion) -> A,
+) -> io::Result<()> {
+    let question = from_payload(&timeout(RESPONSE_TIMEOUT, connection.reader.recv()).await??)?;
+    let requester = Requester {
+        name: connection.peer_name,
+        version: connection.version,
+        memory: connection.peer_memory,
+    };
+
+    let response = respond(requester, question).await;
+    connection.writer.send(&to_payload(&response)).await
 }
 
 /// A member in its role as a seed for new nodes.
@@ -68,74 +80,119 @@ pub struct Seed {
 
 impl Seed {
     /// Responds to a node's request.
-    pub async fn respond(self, asker: Asker, question: SeedQuestion) -> SeedResponse {
-        self.decide(asker, question).await.unwrap_or_else(SeedResponse::Wait)
+    pub async fn respond(self, requester: Requester, question: SeedQuestion) -> SeedResponse {
+        self.decide(requester, question).await.unwrap_or_else(SeedResponse::Wait)
     }
 
-    async fn decide(&self, asker: Asker, question: SeedQuestion) -> Result<SeedResponse, String> {
-        let Asker { name, version, memory } = asker;
+    /// Returns the response to a request, or the reason why the requesting node must wait.
+    async fn decide(
+        &self,
+        requester: Requester,
+        question: SeedQuestion,
+    ) -> Result<SeedResponse, String> {
+        let Requester { name, version, memory } = requester;
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
-        let me = self.view.identity.current();
+        let identity = self.view.identity.current();
         let name = node_name(&name)?;
-        if cluster.is_some_and(|wanted| wanted != me.cluster) {
+
+        if cluster.is_some_and(|wanted| wanted != identity.cluster) {
             return Ok(SeedResponse::OtherCluster);
         }
-        let known = me.member_named(&name);
-        if known.is_some_and(|id| me.members[&id].disk == disk) {
-            return Ok(SeedResponse::Member(me.record()));
+
+        // The node is already a member. This must not need a leader, because the initial members
+        // can elect one only after they have received the record.
+        let namesake = identity.member_named(&name);
+        if namesake.is_some_and(|id| identity.members[&id].disk == disk) {
+            return Ok(SeedResponse::Member(identity.record()));
         }
-        if let Some(error) = self.view.suspension.borrow().clone() {
-            return Err(error);
+
+        // A cluster that may exist only by accident must not grow (protocol T11).
+        if let Some(reason) = self.view.suspension.borrow().clone() {
+            return Err(reason);
         }
+
         let raft = self.view.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
-        if !replaces && let Some(id) = known {
-            let error = empty_disk(id, &name);
-            if id != me.node {
-                self.view.transport.note_rejection(id, &error);
+
+        // A member has this name, but another disk. Either that member has lost its disk, or two
+        // machines share a name, and only the operator knows which.
+        if !replaces && let Some(id) = namesake {
+            let reason = empty_disk_message(id, &name);
+            if id != identity.node {
+                self.view.transport.note_rejection(id, &reason);
             }
-            return Err(error);
+            return Err(reason);
         }
-        let Some((id, leader)) = status.leader.and_then(|id| status.members.get_key_value(&id))
-        else {
+
+        let leader = status.leader.and_then(|id| status.members.get_key_value(&id));
+        let Some((&leader_id, leader)) = leader else {
             return Err(format!(
                 "server {name} has an empty disk, and its cluster has no leader to add it. \
                  {RESTORE}"
             ));
         };
-        let join_here = if *id == me.node { join_at } else { None };
-        let Some(address) = join_here else {
-            let address = |id: &NodeId, member: &MemberStatus| {
-                self.view.transport.address(*id).unwrap_or(member.peer.clone())
-            };
-            let is_heard = |other: NodeId| {
-                *id == me.node && other != *id && raft.registry.silence(other) < HEARD_WITHIN
-            };
-            let others = status
-                .members
-                .iter()
-                .filter(|(other, member)| is_heard(**other) && member.name != name);
-            let others = others.map(|(other, member)| address(other, member)).collect();
-            return Ok(SeedResponse::Leader { address: address(id, leader), others });
-        };
-        let member =
-            ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
-        self.dial_back(&member).await?;
-        if let Some(memory) = memory {
-            self.check_budget(&member.name, memory)
-                .inspect_err(|error| tracing::warn!("{error}"))?;
+
+        // A follower only redirects the node.
+        if leader_id != identity.node {
+            let address = self.address_of(leader_id, leader);
+            return Ok(SeedResponse::Leader { address, others: Vec::new() });
         }
+
+        // Before the node asks to be added, it has to check that it reaches the other members.
+        let Some(address) = join_at else {
+            let others = self.members_to_reach(&raft, &status.members, leader_id, &name);
+            let address = self.address_of(leader_id, leader);
+            return Ok(SeedResponse::Leader { address, others });
+        };
+
+        let addr = peer_address(&address)?;
+        let member = ClusterMember { name, addr, disk, stays_learner, version };
+        self.check_newcomer(&member, memory).await?;
+
+        // The changes get less time than the whole request, so that a failure can be reported.
         let deadline = Instant::now() + JOIN_TIMEOUT - 2 * RESPONSE_TIMEOUT;
         if replaces {
             remove_predecessor(&raft, &member, deadline).await?;
         }
-        let added =
-            change(&raft, MembershipChange::Add { member: member.clone() }, deadline).await?;
-        if let MembershipOutcome::Member { node, now: true, .. } = added {
-            audit("add", &member, node);
-        }
+        add_member(&raft, &member, deadline).await?;
+
+        // The identity was read before the change, so the members have to come from the log.
         let members = raft.membership().borrow().records();
-        Ok(SeedResponse::Member(ClusterRecord { members, ..me.record() }))
+        Ok(SeedResponse::Member(ClusterRecord { members, ..identity.record() }))
+    }
+
+    /// Returns a member's current address, which may be newer than that in the log (protocol T8).
+    fn address_of(&self, id: NodeId, member: &MemberStatus) -> String {
+        self.view.transport.address(id).unwrap_or(member.peer.clone())
+    }
+
+    /// Returns the addresses of the members that a newcomer has to reach besides the leader.
+    fn members_to_reach(
+        &self,
+        raft: &RaftNode,
+        members: &BTreeMap<NodeId, MemberStatus>,
+        leader: NodeId,
+        newcomer_name: &str,
+    ) -> Vec<String> {
+        // Neither a member that is down nor the one that is being replaced may block the join.
+        members
+            .iter()
+            .filter(|(id, _)| **id != leader && raft.registry.silence(**id) < HEARD_WITHIN)
+            .filter(|(_, member)| member.name != newcomer_name)
+            .map(|(id, member)| self.address_of(*id, member))
+            .collect()
+    }
+
+    /// Checks that a newcomer can be dialled, and that it has enough memory.
+    async fn check_newcomer(
+        &self,
+        member: &ClusterMember,
+        memory: Option<u64>,
+    ) -> Result<(), String> {
+        self.dial_back(member).await?;
+
+        let Some(memory) = memory else { return Ok(()) };
+        self.check_budget(&member.name, memory).inspect_err(|error| tracing::warn!("{error}"))
     }
 
     /// Checks that a newcomer's budget can hold the present data. Its budget would limit the tables
@@ -159,20 +216,20 @@ impl Seed {
 
     /// Checks that the newcomer itself responds at its address. A member that nobody can dial would
     /// have to be removed by hand.
-    async fn dial_back(
-        &self,
-        ClusterMember { name, addr, disk, .. }: &ClusterMember,
-    ) -> Result<(), String> {
+    async fn dial_back(&self, member: &ClusterMember) -> Result<(), String> {
+        let ClusterMember { name, addr, disk, .. } = member;
+
         let error = match ask(&self.view.transport, addr, &SeedQuestion::default()).await {
-            Ok(reply)
-                if reply.name == *name
-                    && reply.response.empty_node().is_some_and(|node| node.disk == *disk) =>
-            {
-                return Ok(());
+            Ok(reply) => {
+                let found_disk = reply.response.empty_node().map(|node| node.disk);
+                if reply.name == *name && found_disk == Some(*disk) {
+                    return Ok(());
+                }
+                "another server responds at that address".to_owned()
             }
-            Ok(_) => "another server responds at that address".to_owned(),
             Err(error) => error.to_string(),
         };
+
         Err(format!(
             "the leader does not reach server {name} at {addr} ({error}): pass --advertise-peer"
         ))
@@ -183,39 +240,54 @@ impl Seed {
 /// crash-safe, because the newcomer retries and the removal is idempotent.
 async fn remove_predecessor(
     raft: &RaftNode,
-    new: &ClusterMember,
+    newcomer: &ClusterMember,
     deadline: Instant,
 ) -> Result<(), String> {
-    let ClusterMember { name, addr, .. } = new;
+    let ClusterMember { name, addr, disk, .. } = newcomer;
     let members = raft.membership().borrow().records();
-    let Some((id, former)) =
-        members.iter().find(|(_, old)| old.name == *name && old.disk != new.disk)
-    else {
-        return Ok(());
-    };
-    if former.addr != *addr {
+    let predecessor = members.iter().find(|(_, old)| old.name == *name && old.disk != *disk);
+    let Some((&id, predecessor)) = predecessor else { return Ok(()) };
+
+    // Two machines that were given the same name must not keep replacing each other. So the
+    // newcomer must have taken over the member's address, and the member must have gone silent.
+    if predecessor.addr != *addr {
         return Err(format!(
             "the member {name} is at {}, and this server at {addr}: give this server its own \
              --name or, if that member is gone, remove it with `quorate cluster remove {id}`",
-            former.addr
+            predecessor.addr
         ));
     }
-    if raft.registry.silence(*id) < REPLACE_AFTER {
+    if raft.registry.silence(id) < REPLACE_AFTER {
         return Err(format!(
             "server {name} will replace the member with the same name once that member has been \
              unreachable for {REPLACE_AFTER:?}"
         ));
     }
-    let removed = change(raft, MembershipChange::Remove { node: *id }, deadline).await?;
-    if let MembershipOutcome::Removed { now: true, .. } = removed {
-        audit("replace", new, *id);
+
+    let outcome = change_membership(raft, MembershipChange::Remove { node: id }, deadline).await?;
+    if let MembershipOutcome::Removed { now: true, .. } = outcome {
+        audit("replace", newcomer, id);
+    }
+    Ok(())
+}
+
+/// Adds a newcomer to the cluster. A repeated request changes nothing, and is not audited again.
+async fn add_member(
+    raft: &RaftNode,
+    newcomer: &ClusterMember,
+    deadline: Instant,
+) -> Result<(), String> {
+    let change = MembershipChange::Add { member: newcomer.clone() };
+    let outcome = change_membership(raft, change, deadline).await?;
+    if let MembershipOutcome::Member { node, now: true, .. } = outcome {
+        audit("add", newcomer, node);
     }
     Ok(())
 }
 
 /// Changes the membership on this node, which is the leader. The error is a message for the
 /// newcomer.
-async fn change(
+async fn change_membership(
     raft: &RaftNode,
     change: MembershipChange,
     deadline: Instant,
@@ -231,22 +303,23 @@ async fn change(
     }
 }
 
-fn audit(call: &str, by: &ClusterMember, node: NodeId) {
-    let on = format!("node {node} ({})", by.name);
+/// Writes to the audit log that a newcomer's request has added or removed `node`.
+fn audit(action: &str, newcomer: &ClusterMember, node: NodeId) {
+    let on = format!("node {node} ({})", newcomer.name);
     tracing::info!(
         target: AUDIT,
-        node = by.name,
-        address = %by.addr,
+        node = newcomer.name,
+        address = %newcomer.addr,
         on,
         result = "done",
-        "{call}"
+        "{action}"
     );
 }
 
 /// Returns the message for a node whose disk id differs from the recorded one. The suggested
 /// command uses the node id, because repeating it with the name would remove the member's
 /// replacement.
-fn empty_disk(id: NodeId, name: &str) -> String {
+fn empty_disk_message(id: NodeId, name: &str) -> String {
     format!(
         "server {name} has come back with an empty disk and no longer knows what it has \
          acknowledged: start it with --replace, or remove the member with `quorate cluster remove \

@@ -95,17 +95,17 @@ impl RunningNode {
         let Some(mut memberships) = self.cp.started().await.map(|cp| cp.membership()) else {
             return pending().await;
         };
-        let membership = memberships
+
+        // The wait fails only if Raft has stopped, and then the node will never join.
+        let joined = memberships
             .wait_for(|membership| self.is_joining && membership.has_joined(self.id))
             .await;
-        let Ok(votes) = membership.map(|membership| membership.voters().contains(&self.id)) else {
+        let Ok(is_voter) = joined.map(|membership| membership.voters().contains(&self.id)) else {
             return pending().await;
         };
-        format!(
-            "server {} has joined the cluster as a {}",
-            self.id,
-            if votes { "voter" } else { "learner" }
-        )
+
+        let role = if is_voter { "voter" } else { "learner" };
+        format!("server {} has joined the cluster as a {role}", self.id)
     }
 
     /// Returns the lines for the operator after the start.

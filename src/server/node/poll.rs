@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::seeds::{EmptyNode, SeedReply};
+use super::seeds::{EmptyNode, SeedReply, SeedSurvey};
+use crate::net::transport::DialError;
 use crate::raft::types::ClusterMember;
 
 /// The responses to one round of requests.
@@ -17,19 +18,48 @@ pub struct Round {
 }
 
 impl Round {
+    /// Adds the responses from all addresses of one seed. Seeds must be added in their configured
+    /// order.
+    pub fn add_survey(&mut self, seed: &str, mut survey: SeedSurvey) {
+        if survey.nodes.is_empty() {
+            self.silent_seeds.push(seed.to_owned());
+        }
+
+        // With the length first, db-9 comes before db-10.
+        survey.nodes.sort_by_key(|(_, reply)| (reply.name.len(), reply.name.clone()));
+        for (address, reply) in survey.nodes {
+            self.add(address, reply);
+        }
+
+        for (_, error) in survey.failures {
+            if let DialError::Rejected(reason) = error {
+                self.rejection = Some(reason);
+            }
+        }
+    }
+
+    /// Adds a response, unless the same process has already responded at another address.
     pub fn add(&mut self, address: String, reply: SeedReply) {
-        if self.nodes.iter().all(|(_, known)| known.incarnation != reply.incarnation) {
+        if self.address_of(reply.incarnation).is_none() {
             self.nodes.push((address, reply));
         }
+    }
+
+    /// Returns the first address at which the process with this incarnation has responded.
+    pub fn address_of(&self, incarnation: u64) -> Option<&str> {
+        let (address, _) = self.nodes.iter().find(|(_, reply)| reply.incarnation == incarnation)?;
+        Some(address)
     }
 
     pub fn has_node(&self, name: &str) -> bool {
         self.nodes.iter().any(|(_, reply)| reply.name == name)
     }
 
+    /// Returns the nodes with an empty disk. The first one would coordinate their bootstrap.
     pub fn initial_members(&self) -> Vec<InitialMember> {
-        let initial_member = |(address, reply): &(String, SeedReply)| {
-            let state = reply.response.empty_node()?;
+        let mut initial_members = Vec::new();
+        for (address, reply) in &self.nodes {
+            let Some(state) = reply.response.empty_node() else { continue };
             let member = ClusterMember {
                 name: reply.name.clone(),
                 addr: address.clone(),
@@ -37,9 +67,9 @@ impl Round {
                 stays_learner: false,
                 version: reply.version,
             };
-            Some(InitialMember { member, state })
-        };
-        self.nodes.iter().filter_map(initial_member).collect()
+            initial_members.push(InitialMember { member, state });
+        }
+        initial_members
     }
 }
 

@@ -113,6 +113,27 @@ pub enum RestoreError {
     Raft(#[from] RaftStartError),
 }
 
+impl RestoreError {
+    fn unusable(dir: &Path, source: io::Error) -> Self {
+        Self::Unusable { dir: dir.display().to_string(), source }
+    }
+
+    fn unreadable(survivor: &Path, reason: impl Into<String>) -> Self {
+        Self::SurvivorUnreadable { dir: survivor.display().to_string(), reason: reason.into() }
+    }
+
+    /// Classifies an I/O error in a survivor's directory. Only a missing file rules out that
+    /// survivor. After any other error, its data may be intact (protocol S6).
+    fn inaccessible(survivor: &Path, source: io::Error) -> Self {
+        match source.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+                Self::unreadable(survivor, source.to_string())
+            }
+            _ => Self::unusable(survivor, source),
+        }
+    }
+}
+
 /// Makes `dir` the data directory of the first node of a new cluster. Other nodes reach the node at
 /// `peer`. Without a `name` it gets the survivor's, or one as in `quorate serve`. Its revisions
 /// continue from the clock, or from `revision_above` if that is greater (protocol C11).
@@ -127,8 +148,13 @@ pub fn restore<'a>(
     Box::pin(async move {
         let target = RestoreTarget::claim(dir)?;
         let restored = fill(source, &target, name, peer, revision_above).await;
-        // The first error is the one to report. Whatever remains is rejected at startup.
-        restored.inspect_err(|_| drop(target.abandon()))
+
+        // The first error is the one to report. If the cleanup fails too, no node will start from
+        // what remains.
+        if restored.is_err() {
+            let _ = target.abandon();
+        }
+        restored
     })
 }
 
@@ -149,31 +175,37 @@ struct RestoreTarget<'a> {
 impl<'a> RestoreTarget<'a> {
     /// Marks a directory that is missing or empty, or has only an interrupted restore.
     fn claim(dir: &'a Path) -> Result<Self, RestoreError> {
-        let shown = || dir.display().to_string();
-        let unusable = |source| RestoreError::Unusable { dir: shown(), source };
+        let unusable = |source| RestoreError::unusable(dir, source);
         let had_directory = SystemDisk.exists(dir).map_err(unusable)?;
         SystemDisk.create_directory(dir).map_err(unusable)?;
-        let found = SystemDisk.list(dir).map_err(unusable)?;
-        let path = dir.join(RESTORE_MARK);
-        let had_mark = found.contains(&path);
-        let is_leftover = |file: &Path| {
-            had_mark && (file == path || RESTORED.iter().any(|name| file.ends_with(name)))
-        };
-        // A new volume has the directory `lost+found`.
-        if !found.iter().all(|file| file.ends_with("lost+found") || is_leftover(file)) {
-            return Err(RestoreError::NotEmpty { dir: shown() });
+
+        // Without a mark, files with the same names may be the data of a node. A new volume has the
+        // directory `lost+found`.
+        let files = SystemDisk.list(dir).map_err(unusable)?;
+        let mark_path = dir.join(RESTORE_MARK);
+        let had_mark = files.contains(&mark_path);
+        for file in &files {
+            let is_restored =
+                *file == mark_path || RESTORED.iter().any(|name| file.ends_with(name));
+            let is_leftover = had_mark && is_restored;
+            if !is_leftover && !file.ends_with("lost+found") {
+                return Err(RestoreError::NotEmpty { dir: dir.display().to_string() });
+            }
         }
 
-        let mark = File::options().append(true).create(true).open(&path).map_err(unusable)?;
+        let mark = File::options().append(true).create(true).open(&mark_path).map_err(unusable)?;
         let is_locked = match mark.try_lock() {
             Ok(()) => true,
             Err(TryLockError::WouldBlock) => false,
             Err(TryLockError::Error(source)) => return Err(unusable(source)),
         };
-        // The other restore may also have finished since the directory was listed.
+
+        // Another restore holds the lock, or has finished since the directory was listed.
         if !is_locked || SystemDisk.exists(&dir.join(IDENTITY_FILE)).map_err(unusable)? {
-            return Err(RestoreError::Running { dir: shown() });
+            return Err(RestoreError::Running { dir: dir.display().to_string() });
         }
+
+        // The mark must be durable before any other file is written.
         SystemDisk.sync_directory(dir).map_err(unusable)?;
         let target = Self { dir, mark, had_directory, had_mark };
         target.clear().map_err(unusable)?;
@@ -205,6 +237,18 @@ impl<'a> RestoreTarget<'a> {
     }
 }
 
+/// The state of the old cluster, as a source has it.
+struct SourceState {
+    cluster: String,
+    /// The name of the survivor. A backup has none.
+    name: Option<String>,
+    term: u64,
+    /// The time at which the source was last written, if that is known.
+    written_at: Option<SystemTime>,
+    table: Table,
+}
+
+/// Writes the files of the new cluster's first node into a claimed directory.
 async fn fill(
     source: Source<'_>,
     target: &RestoreTarget<'_>,
@@ -213,60 +257,48 @@ async fn fill(
     revision_above: Option<u64>,
 ) -> Result<Restored, RestoreError> {
     let dir = target.dir;
-    let (from, former_name, term, written_at, mut table) = match source {
-        Source::Backup(file) => {
-            let (head, table) = backup::read(file)?;
-            (
-                head.cluster,
-                None,
-                head.term,
-                UNIX_EPOCH.checked_add(Duration::from_millis(head.taken_at.0)),
-                table,
-            )
-        }
-        Source::Survivor(data) => {
-            let (cluster, name, Survivor { table, term }) = read_survivor(data, dir).await?;
-            let written_at = fs::metadata(data.join("raft/journal")).and_then(|wal| wal.modified());
-            (cluster, Some(name), term, written_at.ok(), table)
-        }
+    let old = match source {
+        Source::Backup(file) => read_backup(file)?,
+        Source::Survivor(data) => read_survivor(data, dir).await?,
     };
-    let from = (from, table.revision());
-    let revision = first_revision(SystemTime::now(), written_at, table.revision(), revision_above)?;
+    let mut table = old.table;
+    let old_revision = table.revision();
+
+    // The old cluster may have issued more fencing tokens after the source was written.
+    let revision = first_revision(SystemTime::now(), old.written_at, old_revision, revision_above)?;
+    debug_assert!(revision >= old_revision, "revision {old_revision} goes back to {revision}");
     table.skip_to(revision);
+
     let longest_leases = longest_leases(&table);
     let leases = table.leases_len();
+
     let cluster = format!("{:016x}", rand::random::<u64>());
+    let member = first_member(name.or(old.name), peer);
+    let owner = DataOwner { cluster: cluster.clone(), node: 1 };
+    backup::restore(dir, &owner, &member, table, old.term + 1).await?;
+
+    // The identity comes last, because a node can start as soon as it exists.
+    target.finish(cluster.clone(), member).map_err(|error| RestoreError::unusable(dir, error))?;
+    Ok(Restored { cluster, from: (old.cluster, old_revision), revision, longest_leases, leases })
+}
+
+/// Returns the only member of the new cluster, with a new disk id.
+fn first_member(name: Option<String>, peer: &str) -> ClusterMember {
     let port = peer.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
-    let name = name.or(former_name).unwrap_or_else(|| default_name(&host_name(), port));
-    let member = ClusterMember {
-        name,
-        disk: rand::random(),
-        stays_learner: false,
-        ..ClusterMember::new(peer)
-    };
-    backup::restore(
-        dir,
-        &DataOwner { cluster: cluster.clone(), node: 1 },
-        &member,
-        table,
-        term + 1,
-    )
-    .await?;
-    let unusable = |source| RestoreError::Unusable { dir: dir.display().to_string(), source };
-    target.finish(cluster.clone(), member).map_err(unusable)?;
-    Ok(Restored { cluster, from, revision, longest_leases, leases })
+    let name = name.unwrap_or_else(|| default_name(&host_name(), port));
+    ClusterMember { name, disk: rand::random(), stays_learner: false, ..ClusterMember::new(peer) }
 }
 
 /// Returns the leases whose holders may work for the longest time after the old cluster stops.
 fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
-    let status = |lease| {
+    let mut statuses = Vec::new();
+    for lease in table.longest_leases(LISTED_LEASES) {
         let page = Page { limit: LISTED_ENTRIES, ..Page::default() };
-        let QueryResult::Lease(status) = table.query(&Query::Lease { lease, page }) else {
-            return None;
-        };
-        Some(status)
-    };
-    table.longest_leases(LISTED_LEASES).into_iter().filter_map(status).collect()
+        if let QueryResult::Lease(status) = table.query(&Query::Lease { lease, page }) {
+            statuses.push(status);
+        }
+    }
+    statuses
 }
 
 /// Returns the first revision of a new cluster. No cluster makes a change every microsecond, so the
@@ -278,96 +310,133 @@ fn first_revision(
     above: Option<u64>,
 ) -> Result<u64, RestoreError> {
     let micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
-    let is_clock_ahead = micros > revision && written_at.is_none_or(|at| at <= now);
-    match above.filter(|above| *above >= revision) {
-        Some(above) => Ok(above.max(micros)),
-        None if is_clock_ahead => Ok(micros),
-        None => Err(RestoreError::ClockBehind { revision }),
+
+    // The operator vouches for a number, unless the source itself proves it too low.
+    if let Some(above) = above
+        && above >= revision
+    {
+        return Ok(above.max(micros));
     }
+
+    // A clock that is behind the source is wrong, and may also be behind an earlier restore.
+    let is_clock_behind = micros <= revision || written_at.is_some_and(|at| at > now);
+    if is_clock_behind {
+        return Err(RestoreError::ClockBehind { revision });
+    }
+
+    Ok(micros)
 }
 
-/// Reads a stopped node's directory, with its cluster id and node name. Startup errors are
-/// translated, because their advice would point the operator to `--data` or back to this command.
-///
-/// sled writes to whatever it opens, and this may be the last copy of the data. So the files are
-/// copied into the directory `new` first.
-async fn read_survivor(
-    data: &Path,
-    new: &Path,
-) -> Result<(String, String, Survivor), RestoreError> {
-    let dir = || data.display().to_string();
-    let unreadable = |reason: String| RestoreError::SurvivorUnreadable { dir: dir(), reason };
-    let inaccessible = |source: io::Error| match source.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => unreadable(source.to_string()),
-        _ => RestoreError::Unusable { dir: dir(), source },
-    };
-    let StoredIdentity { cluster, node, name, version, .. } =
-        identity::read(data).map_err(|error| match error {
-            IdentityError::Damaged { reason, .. } => {
-                unreadable(format!("its identity.json is damaged: {reason}"))
-            }
-            IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
-            IdentityError::Unusable { source, .. } => inaccessible(source),
-            other => other.into(),
-        })?;
-    if cluster.is_empty() {
-        return Err(unreadable("its server has never been in a cluster".to_owned()));
-    }
-    // The usual advice, to upgrade the cluster, needs the majority that has been lost.
-    if version < PROTOCOL_VERSION_MIN {
-        return Err(RestoreError::SurvivorTooOld { dir: dir(), version });
-    }
-    identity::check_version(data, version, Versions::default())?;
+fn read_backup(file: &Path) -> Result<SourceState, BackupError> {
+    let (head, table) = backup::read(file)?;
+    let written_at = UNIX_EPOCH.checked_add(Duration::from_millis(head.taken_at.0));
+    Ok(SourceState { cluster: head.cluster, name: None, term: head.term, written_at, table })
+}
+
+/// Reads the directory `data` of a stopped node, by way of a temporary copy in `target`.
+async fn read_survivor(data: &Path, target: &Path) -> Result<SourceState, RestoreError> {
+    let StoredIdentity { cluster, node, name, .. } = read_survivor_identity(data)?;
     let owner = DataOwner { cluster: cluster.clone(), node };
-    let copy = new.join(SURVIVOR_COPY);
-    let unusable = |source| RestoreError::Unusable { dir: new.display().to_string(), source };
+
+    // sled writes to whatever it opens, and this may be the last copy of the data. So only a copy
+    // is opened, which is removed again whether or not it could be read.
+    let copy = target.join(SURVIVOR_COPY);
+    let unusable = |source| RestoreError::unusable(target, source);
     fs::create_dir_all(&copy).map_err(unusable)?;
     let survivor = match copy_survivor(data, &copy, &owner) {
         Ok(()) => backup::read_survivor(&copy, &owner).await,
         Err(error) => Err(error),
     };
     fs::remove_dir_all(&copy).map_err(unusable)?;
-    let survivor = survivor.map_err(|error| match error {
-        RaftStartError::InUse { .. } => RestoreError::SurvivorRuns { dir: dir() },
-        RaftStartError::Damaged { reason, .. } => unreadable(format!("it is damaged: {reason}")),
-        RaftStartError::Unusable { source, .. } if is_disk_full(&source) => unusable(source),
-        RaftStartError::Unusable { source, .. } => inaccessible(source),
+    let Survivor { table, term } = survivor.map_err(|error| survivor_error(error, data, target))?;
+
+    let written_at = fs::metadata(data.join("raft/journal")).and_then(|wal| wal.modified()).ok();
+    Ok(SourceState { cluster, name: Some(name), term, written_at, table })
+}
+
+/// Reads a survivor's identity, and checks that this release can restore its cluster.
+fn read_survivor_identity(data: &Path) -> Result<StoredIdentity, RestoreError> {
+    // The advice in these errors is for a starting node, and would point the operator to `--data`.
+    let stored = identity::read(data).map_err(|error| match error {
+        IdentityError::Damaged { reason, .. } => {
+            RestoreError::unreadable(data, format!("its identity.json is damaged: {reason}"))
+        }
+        IdentityError::Missing { .. } => RestoreError::unreadable(data, "it has no identity.json"),
+        IdentityError::Unusable { source, .. } => RestoreError::inaccessible(data, source),
+        other => other.into(),
+    })?;
+
+    if stored.cluster.is_empty() {
+        return Err(RestoreError::unreadable(data, "its server has never been in a cluster"));
+    }
+
+    // The usual advice, to upgrade the cluster, needs the majority that has been lost.
+    let version = stored.version;
+    if version < PROTOCOL_VERSION_MIN {
+        return Err(RestoreError::SurvivorTooOld { dir: data.display().to_string(), version });
+    }
+    identity::check_version(data, version, Versions::default())?;
+
+    Ok(stored)
+}
+
+/// Translates an error from copying or opening a survivor's files. Its own advice would point the
+/// operator to `--data` or back to this command.
+fn survivor_error(error: RaftStartError, data: &Path, target: &Path) -> RestoreError {
+    match error {
+        RaftStartError::InUse { .. } => {
+            RestoreError::SurvivorRuns { dir: data.display().to_string() }
+        }
+        RaftStartError::Damaged { reason, .. } => {
+            RestoreError::unreadable(data, format!("it is damaged: {reason}"))
+        }
+        // The survivor is only read, so a full disk is that of the target.
+        RaftStartError::Unusable { source, .. } if is_disk_full(&source) => {
+            RestoreError::unusable(target, source)
+        }
+        RaftStartError::Unusable { source, .. } => RestoreError::inaccessible(data, source),
         RaftStartError::OtherNode { .. } | RaftStartError::OtherCluster { .. } => {
-            unreadable("its files belong to different servers".to_owned())
+            RestoreError::unreadable(data, "its files belong to different servers")
         }
         other @ (RaftStartError::OtherVersion { .. } | RaftStartError::Raft(_)) => other.into(),
-    })?;
-    Ok((cluster, name, survivor))
+    }
 }
 
 /// Copies the log and the snapshot of a node, unless the node runs.
 fn copy_survivor(data: &Path, copy: &Path, owner: &DataOwner) -> Result<(), RaftStartError> {
-    let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
     // The lock is held until the copy is complete. If the file is missing, no node is running.
     let lock = File::open(data.join("raft/lock"));
     if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
         return Err(RaftStartError::InUse { path: data.to_owned() });
     }
-    if owner.check(&SystemDisk, data)? {
-        ["raft", "snap"]
-            .iter()
-            .try_for_each(|part| copy_all(&data.join(part), &copy.join(part)))
-            .map_err(unusable)?;
-        owner.claim(&SystemDisk, copy).map_err(unusable)?;
+
+    // If `cp` has never claimed the directory, there is nothing to copy.
+    let is_claimed = owner.check(&SystemDisk, data)?;
+    if !is_claimed {
+        return Ok(());
     }
+
+    let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
+    for part in ["raft", "snap"] {
+        copy_all(&data.join(part), &copy.join(part)).map_err(unusable)?;
+    }
+    owner.claim(&SystemDisk, copy).map_err(unusable)?;
     Ok(())
 }
 
 /// Copies a file or a directory, without its permissions: the source may be read-only.
 fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
-        return io::copy(&mut File::open(from)?, &mut File::create(to)?).map(drop);
+        io::copy(&mut File::open(from)?, &mut File::create(to)?)?;
+        return Ok(());
     }
+
     fs::create_dir(to)?;
-    fs::read_dir(from)?.try_for_each(|entry| {
+    for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
-        copy_all(&from.join(&name), &to.join(&name))
-    })
+        copy_all(&from.join(&name), &to.join(&name))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

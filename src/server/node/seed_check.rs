@@ -35,6 +35,16 @@ enum Finding {
     OtherCluster(String),
 }
 
+impl Finding {
+    fn from_error(error: &DialError) -> Self {
+        let reason = match error {
+            DialError::Unreachable(_) => "it does not respond: start it, or check the network",
+            DialError::Rejected(reason) => reason,
+        };
+        Self::Unknown(reason.to_owned())
+    }
+}
+
 /// The task with which a member asks its seeds.
 ///
 /// A finding stays when its node stops responding. Otherwise a second cluster would begin to serve
@@ -53,6 +63,8 @@ pub struct SeedCheck {
 }
 
 impl SeedCheck {
+    /// Creates the task. A node that may be in the wrong cluster is suspended from the beginning,
+    /// so that it serves no client before the first round of requests.
     pub fn new(
         env: Env,
         transport: PeerTransport,
@@ -70,16 +82,18 @@ impl SeedCheck {
             findings: BTreeMap::new(),
             suspension: watch::Sender::default(),
         };
+
+        // With `--cluster-id`, the operator has chosen this cluster over the one that dialled it.
         if check.config.cluster_id.is_some() {
             check.identity.set_dialled_by(None);
         }
+
         if let Some(reason) = objection_to_dial(&check.identity.current()) {
             tracing::warn!("this server does not serve: {reason}");
             check.suspension.send_replace(Some(reason));
-        } else if check.may_be_stray() && check.has_other_seeds() {
-            check
-                .suspension
-                .send_replace(Some("this server is asking its seeds for their cluster".to_owned()));
+        } else if check.may_be_accidental() && check.has_other_seeds() {
+            let reason = "this server is asking its seeds for their cluster".to_owned();
+            check.suspension.send_replace(Some(reason));
         }
         check
     }
@@ -91,7 +105,7 @@ impl SeedCheck {
 
     /// Runs until the task is aborted.
     pub async fn run(self) {
-        join(self.suspend_when_dialled(), self.ask_seeds()).await;
+        join(self.suspend_when_dialled(), self.poll_seeds()).await;
     }
 
     /// Returns a task that suspends a cluster of one when another cluster dials it as a member.
@@ -115,33 +129,49 @@ impl SeedCheck {
         }
     }
 
-    async fn ask_seeds(mut self) {
+    /// Stops this node if it is a copy of a running node, and otherwise polls its seeds forever.
+    async fn poll_seeds(mut self) {
         // This comes first, because copies must not locate each other and form a quorum.
         if let Some(address) = self.find_original().await {
             self.identity.on_disk(IdentityStore::mark_as_copy).await;
-            return (self.env.fatal)(&running_twice(self.at_start.node, &address));
+            (self.env.fatal)(&running_twice(self.at_start.node, &address));
+            return;
         }
-        let mut pause = PAUSE_MIN;
-        while !self.config.seeds.is_empty() {
-            let seeds = self.config.seeds.clone();
-            let question = self.question();
-            let surveys = join_all(
-                seeds.iter().map(|seed| survey(&self.transport, &self.config, seed, &question)),
-            )
-            .await;
-            let nodes = || surveys.iter().flat_map(|survey| &survey.nodes);
-            if let Some((address, _)) = nodes().find(|(_, reply)| self.is_me(reply)) {
-                self.locate_self(address).await;
-            }
-            self.note_findings(&surveys);
-            self.update_suspension();
-            join_all(nodes().map(|(address, reply)| self.locate_peer(address, reply))).await;
 
+        if self.config.seeds.is_empty() {
+            return;
+        }
+
+        let mut pause = PAUSE_MIN;
+        loop {
+            self.poll_once().await;
             sleep(pause).await;
-            if !self.may_be_stray() {
+
+            // A cluster of one does not back off, because its findings decide whether it serves.
+            if !self.may_be_accidental() {
                 pause = PAUSE_MAX.min(2 * pause);
             }
         }
+    }
+
+    /// Sends a request to every address of every seed, and acts on the responses.
+    async fn poll_once(&mut self) {
+        let question = self.question();
+        let seeds = self.config.seeds.iter();
+        let requests = seeds.map(|seed| survey(&self.transport, &self.config, seed, &question));
+        let surveys = join_all(requests).await;
+        let nodes = surveys.iter().flat_map(|survey| &survey.nodes).collect::<Vec<_>>();
+
+        // This node corrects its own address first, because the probes below advertise it.
+        if let Some((address, _)) = nodes.iter().find(|(_, reply)| self.is_me(reply)) {
+            self.locate_self(address).await;
+        }
+
+        self.note_findings(&surveys);
+        self.update_suspension();
+
+        let probes = nodes.iter().map(|(address, reply)| self.locate_peer(address, reply));
+        join_all(probes).await;
     }
 
     fn question(&self) -> SeedQuestion {
@@ -169,7 +199,7 @@ impl SeedCheck {
     }
 
     /// Returns whether this is a cluster of one that its operator has not confirmed by its id.
-    fn may_be_stray(&self) -> bool {
+    fn may_be_accidental(&self) -> bool {
         let is_alone =
             self.at_start.members.len() == 1 && self.identity.current().members.len() == 1;
         is_alone && self.config.cluster_id.is_none()
@@ -182,53 +212,79 @@ impl SeedCheck {
         self.is_my_copy(&reply).then(|| address.clone())
     }
 
+    /// Updates the findings from one round of requests, which has one survey for each seed.
     fn note_findings(&mut self, surveys: &[SeedSurvey]) {
+        debug_assert_eq!(surveys.len(), self.config.seeds.len(), "one survey for each seed");
+
+        // `Unknown` lasts for only one round, because the address may have left DNS since.
         self.findings.retain(|_, finding| !matches!(finding, Finding::Unknown(_)));
+
         for (address, reply) in surveys.iter().flat_map(|survey| &survey.nodes) {
-            let finding = match &reply.response {
-                _ if self.is_me(reply) => Finding::ThisNode,
-                // Clones of a machine with a cluster of one are separate clusters with one id.
-                _ if self.is_my_copy(reply) && self.at_start.members.len() == 1 => {
-                    Finding::OtherCluster(reply.name.clone())
-                }
-                SeedResponse::OtherCluster => Finding::OtherCluster(reply.name.clone()),
-                SeedResponse::Wait(reason) => Finding::Unknown(reason.clone()),
-                SeedResponse::Member(_)
-                | SeedResponse::Leader { .. }
-                | SeedResponse::Empty { .. }
-                | SeedResponse::Bootstrapping(_) => Finding::Harmless,
-            };
-            let was_foreign = matches!(self.findings.get(address), Some(Finding::OtherCluster(_)));
-            if matches!(finding, Finding::OtherCluster(_)) && !was_foreign && !self.may_be_stray() {
-                tracing::warn!(
-                    "the seed {} at {address} belongs to another cluster, so clients that use both \
-                     may see a split brain: correct --seeds, or compare the two clusters with \
-                     `quorate cluster`, and keep only one",
-                    reply.name
-                );
-            }
-            self.findings.insert(address.clone(), finding);
+            self.note_reply(address, reply);
         }
-        // An address that is forwarded to this node may not work from here.
-        let own = self.transport.own_info().peer;
-        let of_others = surveys.iter().zip(&self.config.seeds).filter(|(_, seed)| **seed != own);
-        for (address, error) in of_others.flat_map(|(survey, _)| &survey.failures) {
-            let reason = match error {
-                DialError::Unreachable(_) => "it does not respond: start it, or check the network",
-                DialError::Rejected(reason) => reason,
-            };
-            self.findings
-                .entry(address.clone())
-                .or_insert_with(|| Finding::Unknown(reason.to_owned()));
+
+        let own_address = self.transport.own_info().peer;
+        for (survey, seed) in surveys.iter().zip(&self.config.seeds) {
+            // An address that is forwarded to this node may not work from here.
+            if *seed == own_address {
+                continue;
+            }
+
+            // A failure never replaces what an earlier response has shown.
+            for (address, error) in &survey.failures {
+                self.findings.entry(address.clone()).or_insert_with(|| Finding::from_error(error));
+            }
         }
     }
 
+    fn note_reply(&mut self, address: &str, reply: &SeedReply) {
+        let finding = self.classify(reply);
+
+        // A cluster of one is suspended instead, and logs the reason for that.
+        let is_foreign = matches!(finding, Finding::OtherCluster(_));
+        let was_foreign = matches!(self.findings.get(address), Some(Finding::OtherCluster(_)));
+        if is_foreign && !was_foreign && !self.may_be_accidental() {
+            tracing::warn!(
+                "the seed {} at {address} belongs to another cluster, so clients that use both may \
+                 see a split brain: correct --seeds, or compare the two clusters with `quorate \
+                 cluster`, and keep only one",
+                reply.name
+            );
+        }
+
+        self.findings.insert(address.to_owned(), finding);
+    }
+
+    /// Returns what a response shows about the cluster of the responding node.
+    fn classify(&self, reply: &SeedReply) -> Finding {
+        if self.is_me(reply) {
+            return Finding::ThisNode;
+        }
+
+        // Clones of a machine with a cluster of one are separate clusters with one id.
+        if self.is_my_copy(reply) && self.at_start.members.len() == 1 {
+            return Finding::OtherCluster(reply.name.clone());
+        }
+
+        match &reply.response {
+            SeedResponse::OtherCluster => Finding::OtherCluster(reply.name.clone()),
+            SeedResponse::Wait(reason) => Finding::Unknown(reason.clone()),
+            SeedResponse::Member(_)
+            | SeedResponse::Leader { .. }
+            | SeedResponse::Empty { .. }
+            | SeedResponse::Bootstrapping(_) => Finding::Harmless,
+        }
+    }
+
+    /// Suspends or resumes this node according to the findings, and logs any change.
     fn update_suspension(&self) {
-        let reason = objection_to_dial(&self.identity.current())
-            .or_else(|| if self.may_be_stray() { self.find_objection() } else { None });
-        let before = self.suspension.send_replace(reason.clone());
+        let reason = self.objection();
+        let previous = self.suspension.send_replace(reason.clone());
+        if reason == previous {
+            return;
+        }
+
         match reason {
-            _ if reason == before => {}
             Some(reason) => tracing::warn!("this server does not serve: {reason}"),
             None => tracing::info!(
                 "this server serves, because it has found no other cluster among its seeds"
@@ -236,70 +292,96 @@ impl SeedCheck {
         }
     }
 
-    /// Returns why a cluster of one must not serve with the current findings.
-    fn find_objection(&self) -> Option<String> {
-        let foreign = self.findings.iter().find_map(|(address, finding)| match finding {
-            Finding::OtherCluster(name) => {
-                Some(format!("its seed {name} at {address} belongs to another cluster"))
-            }
-            Finding::ThisNode | Finding::Harmless | Finding::Unknown(_) => None,
-        });
-        let unknown = self.findings.iter().find_map(|(address, finding)| match finding {
-            Finding::Unknown(reason) => {
-                Some(format!("it waits to learn the cluster of its seed at {address} ({reason})"))
-            }
-            Finding::ThisNode | Finding::Harmless | Finding::OtherCluster(_) => None,
-        });
-        // DNS may not have the addresses of the other servers yet.
-        let found = 1 + self
-            .findings
-            .values()
-            .filter(|finding| !matches!(finding, Finding::ThisNode))
-            .count();
-        let expected =
-            self.config.expected_nodes().unwrap_or(1 + usize::from(self.has_other_seeds()));
-        let missing = (found < expected)
-            .then(|| format!("its seeds lead to only {found} of at least {expected} servers"));
-        // Silent seeds are to be expected if the cluster has shrunk, or was meant to have one node.
-        let is_alone_on_purpose =
-            !self.at_start.removed.is_empty() || self.config.expected_nodes() == Some(1);
-        let cause = if is_alone_on_purpose { foreign? } else { foreign.or(unknown).or(missing)? };
+    /// Returns the reason why this node must not serve, if there is one (protocol T11).
+    fn objection(&self) -> Option<String> {
+        // No finding can outweigh a dial from another cluster.
+        if let Some(reason) = objection_to_dial(&self.identity.current()) {
+            return Some(reason);
+        }
 
+        if !self.may_be_accidental() {
+            return None;
+        }
+
+        let doubt = self.find_doubt()?;
         let StoredIdentity { name, cluster, .. } = &self.at_start;
         Some(format!(
-            "server {name} is a cluster of one, and {cause}. To join the cluster of its seeds, \
+            "server {name} is a cluster of one, and {doubt}. To join the cluster of its seeds, \
              restart server {name} with an empty --data, which discards its entries. Only if its \
              own cluster is the one to keep, and no other cluster is in use, restart it with \
              --cluster-id {cluster}"
         ))
     }
 
+    /// Returns the strongest sign that the seeds of this cluster of one are in another cluster.
+    fn find_doubt(&self) -> Option<String> {
+        for (address, finding) in &self.findings {
+            if let Finding::OtherCluster(name) = finding {
+                return Some(format!("its seed {name} at {address} belongs to another cluster"));
+            }
+        }
+
+        // Silent seeds are to be expected if the cluster has shrunk, or was meant to have one node.
+        if !self.at_start.removed.is_empty() || self.config.expected_nodes() == Some(1) {
+            return None;
+        }
+
+        // A firewall may be hiding the other cluster.
+        for (address, finding) in &self.findings {
+            if let Finding::Unknown(reason) = finding {
+                return Some(format!(
+                    "it waits to learn the cluster of its seed at {address} ({reason})"
+                ));
+            }
+        }
+
+        // DNS may not have the addresses of the other servers yet.
+        let others = self.findings.values().filter(|finding| !matches!(finding, Finding::ThisNode));
+        let found = 1 + others.count();
+        let at_least = if self.has_other_seeds() { 2 } else { 1 };
+        let expected = self.config.expected_nodes().unwrap_or(at_least);
+        if found < expected {
+            return Some(format!("its seeds lead to only {found} of at least {expected} servers"));
+        }
+
+        None
+    }
+
     /// Advertises the address at which the seeds lead to this node, if the IP address on record
     /// does not lead other machines here. A container often gets a new address with each start.
     async fn locate_self(&self, found: &str) {
         let advertised = self.transport.own_info().peer;
+
+        // An address from the flags is the operator's choice, and a host name moves with its host.
         let is_automatic =
             self.config.advertise_peer.is_none() && self.config.peer.ip().is_unspecified();
-        if !is_automatic || advertised == found || advertised.parse::<SocketAddr>().is_err() {
+        let is_ip_address = advertised.parse::<SocketAddr>().is_ok();
+        if !is_automatic || !is_ip_address || advertised == found {
             return;
         }
-        let is_loopback =
-            |address: &str| address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
-        let has_moved = match (is_loopback(&advertised), is_loopback(found)) {
-            (true, false) => true,
-            (false, true) => false,
-            _ => !ask(&self.transport, &advertised, &self.question())
-                .await
-                .is_ok_and(|reply| self.is_me(&reply)),
-        };
-        if has_moved {
-            tracing::info!(
-                "this server now advertises {found} instead of {advertised}, because its seeds \
-                 lead there"
-            );
-            let versions = self.transport.own_info().versions;
-            self.transport.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });
+
+        if !self.has_moved(&advertised, found).await {
+            return;
         }
+
+        tracing::info!(
+            "this server now advertises {found} instead of {advertised}, because its seeds lead \
+             there"
+        );
+        let versions = self.transport.own_info().versions;
+        self.transport.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });
+    }
+
+    /// Returns whether other machines should dial this node at `found` instead of `advertised`.
+    async fn has_moved(&self, advertised: &str, found: &str) -> bool {
+        // A loopback address works from here, but from no other machine.
+        if is_loopback(advertised) != is_loopback(found) {
+            return is_loopback(advertised);
+        }
+
+        // A machine may have several addresses. The advertised one stays as long as it leads here.
+        let reply = ask(&self.transport, advertised, &self.question()).await;
+        !reply.is_ok_and(|reply| self.is_me(&reply))
     }
 
     /// Dials a member where a seed leads to it, unless it responds at its known address. The probe
@@ -315,6 +397,10 @@ impl SeedCheck {
     }
 }
 
+fn is_loopback(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+}
+
 /// Returns whether a node has never had a peer. A cluster that has shrunk has removed nodes.
 fn has_always_been_alone(identity: &StoredIdentity) -> bool {
     identity.members.len() == 1 && identity.removed.is_empty()
@@ -325,15 +411,19 @@ fn objection_to_dial(identity: &StoredIdentity) -> Option<String> {
     if !has_always_been_alone(identity) {
         return None;
     }
-    let member = identity.dialled_by.as_ref()?;
-    let ForeignMember { cluster, name, address } = member;
-    let [theirs, dialler, seed] = [cluster, name, address].map(|text| text.escape_debug());
+
+    // These texts come from another cluster, and must not be able to forge lines in the log.
+    let ForeignMember { cluster, name, address } = identity.dialled_by.as_ref()?;
+    let their_cluster = cluster.escape_debug();
+    let dialler = name.escape_debug();
+    let seed = address.escape_debug();
+
     let StoredIdentity { name, cluster, .. } = identity;
     Some(format!(
         "server {name} is a cluster of one, and server {dialler} of another cluster has dialled it \
          as a member. To join that cluster, restart server {name} with an empty --data, which \
-         discards its entries, and with --replace --seeds {seed} --cluster-id {theirs}. Only if \
-         its own cluster is the one to keep, and no client uses both, restart it with --cluster-id \
-         {cluster}"
+         discards its entries, and with --replace --seeds {seed} --cluster-id {their_cluster}. \
+         Only if its own cluster is the one to keep, and no client uses both, restart it with \
+         --cluster-id {cluster}"
     ))
 }

@@ -1,6 +1,7 @@
 //! The requests that a node sends to its seeds, and their responses.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -89,16 +90,17 @@ pub struct SeedReply {
     pub response: SeedResponse,
 }
 
-/// Asks whichever node listens at an address.
+/// Sends a request to whichever node listens at an address, over a new connection.
 pub async fn ask(
     transport: &PeerTransport,
     address: &str,
     question: &SeedQuestion,
 ) -> Result<SeedReply, DialError> {
-    let asking = async {
+    let exchange = async {
         let mut connection = transport.dial(NO_ID, address, Purpose::Bootstrap).await?;
         connection.writer.send(&to_payload(question)).await?;
         let response = from_payload(&connection.reader.recv().await?)?;
+
         Ok(SeedReply {
             name: connection.peer_name,
             incarnation: connection.peer_incarnation,
@@ -106,8 +108,12 @@ pub async fn ask(
             response,
         })
     };
-    let time = if question.join_at.is_some() { JOIN_TIMEOUT } else { RESPONSE_TIMEOUT };
-    timeout(time, asking).await.unwrap_or_else(|late| Err(DialError::Unreachable(late.into())))
+
+    let time_limit = if question.join_at.is_some() { JOIN_TIMEOUT } else { RESPONSE_TIMEOUT };
+    match timeout(time_limit, exchange).await {
+        Ok(result) => result,
+        Err(elapsed) => Err(DialError::Unreachable(elapsed.into())),
+    }
 }
 
 /// The responses from all addresses of one seed.
@@ -119,6 +125,33 @@ pub struct SeedSurvey {
     pub failures: Vec<(String, DialError)>,
 }
 
+impl SeedSurvey {
+    /// Sorts the results of all addresses into distinct nodes and failures.
+    fn from_results(results: Vec<(SocketAddr, Result<SeedReply, DialError>)>) -> Self {
+        let responding = results.iter().filter(|(_, result)| result.is_ok());
+        let families = responding.map(|(address, _)| address.is_ipv4()).collect::<BTreeSet<_>>();
+
+        let mut survey = Self::default();
+        for (address, result) in results {
+            match result {
+                // One process may listen on several addresses, and must be counted once.
+                Ok(reply) if survey.has_incarnation(reply.incarnation) => {}
+                Ok(reply) => survey.nodes.push((address.to_string(), reply)),
+
+                // A name often has addresses of both IP versions, although the nodes listen on only
+                // one. A failure in the unused version is no sign of a further node.
+                Err(_) if families.len() == 1 && !families.contains(&address.is_ipv4()) => {}
+                Err(error) => survey.failures.push((address.to_string(), error)),
+            }
+        }
+        survey
+    }
+
+    fn has_incarnation(&self, incarnation: u64) -> bool {
+        self.nodes.iter().any(|(_, reply)| reply.incarnation == incarnation)
+    }
+}
+
 /// Sends a request to all addresses of a seed at the same time.
 pub async fn survey(
     transport: &PeerTransport,
@@ -126,39 +159,22 @@ pub async fn survey(
     seed: &str,
     question: &SeedQuestion,
 ) -> SeedSurvey {
-    let resolved = timeout(RESOLVE_TIMEOUT, transport.resolve(seed))
-        .await
-        .unwrap_or_else(|late| Err(late.into()));
-    let addresses = match resolved {
-        Ok(addresses) => BTreeSet::from_iter(addresses.iter().copied()),
+    let addresses = match resolve(transport, seed).await {
+        Ok(addresses) => addresses,
         Err(error) => {
-            return SeedSurvey {
-                nodes: Vec::new(),
-                failures: vec![(seed.to_owned(), error.into())],
-            };
+            let failures = vec![(seed.to_owned(), error.into())];
+            return SeedSurvey { nodes: Vec::new(), failures };
         }
     };
-    let ask_at =
-        async |address: SocketAddr| (address, ask(transport, &address.to_string(), question).await);
-    let results = join_all(addresses.into_iter().map(ask_at)).await;
 
-    // A name often has addresses of both IP versions, although the nodes listen on only one.
-    let responding = results.iter().filter(|(_, result)| result.is_ok());
-    let families = responding.map(|(address, _)| address.is_ipv4()).collect::<BTreeSet<_>>();
-    let mut survey = SeedSurvey::default();
-    for (address, result) in results {
-        match result {
-            Ok(reply)
-                if survey.nodes.iter().any(|(_, known)| known.incarnation == reply.incarnation) => {
-            }
-            Ok(reply) => survey.nodes.push((address.to_string(), reply)),
-            Err(_) if families.len() == 1 && !families.contains(&address.is_ipv4()) => {}
-            Err(error) => survey.failures.push((address.to_string(), error)),
-        }
-    }
+    let requests = addresses.into_iter().map(async |address: SocketAddr| {
+        (address, ask(transport, &address.to_string(), question).await)
+    });
+    let mut survey = SeedSurvey::from_results(join_all(requests).await);
 
-    // The name of one machine outlives its IP address. A name of all machines identifies none of
-    // them, even if it has only one address at the moment.
+    // If the seed stands for one machine, peers should dial its name, which outlives its IP
+    // address. A name of all machines identifies none of them, even if it has only one address at
+    // the moment.
     if let [(address, _)] = &mut survey.nodes[..]
         && config.has_seed_for_each_node()
     {
@@ -166,4 +182,10 @@ pub async fn survey(
         survey.failures.clear();
     }
     survey
+}
+
+/// Returns the addresses of a seed, in an order that does not depend on the name server.
+async fn resolve(transport: &PeerTransport, seed: &str) -> io::Result<BTreeSet<SocketAddr>> {
+    let addresses = timeout(RESOLVE_TIMEOUT, transport.resolve(seed)).await??;
+    Ok(addresses.iter().copied().collect())
 }

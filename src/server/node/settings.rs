@@ -25,53 +25,72 @@ pub fn own_info(
     http: SocketAddr,
     peer: String,
 ) -> NodeInfo {
-    // A node that listens on all addresses is reached at the host that its peers dial.
-    let address = match peer.rsplit_once(':') {
-        Some((host, _)) if http.ip().is_unspecified() => format!("{host}:{}", http.port()),
-        _ => http.to_string(),
-    };
     NodeInfo {
         name: identity.name.clone(),
         release: RELEASE.to_owned(),
         versions: config.versions,
         disk: identity.disk,
-        http: config
-            .advertise_http
-            .clone()
-            .unwrap_or_else(|| format!("{}://{address}", config.security.http_scheme())),
+        http: advertised_url(config, http, &peer),
         peer,
         ..NodeInfo::default()
     }
 }
 
-/// Returns the peer address that this node advertises. The recorded address is used only if it can
-/// lead to this node's listener.
-pub fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> String {
-    let known =
-        identity.members.get(&identity.node).map(|me| &me.addr).filter(|known| leads_to(known, at));
-    let address = config.advertise_peer.as_ref().or(known).cloned();
-    address.unwrap_or_else(|| {
-        if at.ip().is_unspecified() {
-            format!("{}:{}", host_name(), at.port())
-        } else {
-            at.to_string()
-        }
-    })
+/// Returns the URL at which clients reach this node, given its HTTP listener and peer address.
+fn advertised_url(config: &Config, listener: SocketAddr, peer: &str) -> String {
+    if let Some(url) = &config.advertise_http {
+        return url.clone();
+    }
+
+    // A node that listens on all addresses is reached at the host that its peers dial.
+    let address = match peer.rsplit_once(':') {
+        Some((host, _)) if listener.ip().is_unspecified() => format!("{host}:{}", listener.port()),
+        _ => listener.to_string(),
+    };
+    format!("{}://{address}", config.security.http_scheme())
 }
 
+/// Returns the address at which peers should dial this node's listener.
+pub fn advertised(config: &Config, identity: &StoredIdentity, listener: SocketAddr) -> String {
+    if let Some(address) = &config.advertise_peer {
+        return address.clone();
+    }
+
+    // Peers already know the recorded address. It is kept as long as it can lead to the listener,
+    // which a change of `--peer` may prevent.
+    if let Some(recorded) = identity.members.get(&identity.node)
+        && leads_to(&recorded.addr, listener)
+    {
+        return recorded.addr.clone();
+    }
+
+    // Another machine cannot dial an address such as 0.0.0.0.
+    if listener.ip().is_unspecified() {
+        return format!("{}:{}", host_name(), listener.port());
+    }
+    listener.to_string()
+}
+
+/// Returns the settings of `cp`. The caller adds the members.
 pub fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> RaftConfig {
     let mut raft = RaftConfig::new(id, BTreeMap::new(), config.data.clone());
+    raft.env = env.clone();
+    raft.bugs = config.bugs;
+    raft.watch_history = config.watch_history;
+
+    // One flag scales all timers, so that four heartbeats always fit into an election timeout.
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / 4;
-    raft.bugs = config.bugs;
+
     let min_voters = config.min_voters;
     raft.dead_members =
         config.remove_dead_after.map(|after| DeadMemberPolicy { after, min_voters });
-    raft.watch_history = config.watch_history;
-    raft.env = env.clone();
+
     raft.budget = budget.clone();
     raft.log_limits.cache_bytes = budget.log_cache();
+
+    // The simulation lowers the thresholds, so that a short run reaches snapshots and compaction.
     if let Some(tiny) = config.thresholds {
         raft.snapshot_every = tiny.snapshot_every;
         raft.log_kept = tiny.log_kept;
@@ -81,6 +100,7 @@ pub fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> R
     raft
 }
 
+/// Returns the settings of `ap`, given the peer addresses of all members.
 pub fn gossip_config(
     config: &Config,
     id: NodeId,
@@ -88,15 +108,17 @@ pub fn gossip_config(
     members: &BTreeMap<NodeId, String>,
 ) -> GossipConfig {
     let mut gossip = GossipConfig::new(id, members.clone(), config.data.clone());
-    // The API is served only once `cp` has started too, which a slow disk can delay.
-    gossip.is_open_to_clients = false;
-    gossip.watch_history = config.watch_history;
     gossip.env = env.clone();
     gossip.seed = env.random();
+    gossip.bugs = config.bugs;
+    gossip.watch_history = config.watch_history;
+
+    // The API is served only once `cp` has started too, which a slow disk can delay.
+    gossip.is_open_to_clients = false;
+
     if let Some(tiny) = config.thresholds {
         gossip.kept_operations = tiny.kept_operations;
         gossip.page_bytes = tiny.page_bytes;
     }
-    gossip.bugs = config.bugs;
     gossip
 }

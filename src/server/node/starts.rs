@@ -38,8 +38,10 @@ impl StartsFile {
         let bytes = disk.read(&self.path)?;
         // A power failure can leave a partial id, which no peer has seen. It is overwritten.
         let (ids, _) = bytes.as_chunks::<ID_LEN>();
-        self.file.write_at(&start.to_le_bytes(), (ids.len() * ID_LEN) as u64)?;
+        let end = (ids.len() * ID_LEN) as u64;
+        self.file.write_at(&start.to_le_bytes(), end)?;
         self.file.sync()?;
+
         Ok(ids.iter().copied().map(u64::from_le_bytes).chain([start]).collect())
     }
 }

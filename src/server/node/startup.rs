@@ -134,14 +134,9 @@ struct ClusterTransport {
 }
 
 impl StartingNode {
+    /// Opens the security files, the data directory and the ports, and starts the HTTP server.
     async fn open(config: Arc<Config>, env: Env) -> Result<Self, NodeError> {
-        if config.remove_dead_after.is_some() && config.min_voters.is_none() {
-            tracing::warn!(
-                "--remove-dead-after-ms removes a dead voter only while a new server is waiting: \
-                 add --min-voters with the intended number of voters, or a rollout that starts \
-                 each new server first leaves dead voters behind"
-            );
-        }
+        warn_about_dead_voters(&config);
         let meter = Meter::default();
         meter.started_at.set(metrics::now());
 
@@ -221,13 +216,15 @@ impl StartingNode {
             own_proposal: watch::Sender::default(),
         };
         let record = find_cluster(newcomer, &self.waiting).await;
-        let store = self.store.clone();
-        self.env
-            .spawn_blocking(move || store.set_cluster(record))
-            .await
-            .map_err(stopped_early)??;
 
-        // A seed that shares a version with this node may be in a cluster that has not reached it.
+        // For a coordinator, this write is the commit point of the bootstrap. No other node can
+        // have seen the record, so a crash before it leaves no cluster behind.
+        let store = self.store.clone();
+        let storing = self.env.spawn_blocking(move || store.set_cluster(record));
+        storing.await.map_err(stopped_early)??;
+
+        // The handshake shows only that the seed shares a version with this node. The cluster may
+        // still be at an older version, which this node does not support (protocol V2).
         let version = self.store.current().version;
         Ok(identity::check_version(&self.config.data, version, self.config.versions)?)
     }
@@ -237,6 +234,8 @@ impl StartingNode {
         &mut self,
         identity: &StoredIdentity,
     ) -> (ClusterTransport, mpsc::Receiver<Connection>) {
+        debug_assert_ne!(identity.node, NO_ID, "{} connects without a cluster", identity.name);
+
         let mut addresses = identity.addresses();
         addresses.insert(identity.node, advertised(&self.config, identity, self.peer_port.at));
 
@@ -378,14 +377,8 @@ impl StartingNode {
     }
 
     fn build_service(&self, view: &Arc<NodeView>, members: BTreeMap<NodeId, String>) -> Service {
-        let slot = view.cp.clone();
-        let receivers = move || match slot.get().map(|raft| raft.status().members) {
-            Some(log) if !log.is_empty() => {
-                log.into_iter().map(|(id, member)| (id, member.peer)).collect()
-            }
-            // `ap` serves before this node's log has the members.
-            Some(_) | None => members.clone(),
-        };
+        let cp = view.cp.clone();
+        let receivers = move || current_members(&cp, &members);
         let ap = view.gossip.registry.clone();
         let router =
             MessageRouter::start(view.cp.clone(), ap.clone(), view.transport.clone(), receivers);
@@ -463,12 +456,25 @@ impl StartingNode {
     }
 }
 
+fn warn_about_dead_voters(config: &Config) {
+    if config.remove_dead_after.is_some() && config.min_voters.is_none() {
+        tracing::warn!(
+            "--remove-dead-after-ms removes a dead voter only while a new server is waiting: add \
+             --min-voters with the intended number of voters, or a rollout that starts each new \
+             server first leaves dead voters behind"
+        );
+    }
+}
+
 /// Returns the name from the flags, or else from the data directory, or else from the host name.
+/// The stored name comes before the host name, which may change with each start of a container.
 async fn choose_name(config: &Config, env: &Env) -> Result<String, NodeError> {
     let disk = env.disk.clone();
     let data = config.data.clone();
-    let stored_name = env.spawn_blocking(move || identity::stored_name(&*disk, &data));
-    let name = config.name.clone().or(stored_name.await.map_err(stopped_early)?);
+    let reading = env.spawn_blocking(move || identity::stored_name(&*disk, &data));
+    let stored_name = reading.await.map_err(stopped_early)?;
+
+    let name = config.name.clone().or(stored_name);
     Ok(name.unwrap_or_else(|| default_name(&host_name(), config.peer.port())))
 }
 
@@ -484,26 +490,44 @@ async fn open_identity(
     Ok(env.spawn_blocking(opening).await.map_err(stopped_early)??)
 }
 
+/// Returns the peer addresses of the members in the log, or `at_start` until the log has any.
+fn current_members(cp: &CpSlot, at_start: &BTreeMap<NodeId, String>) -> BTreeMap<NodeId, String> {
+    match cp.get().map(|raft| raft.status().members) {
+        Some(members) if !members.is_empty() => {
+            members.into_iter().map(|(id, member)| (id, member.peer)).collect()
+        }
+        // `ap` serves before this node's log has the members.
+        Some(_) | None => at_start.clone(),
+    }
+}
+
+/// Returns a warning for the operator if this node has less memory than the smallest budget.
 fn memory_notice(config: &Config) -> Option<String> {
+    if config.memory >= BUDGET_MIN {
+        return None;
+    }
+
     let has = config.memory >> 20;
     let needs = BUDGET_MIN >> 20;
-    (config.memory < BUDGET_MIN).then(|| {
-        format!("this server may be killed: its cgroup has {has} MiB; give it {needs} MiB or more")
-    })
+    Some(format!(
+        "this server may be killed: its cgroup has {has} MiB; give it {needs} MiB or more"
+    ))
 }
 
 /// Waits until a node with an empty disk has a cluster, and closes its transport.
-async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
-    let questions = me.transport.accept(Purpose::Bootstrap);
-    let responding = me.clone();
+async fn find_cluster(newcomer: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
+    // The node responds to polls while it polls, because the other empty nodes wait for it too.
+    let requests = newcomer.transport.accept(Purpose::Bootstrap);
+    let responder = newcomer.clone();
+    let respond = move |_, _| ready(responder.respond());
     let record = tokio::select! {
         biased;
-        () = newcomers::respond_to_all(questions, move |_, _| {
-            ready(responding.respond())
-        }) => pending().await,
-        record = me.find_cluster(waiting) => record,
+        () = newcomers::respond_to_all(requests, respond) => pending().await,
+        record = newcomer.find_cluster(waiting) => record,
     };
-    me.transport.close();
+
+    // This transport has no node id. The member's transport takes over its port.
+    newcomer.transport.close();
     record
 }
 
@@ -515,20 +539,24 @@ async fn waiting_for_disk<T>(
     waiting: &watch::Sender<String>,
 ) -> T {
     const SILENCE_MAX: Duration = Duration::from_secs(5);
+
     let mut work = pin!(work);
-    if let Ok(done) = timeout(SILENCE_MAX, &mut work).await {
-        return done;
+    if let Ok(output) = timeout(SILENCE_MAX, &mut work).await {
+        return output;
     }
+
+    // The step is never given up, because a large database and a hanging disk look the same.
     let reason = format!(
         "this server is still reading or writing {}: unless it holds a lot of data, check whether \
          that disk hangs",
         data.display()
     );
     tracing::warn!("{reason}");
-    let before = waiting.send_replace(reason);
-    let done = work.await;
-    waiting.send_replace(before);
-    done
+
+    let previous_reason = waiting.send_replace(reason);
+    let output = work.await;
+    waiting.send_replace(previous_reason);
+    output
 }
 
 /// Locks the data directory, and adds this start to its list. Returns the lock and the list.
