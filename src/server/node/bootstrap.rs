@@ -5,6 +5,9 @@
 //! expected number of empty nodes instead, they bootstrap a cluster by two-phase commit. The first
 //! node in seed order is the coordinator. It makes a *proposal*, the list of initial members, and
 //! the others commit to that proposal on disk.
+//!
+//! The two-phase commit has no messages of its own. Each node reports its proposal or commitment in
+//! its responses, and takes at most one step after each round of requests.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -28,6 +31,7 @@ use crate::raft::types::ClusterMember;
 
 /// The pause between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(50);
+/// The longer pause after a rejection, which the next round would probably repeat.
 const PAUSE_REJECTED: Duration = Duration::from_millis(500);
 /// How long this node waits before it logs a warning, since other nodes may still be starting.
 const LOG_AFTER: Duration = Duration::from_secs(3);
@@ -41,7 +45,10 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 /// - A coordinator keeps its proposal only in memory, and never resumes an abandoned one. A
 ///   proposal that is missing from its coordinator's response can therefore never succeed.
 /// - A round of requests begins after the previous round has ended, so that every response is newer
-///   than this node's commitment.
+///   than this node's commitment. An older response of the coordinator would lack the proposal, and
+///   make it look abandoned.
+/// - The node never has both a commitment and a proposal of its own. Its response has room for only
+///   one, and the other nodes would take the hidden one as given up.
 #[derive(Clone)]
 pub struct Newcomer {
     pub env: Env,

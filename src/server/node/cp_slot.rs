@@ -26,6 +26,11 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Holds the `cp` part of a node from its start to its stop. As a [`Registry`], it passes requests
 /// on to that part, and rejects them as not applied while there is none.
+///
+/// - The slot is empty, then filled once, and finally emptied by the node's stop. A second start
+///   would open the log that the first one is still writing.
+/// - `has_started` is set after the slot is filled, and is never cleared. Whoever has waited for it
+///   and finds the slot empty therefore knows that the node is stopping.
 pub struct CpSlot {
     node: ArcSwapOption<RaftNode>,
     has_started: watch::Sender<bool>,
@@ -34,6 +39,7 @@ pub struct CpSlot {
 }
 
 impl CpSlot {
+    /// Creates an empty slot.
     pub fn new(config: &RaftConfig) -> Self {
         let disk_before_start = DiskBudget::new(&config.env, &config.data_dir);
         Self {

@@ -12,6 +12,7 @@ use crate::env::Env;
 use crate::env::disk::{Disk, FileId};
 use crate::net::transport::REPLACE_NODE;
 
+/// The file that says which node and cluster the directory belongs to.
 pub const IDENTITY_FILE: &str = "identity.json";
 /// A file that marks the directory as a copy of a running node's directory (protocol T9).
 pub const COPY_MARK: &str = "is-a-copy";
@@ -28,6 +29,7 @@ const WRITTEN_BY_NODE: [&str; 3] = ["starts", "ap", COPY_MARK];
 const KEPT_OPEN: [&str; 4] = ["starts", "raft/journal", "raft/log-end", "snap/db"];
 /// The files that the next start needs too. The node itself may replace them.
 const REPLACEABLE: [&str; 3] = [IDENTITY_FILE, "cp.owner", "raft/db"];
+/// The pause between two checks. A node that has lost a file acknowledges writes for this long.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns whether a directory has anything that Quorate writes, apart from an identity.
@@ -44,6 +46,10 @@ pub fn has_data(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
 ///
 /// Writes and syncs of an open file still succeed after it has been deleted or replaced, so nothing
 /// else would stop the node from acknowledging writes that its next start cannot find.
+///
+/// - A file may be missing until it has been seen once, because a new node creates its files one by
+///   one. After that, it must always exist.
+/// - A file that the node keeps open must also keep the id with which it was first seen.
 #[derive(Clone)]
 pub struct DirectoryWatch {
     env: Env,

@@ -1,4 +1,7 @@
-//! The identity stored in a data directory. It takes precedence over the command line.
+//! The identity stored in a data directory: which node it belongs to, and in which cluster.
+//!
+//! A starting node [`open`]s its directory, and exits if its flags contradict the identity.
+//! A running node keeps the identity in an [`IdentityStore`], which also decides whom it admits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,10 +29,19 @@ const FORMAT: u32 = 4;
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// The content of `identity.json`.
+///
+/// - The node id and the cluster id are set together, once, and never change. The log in the same
+///   directory has the votes and acknowledgements of that node in that cluster.
+/// - The disk id is durable before any peer learns it, so a cluster that has recorded the disk
+///   recognises the node after a crash. An emptied disk gets a new id, and so never passes for the
+///   old member.
+/// - The version never decreases, and a removed node stays removed, although a restart replays old
+///   memberships from the log.
+/// - There is a commitment only while the node is in no cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredIdentity {
     format: u32,
-    /// The highest cluster version that this node has seen. It never decreases.
+    /// The highest cluster version that this node has seen.
     pub version: u16,
     pub name: String,
     /// The id of this disk, chosen at random when the directory was created.
@@ -100,6 +112,7 @@ impl StoredIdentity {
         }
     }
 
+    /// Returns what a new member has to learn about this cluster.
     pub fn record(&self) -> ClusterRecord {
         ClusterRecord {
             cluster: self.cluster.clone(),
@@ -386,8 +399,12 @@ pub fn encode_restored(cluster: String, member: ClusterMember) -> io::Result<Vec
 
 /// The stored identity of a running node, with what the node knows of its peers.
 ///
-/// The identity is never locked while the disk is written: a disk that hangs must not hold up
-/// handshakes.
+/// - Until the node is in a cluster, each change reaches the disk before the memory. Peers rely on
+///   a commitment or a cluster as soon as they learn of it, so a crash must not undo either.
+/// - Afterwards, each change reaches the memory first, and a failed write is retried. A member
+///   keeps working on a full disk.
+/// - The identity is never locked while the disk is written: a disk that hangs must not hold up
+///   handshakes.
 pub struct IdentityStore {
     env: Env,
     dir: PathBuf,
@@ -523,6 +540,8 @@ impl IdentityStore {
     pub async fn write_in_background(self: Arc<Self>) {
         loop {
             self.changed.notified().await;
+
+            // The pause keeps a full disk from causing a busy loop.
             while self.on_disk(Self::write_or_log).await == Some(false) {
                 sleep(RETRY_PERIOD).await;
             }

@@ -73,6 +73,13 @@ async fn respond_to_one<A: Future<Output = SeedResponse>>(
 }
 
 /// A member in its role as a seed for new nodes.
+///
+/// - A seed keeps no record of a join in progress. After a crash or a change of leader, the
+///   newcomer asks again, and its disk id shows whether it has already been added.
+/// - Only the leader adds a node, and only at that node's own request. A follower never forwards
+///   the request, so that no member can change the membership on behalf of others (protocol T3).
+/// - A member's id is never given to another disk. A node that has lost its disk has forgotten its
+///   votes and acknowledgements, so it can return only as a new member.
 #[derive(Clone)]
 pub struct Seed {
     pub view: Arc<NodeView>,
@@ -204,6 +211,7 @@ impl Seed {
         let Some(needed) = self.view.budget.needed_instead_of(offered, table_bytes as usize) else {
             return Ok(());
         };
+
         // Round up, so that the message stays the same while the data changes a little.
         let needed_mib = needed.div_ceil(1 << 20).next_multiple_of(16);
         Err(format!(

@@ -26,13 +26,21 @@ const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping leader waits for its successor to be elected (protocol C19).
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that serves its clients.
+/// A node that serves its clients. [`RunningNode::start`] creates it.
+///
+/// Dropping it does not abort its tasks: [`RunningNode::stop`] does that, and stops the parts in an
+/// order that keeps the interruption for clients short.
 pub struct RunningNode {
     pub(super) id: NodeId,
+    /// The mode of requests whose path names none.
     pub(super) mode: Mode,
+    /// The address of the listener for clients.
     pub(super) http: SocketAddr,
+    /// The address of the listener for peers.
     pub(super) peer: SocketAddr,
+    /// The URL scheme for clients, which depends on whether they use TLS.
     pub(super) scheme: &'static str,
+    /// Warnings for the operator, which precede the greeting.
     pub(super) notices: Vec<String>,
     pub(super) api: HttpApi,
     pub(super) cp: Arc<CpSlot>,
@@ -41,12 +49,16 @@ pub struct RunningNode {
     /// The reason why this node does not serve, for its clients. Empty while it serves.
     pub(super) waiting: watch::Sender<String>,
     pub(super) stop_http: oneshot::Sender<()>,
+    /// The task of the HTTP server.
     pub(super) serving: JoinHandle<io::Result<()>>,
+    /// The background tasks, which run until they are aborted.
     pub(super) tasks: Vec<AbortHandle>,
     pub(super) rejected_clients: RejectedClients,
-    /// Keeps other processes away from the data directory.
+    /// The lock that keeps other processes away from the data directory.
     pub(super) _starts: StartsFile,
+    /// True if this node had not finished joining its cluster when it started.
     pub(super) is_joining: bool,
+    /// A message for the operator, once this node has been removed from its cluster.
     pub(super) removed: watch::Receiver<Option<String>>,
 }
 
@@ -60,16 +72,19 @@ impl RunningNode {
         Box::pin(self.api.check_ready())
     }
 
+    /// Returns the internal state of the HTTP API, for tests.
     #[doc(hidden)]
     pub fn client_insight(&self) -> ClientInsight {
         self.api.insight()
     }
 
+    /// Returns the memory budget, for tests.
     #[doc(hidden)]
     pub fn budget(&self) -> &Budget {
         &self.gossip.registry.budget
     }
 
+    /// Returns the internal state of Raft while `cp` runs, for tests.
     #[doc(hidden)]
     pub fn raft_insight(&self) -> Option<RaftInsight> {
         self.cp.get().map(|cp| cp.insight())
@@ -130,8 +145,8 @@ impl RunningNode {
         }
     }
 
-    /// Starts failing `/readyz` with 503, transfers leadership, and keeps serving for this long.
-    /// Each response closes its connection.
+    /// Starts failing `/readyz` with 503, transfers leadership, and keeps serving for `time`, so
+    /// that load balancers can move clients away. Each response closes its connection.
     pub async fn drain(&self, time: Duration) {
         self.waiting.send_replace("this server is about to stop".to_owned());
         if !time.is_zero() {
@@ -139,6 +154,7 @@ impl RunningNode {
         }
     }
 
+    /// Transfers the leadership, if this node has it.
     async fn resign(&self) {
         if let Some(cp) = self.cp.get() {
             cp.registry.resign(Instant::now() + RESIGN_TIMEOUT).await;
@@ -150,7 +166,11 @@ impl RunningNode {
         // Resign while this node is still serving, so that writes fail only until the next leader
         // is elected.
         self.resign().await;
+
+        // The tasks go next, because one of them could still start `cp` on a disk that was full.
         self.tasks.iter().for_each(AbortHandle::abort);
+
+        // Requests in progress may finish, but a slow client must not hold up the stop.
         let _ = self.stop_http.send(());
         let mut serving = self.serving;
         if timeout(REQUESTS_TIMEOUT, &mut serving).await.is_err() {

@@ -7,6 +7,10 @@ use crate::net::transport::DialError;
 use crate::raft::types::ClusterMember;
 
 /// The responses to one round of requests.
+///
+/// - Each process appears once, even if several seeds lead to it, so that it is counted once.
+/// - The order of the nodes does not depend on which response arrived first. Nodes with the same
+///   seeds must agree on the order, because the first node coordinates the bootstrap.
 #[derive(Default)]
 pub struct Round {
     /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
@@ -79,8 +83,10 @@ pub struct InitialMember {
     pub state: EmptyNode,
 }
 
-/// A node that has responded in an earlier round. It still counts when it disappears from DNS or
-/// behind a partition.
+/// A node that has responded in an earlier round.
+///
+/// The node is remembered when it disappears from DNS or behind a partition. It may be in a cluster
+/// by now, and the nodes that are left must not bootstrap a second one.
 pub struct Observation {
     pub name: String,
     pub has_cluster: bool,

@@ -1,5 +1,9 @@
 //! Offline restore: creates the data directory of a new cluster from a backup, or from a surviving
 //! node.
+//!
+//! A restore claims an empty directory, reads the table from its source, and advances the revision
+//! beyond every fencing token of the old cluster (protocol C11). It then writes the files of a
+//! cluster of one, under a new cluster id, so that no node of the old cluster can connect to it.
 
 #![allow(
     clippy::disallowed_methods,
@@ -167,8 +171,11 @@ pub fn restore<'a>(
 /// - The mark is locked, so that the files of a running restore are not deleted.
 struct RestoreTarget<'a> {
     dir: &'a Path,
+    /// The open file [`RESTORE_MARK`], which holds the lock.
     mark: File,
+    /// True if the directory existed before this restore.
     had_directory: bool,
+    /// True if an interrupted restore had left its mark.
     had_mark: bool,
 }
 
@@ -212,6 +219,7 @@ impl<'a> RestoreTarget<'a> {
         Ok(target)
     }
 
+    /// Deletes what a restore has written, including an unfinished identity in the mark.
     fn clear(&self) -> io::Result<()> {
         for path in RESTORED.map(|name| self.dir.join(name)) {
             if path.is_dir() { fs::remove_dir_all(path)? } else { SystemDisk.remove(&path)? }
@@ -221,18 +229,23 @@ impl<'a> RestoreTarget<'a> {
 
     /// Turns the mark into the identity, after which a node can start.
     fn finish(&self, cluster: String, member: ClusterMember) -> io::Result<()> {
+        // The content is synced before the rename, so that a power failure cannot leave an empty
+        // identity.
         (&self.mark).write_all(&identity::encode_restored(cluster, member)?)?;
         self.mark.sync_data()?;
+
         fs::rename(self.dir.join(RESTORE_MARK), self.dir.join(IDENTITY_FILE))?;
         SystemDisk.sync_directory(self.dir)
     }
 
     /// Removes what this restore has created. The mark of an earlier restore stays.
     fn abandon(&self) -> io::Result<()> {
+        // The mark goes after the data, so that a crash in between leaves an interrupted restore.
         self.clear()?;
         if !self.had_mark {
             SystemDisk.remove(&self.dir.join(RESTORE_MARK))?;
         }
+
         if self.had_directory { Ok(()) } else { fs::remove_dir(self.dir) }
     }
 }

@@ -1,5 +1,9 @@
-//! What a member learns from its seeds: where its peers have moved (protocol T8), and whether it is
-//! in another cluster than they are, or than a node that dials it (protocol T11).
+//! Why a member keeps polling its seeds after it has found its cluster.
+//!
+//! - A node may restart at a new address, which only DNS knows. The seeds show where the peers and
+//!   the node itself are now (protocol T8).
+//! - A node that was first started without seeds has bootstrapped a cluster of one by accident. It
+//!   is *suspended*, and serves no client, if there are signs of another cluster (protocol T11).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,10 +49,13 @@ impl Finding {
     }
 }
 
-/// The task with which a member asks its seeds.
+/// The task with which a member keeps polling its seeds.
 ///
-/// A finding stays when its node stops responding. Otherwise a second cluster would begin to serve
-/// just when the clients of the first one fail over to it.
+/// - A finding stays when its node stops responding. Otherwise a second cluster would begin to
+///   serve just when the clients of the first one fail over to it.
+/// - Only a cluster of one is ever suspended. A larger cluster just logs a warning, so that a stale
+///   address among the seeds cannot stop it.
+/// - A node with `--cluster-id` is never suspended, because its operator has confirmed the cluster.
 pub struct SeedCheck {
     env: Env,
     transport: PeerTransport,
@@ -58,7 +65,9 @@ pub struct SeedCheck {
     at_start: StoredIdentity,
     /// Returns this node's part of a handshake, for an address that it advertises.
     info_at: Box<dyn Fn(String) -> NodeInfo + Send + Sync>,
+    /// The findings by the addresses that the seeds have resolved to.
     findings: BTreeMap<String, Finding>,
+    /// The reason why this node must not serve, if there is one.
     suspension: watch::Sender<Option<String>>,
 }
 
@@ -109,18 +118,24 @@ impl SeedCheck {
     }
 
     /// Returns a task that suspends a cluster of one when another cluster dials it as a member.
+    ///
+    /// That happens if a cluster has grown from this node, which then lost its disk and
+    /// bootstrapped again. Such a node may have no seeds that could reveal the old cluster.
     fn suspend_when_dialled(&self) -> impl Future<Output = ()> + use<> {
         let is_confirmed = self.config.cluster_id.is_some();
         let mut rejections = self.transport.rejections();
         let identity = self.identity.clone();
         let suspension = self.suspension.clone();
+
         async move {
             if is_confirmed || !has_always_been_alone(&identity.current()) {
                 return;
             }
+
             let dialled = rejections.wait_for(|all| all.foreign.is_some()).await;
             let Ok(member) = dialled.map(|all| all.foreign.clone()) else { return };
-            // Stored, because the other cluster may be out of reach after a restart.
+
+            // The dial is stored, because the other cluster may be out of reach after a restart.
             identity.set_dialled_by(member);
             if let Some(reason) = objection_to_dial(&identity.current()) {
                 tracing::warn!("this server does not serve: {reason}");
@@ -385,12 +400,15 @@ impl SeedCheck {
     }
 
     /// Dials a member where a seed leads to it, unless it responds at its known address. The probe
-    /// also tells the member this node's address, so that all nodes can move at the same time.
+    /// also carries this node's address to the member, so that all nodes can move at the same time.
     async fn locate_peer(&self, found: &str, reply: &SeedReply) {
         let Some(id) = self.identity.current().member_named(&reply.name) else { return };
+
+        // A node of another cluster may have the same name as a member.
         if id == self.at_start.node || reply.response == SeedResponse::OtherCluster {
             return;
         }
+
         if !self.transport.probe(id, found, Instant::now() + RESPONSE_TIMEOUT).await {
             self.transport.relocate(id, reply.incarnation, found).await;
         }

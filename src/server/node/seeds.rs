@@ -24,22 +24,27 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Last-resort advice, appended to error messages.
 pub const RESTORE: &str = "If no majority of the servers is left, see `quorate restore --help`";
 
-/// The request of a node with an empty disk. The node's name comes from the handshake.
+/// A request to a seed. The requesting node's name comes from the handshake.
+///
+/// A node with an empty disk sends it to find a cluster. A member sends it to learn which node runs
+/// at an address, and whether that node is in the same cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedQuestion {
     pub disk: u64,
-    /// The node's `--cluster-id`.
+    /// The cluster that the node expects: a member's own, or a new node's `--cluster-id`.
     pub cluster: Option<String>,
-    /// The node's `--replace` and `--learner`.
+    /// The node's `--replace`.
     pub replaces: bool,
+    /// The node's `--learner`.
     pub stays_learner: bool,
     /// Asks the leader to add the node, at this address.
     pub join_at: Option<String>,
 }
 
+/// A seed's response to a [`SeedQuestion`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SeedResponse {
-    /// No supported version sends this variant. It keeps the positions of the others.
+    /// No supported version sends this variant. It stays because variants are encoded by position.
     Empty { disk: u64, seeds: Vec<String>, objection: Option<String> },
     /// The requesting node is a member of this cluster.
     Member(ClusterRecord),
@@ -86,6 +91,7 @@ pub struct SeedReply {
     pub name: String,
     /// The incarnation, which identifies a process that has several addresses.
     pub incarnation: u64,
+    /// The highest version that both nodes support.
     pub version: u16,
     pub response: SeedResponse,
 }

@@ -1,4 +1,7 @@
 //! The ids of all starts from one data directory (protocol T9).
+//!
+//! Each peer remembers the id of this node's latest start, and asks for it in every handshake. A
+//! directory that lacks the id is an older copy, which may have forgotten votes and log entries.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,6 +32,8 @@ impl StartsFile {
         if !file.try_lock()? {
             return Ok(None);
         }
+
+        // The file may be new, and its name is durable only once the directory has been synced.
         disk.sync_directory(dir)?;
         Ok(Some(Self { file, path }))
     }
@@ -36,6 +41,7 @@ impl StartsFile {
     /// Appends the id of this start, and returns all ids once it is durable. Call this only once.
     pub fn add(&mut self, disk: &dyn Disk, start: u64) -> io::Result<Vec<u64>> {
         let bytes = disk.read(&self.path)?;
+
         // A power failure can leave a partial id, which no peer has seen. It is overwritten.
         let (ids, _) = bytes.as_chunks::<ID_LEN>();
         let end = (ids.len() * ID_LEN) as u64;

@@ -78,22 +78,29 @@ impl RunningNode {
     }
 }
 
+/// Runs the stages of a start.
 async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> {
     #[cfg(any(test, feature = "injected-bugs"))]
     let env = super::injected_bugs::wrap_env(&config, env);
+
     let mut node = StartingNode::open(Arc::new(config), env).await?;
     let directory = DirectoryWatch::new(&node.env, &node.config.data);
     node.spawn(directory.clone().run());
+
+    // Everything below needs a node id, which only a cluster can assign. This may wait forever.
     if node.store.current().node == NO_ID {
         node.bootstrap_or_join().await?;
     }
-
     let identity = node.store.current();
     node.api_slot.set_cluster_id(&identity.cluster);
+
     let (peers, seed_requests) = node.connect_to_peers(&identity).await;
     let view = node.start_registries(&identity, &peers).await?;
-    // The files of `cp` have to be known before the first client's write.
+
+    // The watch misses the deletion of a file that it has never seen. It has to see the files of
+    // `cp` before the first client's write.
     waiting_for_disk(directory.check(), &node.config.data, &node.waiting).await;
+
     let removed = node.follow_cluster(identity.node, &view, seed_requests);
     let service = node.build_service(&view, peers.addresses);
     Ok(node.open_to_clients(identity, &view, service, removed))
@@ -101,14 +108,24 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
 
 /// A node that has its ports and its data directory. Until its start is complete, it responds to
 /// clients with what it is waiting for.
+///
+/// - The data directory is locked, and the incarnation is durable in it, before any transport
+///   exists. No peer can learn of a start that a crash would erase (protocol T9).
+/// - The peer port stays bound throughout. A new node serves it with two transports in turn: one
+///   without a node id until it has a cluster, and then a member's.
+/// - A transport accepts no connection until it is fully configured, because its first handshakes
+///   would otherwise skip the checks of membership.
 struct StartingNode {
     config: Arc<Config>,
     env: Env,
     meter: Meter,
     budget: Budget,
+    /// The random id of this start.
     incarnation: u64,
     store: Arc<IdentityStore>,
+    /// The lock on the data directory.
     starts_file: StartsFile,
+    /// The background tasks, which the node's stop aborts.
     tasks: Vec<AbortHandle>,
 
     peer_port: BoundAddress,
@@ -118,7 +135,9 @@ struct StartingNode {
     http: SocketAddr,
     credentials: Option<CurrentCredentials>,
     connections: Arc<OpenConnections>,
+    /// The place where the HTTP server, which is already running, finds the API once it exists.
     api_slot: ApiSlot,
+    /// What this node is waiting for, as clients see it.
     waiting: watch::Sender<String>,
     stop_http: oneshot::Sender<()>,
     serving: JoinHandle<io::Result<()>>,
@@ -150,6 +169,7 @@ impl StartingNode {
             .security
             .open_peers(name.clone(), &mut reloader, &meter)
             .map_err(NodeError::Security)?;
+
         let identity = open_identity(config.clone(), &env, name).await?;
         if identity.node == NO_ID {
             config.security.check_new_node(config.peer).map_err(NodeError::Security)?;
@@ -161,6 +181,8 @@ impl StartingNode {
         let http = listener.address().map_err(http_error)?;
         let peer_port = env.network.bind(config.peer).await.map_err(peer_error)?;
 
+        // The HTTP server runs from here on, so that an operator can ask a node that waits for its
+        // disk or its cluster why it does not serve.
         let (waiting, waiting_seen) = watch::channel("this server is starting".to_owned());
         let connections = OpenConnections::new(meter.clone());
         let service = WaitingService::new(meter.clone(), credentials.clone());
@@ -171,14 +193,17 @@ impl StartingNode {
             let _ = stopped.await;
         }));
 
+        // No peer may learn the incarnation before it is durable.
         let incarnation = env.random();
         let adding = add_start(&env, config.data.clone(), incarnation);
         let (starts_file, starts) = waiting_for_disk(adding, &config.data, &waiting).await?;
+
         Ok(Self {
             store: Arc::new(IdentityStore::new(&env, &config.data, identity, starts)),
             budget: Budget::new(config.memory),
             faults: FaultTable::new(incarnation),
-            // A node may be waiting for its cluster only because one of its files is wrong.
+            // Reloading starts now, because a wrong certificate or key may be what keeps this node
+            // from finding its cluster.
             tasks: Vec::from_iter(reloader.start().map(|task| task.abort_handle())),
             config,
             env,
@@ -200,7 +225,9 @@ impl StartingNode {
     /// Waits until a node with an empty disk has a cluster, and stores its id there.
     async fn bootstrap_or_join(&mut self) -> Result<(), NodeError> {
         let identity = self.store.current();
-        // No handshake begins before the transport knows this node's name.
+
+        // The lock pauses accepting, so no handshake begins before the transport knows this node's
+        // name.
         let accepting = self.peer_port.streams.clone().lock_owned().await;
         let transport = self.open_transport(&identity);
         drop(accepting);
@@ -246,12 +273,16 @@ impl StartingNode {
             .set_addresses(addresses.clone().into_iter().filter(|(id, _)| *id != identity.node));
         transport.reject_removed(identity.removed.iter().copied());
         transport.set_admission_rule(self.store.clone());
-        // Peers use such a handshake to see which incarnation runs here, before they admit it.
+
+        // Seed requests are served only later, but their handshakes must already succeed. A peer
+        // uses such a handshake to see which incarnation runs here, before it admits this node.
         let seed_requests = transport.accept(Purpose::Bootstrap);
         drop(accepting);
 
         self.spawn(self.store.clone().write_in_background());
         self.spawn(redial_rejected(transport.clone(), self.store.clone()));
+
+        // The check starts before the registries, so that a suspended node never serves a client.
         let seed_check = SeedCheck::new(
             self.env.clone(),
             transport.clone(),
@@ -261,9 +292,11 @@ impl StartingNode {
         );
         let suspension = seed_check.suspension();
         self.spawn(seed_check.run());
+
         (ClusterTransport { transport, addresses, suspension }, seed_requests)
     }
 
+    /// Opens a transport on the peer port. The caller must keep the port from accepting meanwhile.
     fn open_transport(&self, identity: &StoredIdentity) -> PeerTransport {
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
@@ -278,6 +311,7 @@ impl StartingNode {
             self.faults.clone(),
             self.peer_security.clone(),
         );
+
         let describe = self.describer(identity);
         transport.set_own_info(describe(advertised(&self.config, identity, self.peer_port.at)));
         transport.require_version(identity.version);
@@ -301,6 +335,7 @@ impl StartingNode {
         peers: &ClusterTransport,
     ) -> Result<Arc<NodeView>, NodeError> {
         let raft = RaftConfig {
+            // Node 1 is the coordinator of the bootstrap, and writes the first membership.
             may_bootstrap: identity.node == 1,
             cluster_members: identity.members.clone(),
             meter: self.meter.clone(),
@@ -313,10 +348,12 @@ impl StartingNode {
             ..gossip_config(&self.config, identity.node, &self.env, &peers.addresses)
         };
 
+        // The reference is weak, because `cp` holds the transport in turn.
         let transport = peers.transport.clone();
         let cp = Arc::new(CpSlot::new(&raft));
         let slot = Arc::downgrade(&cp);
         transport.set_leader_source(move || slot.upgrade()?.get()?.registry.working_leader());
+
         let starting_cp = async { cp.try_start(&raft, &transport).await.map_err(NodeError::from) };
         let starting_ap =
             async { gossip::start(gossip, transport.clone()).await.map_err(NodeError::from) };
@@ -376,12 +413,14 @@ impl StartingNode {
         removed_seen
     }
 
+    /// Builds the service that the HTTP API calls, given the members as of this start.
     fn build_service(&self, view: &Arc<NodeView>, members: BTreeMap<NodeId, String>) -> Service {
         let cp = view.cp.clone();
         let receivers = move || current_members(&cp, &members);
         let ap = view.gossip.registry.clone();
         let router =
             MessageRouter::start(view.cp.clone(), ap.clone(), view.transport.clone(), receivers);
+
         let backends = Backends {
             cp: view.cp.clone(),
             ap,
@@ -400,6 +439,7 @@ impl StartingNode {
         }
     }
 
+    /// Installs the HTTP API, which completes the start.
     fn open_to_clients(
         mut self,
         identity: StoredIdentity,
@@ -423,6 +463,8 @@ impl StartingNode {
             control: config.control,
             max_body_bytes: self.budget.bodies(),
         });
+
+        // The reason for waiting is cleared last, so that a node never looks ready without its API.
         view.gossip.open_to_clients();
         self.spawn(view.relay.serve(api.clone()));
         self.api_slot.set(api.clone());
@@ -478,6 +520,7 @@ async fn choose_name(config: &Config, env: &Env) -> Result<String, NodeError> {
     Ok(name.unwrap_or_else(|| default_name(&host_name(), config.peer.port())))
 }
 
+/// Opens the data directory on a blocking thread.
 async fn open_identity(
     config: Arc<Config>,
     env: &Env,
@@ -576,10 +619,12 @@ async fn add_start(
     adding.await.map_err(stopped_early)?
 }
 
+/// Converts the error of a blocking task that did not run to its end.
 fn stopped_early(reason: io::Error) -> RaftStartError {
     RaftStartError::Raft(reason.to_string())
 }
 
+/// Returns the error for a port that cannot be opened, with advice that names its flag.
 fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Error) -> NodeError {
     let advice = match source.kind() {
         io::ErrorKind::AddrInUse => {
