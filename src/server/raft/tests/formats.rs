@@ -25,7 +25,7 @@ use test_kit::golden::Golden;
 use test_kit::{text, variants};
 use test_support::temporary;
 
-use super::storage::{all, close, open, open_with};
+use super::log_helpers::{all, close, open, open_with};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};

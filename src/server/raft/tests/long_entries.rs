@@ -8,7 +8,7 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
-use super::storage::{
+use super::log_helpers::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
 };
 use crate::env::system_disk::SystemDisk;

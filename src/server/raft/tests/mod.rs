@@ -6,6 +6,7 @@ mod formats;
 mod lease_time;
 mod leases;
 mod load;
+mod log_helpers;
 mod long_entries;
 mod network;
 mod openraft_assumptions;

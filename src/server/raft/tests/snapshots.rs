@@ -15,7 +15,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder, 
 use quorate_api::{Action, Command, Condition, Holder, Meta, Page, Query, QueryResult, UnixMillis};
 use test_support::own_process::in_own_process;
 
-use super::storage::{self, Gate, as_killed, directory, entries};
+use super::log_helpers::{self, Gate, as_killed, directory, entries};
 use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
 use crate::raft::log_command::LogCommand;
@@ -365,7 +365,7 @@ async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() 
         return;
     }
     let data = directory();
-    let (mut log, _closed) = storage::open(&data.path().join("raft")).unwrap();
+    let (mut log, _closed) = log_helpers::open(&data.path().join("raft")).unwrap();
     for batch in 0..20 {
         log.blocking_append(entries(1, batch * 200..batch * 200 + 200)).await.unwrap();
     }
@@ -410,11 +410,11 @@ async fn a_node_without_the_entries_between_its_snapshot_and_its_log_does_not_st
     for part in ["raft", "snap"] {
         std::fs::remove_dir_all(data.join(part)).unwrap();
     }
-    let mut log = storage::open(&data.join("raft")).unwrap();
+    let mut log = log_helpers::open(&data.join("raft")).unwrap();
     let blank = |index| LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Blank);
     log.0.blocking_append((0..20).map(blank)).await.unwrap();
     log.0.purge(LogId::new_term_index(1, 9)).await.unwrap();
-    storage::close(log);
+    log_helpers::close(log);
     let store = open(&data.join("snap"));
     store.build(&meta(4), &content(10)).unwrap();
     close(store);
@@ -472,11 +472,11 @@ async fn c11_a_survivor_has_the_entries_that_it_does_not_know_to_be_committed() 
     let data = cluster.data_dir(1);
 
     // The leader may have acknowledged this entry just before it was lost.
-    let mut log = storage::open(&data.join("raft")).unwrap();
+    let mut log = log_helpers::open(&data.join("raft")).unwrap();
     let next = LogId::new_term_index(last.committed_leader_id().term, last.index() + 1);
     let entry = LogEntry::new(next, EntryPayload::Normal(registration("last")));
     log.0.blocking_append([entry]).await.unwrap();
-    storage::close(log);
+    log_helpers::close(log);
 
     let (_guard, copy) = as_killed(&data);
     let survivor = read_survivor(&copy, &DataOwner { cluster: "test".into(), node: 1 }).await;

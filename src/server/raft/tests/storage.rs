@@ -2,104 +2,32 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use openraft::entry::RaftEntry;
+use openraft::StorageError;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
-use openraft::{EntryPayload, StorageError};
 use tempfile::TempDir;
-use test_support::temporary;
 
+use super::log_helpers::{
+    Gate, all, as_killed, close, directory, entries, entry, open, open_with, rejection,
+};
 use crate::env::disk::DiskFile;
 use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
-use crate::raft::RaftStartError;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::storage::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase};
 use crate::raft::storage::log::layout::{ChunkWriter, DATA_FORMAT, chunk_key};
-use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
+use crate::raft::storage::log::store::{LogLimits, LogStore};
 use crate::raft::storage::snapshot::SnapshotStore;
-use crate::raft::types::{LogEntry, LogId, Proposal, TypeConfig, Vote};
+use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::tests::clusters::test_env;
-
-pub fn directory() -> TempDir {
-    temporary()
-}
-
-pub fn open_with(
-    path: &Path,
-    required: bool,
-    barrier: impl Barrier,
-) -> Result<(LogStore, CloseSignal), RaftStartError> {
-    LogStore::open(&test_env(), path, required, Box::new(barrier), LogLimits::default())
-}
-
-pub fn open(path: &Path) -> Result<(LogStore, CloseSignal), RaftStartError> {
-    open_with(path, false, Fdatasync)
-}
-
-pub fn close((store, closed): (LogStore, CloseSignal)) {
-    drop(store);
-    closed.wait(Duration::from_secs(10));
-}
-
-pub fn entry(term: u64, index: u64) -> LogEntry {
-    let bytes = format!("{term} {index} {}", "x".repeat(200)).into_bytes();
-    LogEntry::new(
-        LogId::new_term_index(term, index),
-        EntryPayload::Normal(Proposal::from_bytes(bytes.into())),
-    )
-}
-
-pub fn entries(term: u64, range: std::ops::Range<u64>) -> Vec<LogEntry> {
-    range.map(|index| entry(term, index)).collect()
-}
-
-pub async fn all(store: &mut LogStore) -> Vec<LogEntry> {
-    store.try_get_log_entries(..).await.unwrap()
-}
-
-/// Copies the directory as a kill would leave it now: with everything that the kernel has, and
-/// nothing that a proper stop would write.
-pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
-    let written = || {
-        fs::read_dir(path)
-            .unwrap()
-            .map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap())
-            .max()
-    };
-    loop {
-        let copy = directory();
-        let before = written();
-        let to = copy.path().join("copy");
-        copy_all(path, &to);
-        // Retry if a purge changed the files meanwhile, because a kill never mixes two points in
-        // time.
-        if written() == before {
-            return (copy, to);
-        }
-    }
-}
-
-fn copy_all(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let to = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_all(&entry.path(), &to);
-        } else {
-            fs::copy(entry.path(), to).unwrap();
-        }
-    }
-}
 
 struct Stores;
 
@@ -176,20 +104,6 @@ impl Barrier for LostFsync {
 async fn a_store_that_never_syncs_is_detected() {
     let verdict = every_acknowledgement_follows_a_sync(LostFsync, Arc::default()).await;
     assert_eq!(verdict, Err("an append was acknowledged without fdatasync".into()));
-}
-
-/// A barrier whose syncs wait until they are let through.
-pub struct Gate {
-    pub arrived: Sender<()>,
-    pub go: Receiver<()>,
-}
-
-impl Barrier for Gate {
-    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
-        let _ = self.arrived.send(());
-        let _ = self.go.recv();
-        Fdatasync.sync(file)
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -465,15 +379,6 @@ async fn a_torn_sled_index_is_rebuilt() {
     }
     let mut again = open_with(data.path(), true, Fdatasync).unwrap().0;
     assert_eq!(all(&mut again).await.len(), 30);
-}
-
-pub fn rejection(result: Result<(LogStore, CloseSignal), RaftStartError>) -> String {
-    let line = match result {
-        Ok(_) => panic!("it was opened"),
-        Err(e) => e.to_string(),
-    };
-    assert!(!line.contains('\n') && line.contains("nothing was changed"), "{line}");
-    line
 }
 
 fn write_raw(path: &Path, first: u64, bytes: Vec<u8>) {

@@ -14,7 +14,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use tempfile::TempDir;
 
-use super::storage::{
+use super::log_helpers::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
 };
 use crate::env::disk::DiskFile;

@@ -1,0 +1,115 @@
+//! Helpers that open, fill, stall and kill a log on a real disk.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::Duration;
+
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use openraft::storage::RaftLogReader;
+use tempfile::TempDir;
+use test_support::temporary;
+
+use crate::env::disk::DiskFile;
+use crate::raft::RaftStartError;
+use crate::raft::storage::log::durable::{Barrier, Fdatasync};
+use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
+use crate::raft::types::{LogEntry, LogId, Proposal};
+use crate::tests::clusters::test_env;
+
+pub fn directory() -> TempDir {
+    temporary()
+}
+
+pub fn open_with(
+    path: &Path,
+    required: bool,
+    barrier: impl Barrier,
+) -> Result<(LogStore, CloseSignal), RaftStartError> {
+    LogStore::open(&test_env(), path, required, Box::new(barrier), LogLimits::default())
+}
+
+pub fn open(path: &Path) -> Result<(LogStore, CloseSignal), RaftStartError> {
+    open_with(path, false, Fdatasync)
+}
+
+pub fn close((store, closed): (LogStore, CloseSignal)) {
+    drop(store);
+    closed.wait(Duration::from_secs(10));
+}
+
+pub fn entry(term: u64, index: u64) -> LogEntry {
+    let bytes = format!("{term} {index} {}", "x".repeat(200)).into_bytes();
+    LogEntry::new(
+        LogId::new_term_index(term, index),
+        EntryPayload::Normal(Proposal::from_bytes(bytes.into())),
+    )
+}
+
+pub fn entries(term: u64, range: std::ops::Range<u64>) -> Vec<LogEntry> {
+    range.map(|index| entry(term, index)).collect()
+}
+
+pub async fn all(store: &mut LogStore) -> Vec<LogEntry> {
+    store.try_get_log_entries(..).await.unwrap()
+}
+
+/// Copies the directory as a kill would leave it now: with everything that the kernel has, and
+/// nothing that a proper stop would write.
+pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
+    let written = || {
+        fs::read_dir(path)
+            .unwrap()
+            .map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap())
+            .max()
+    };
+    loop {
+        let copy = directory();
+        let before = written();
+        let to = copy.path().join("copy");
+        copy_all(path, &to);
+        // Retry if a purge changed the files meanwhile, because a kill never mixes two points in
+        // time.
+        if written() == before {
+            return (copy, to);
+        }
+    }
+}
+
+fn copy_all(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let to = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_all(&entry.path(), &to);
+        } else {
+            fs::copy(entry.path(), to).unwrap();
+        }
+    }
+}
+
+pub fn rejection(result: Result<(LogStore, CloseSignal), RaftStartError>) -> String {
+    let line = match result {
+        Ok(_) => panic!("it was opened"),
+        Err(e) => e.to_string(),
+    };
+    assert!(!line.contains('\n') && line.contains("nothing was changed"), "{line}");
+    line
+}
+
+/// A barrier whose syncs wait until they are let through.
+pub struct Gate {
+    pub arrived: Sender<()>,
+    pub go: Receiver<()>,
+}
+
+impl Barrier for Gate {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        let _ = self.arrived.send(());
+        let _ = self.go.recv();
+        Fdatasync.sync(file)
+    }
+}
