@@ -134,7 +134,7 @@ impl TestCluster {
     }
 
     /// Sends a keep-alive while a majority is reachable. Returns whether it was acknowledged.
-    fn keep(&mut self, number: u64) -> bool {
+    fn keep_alive(&mut self, number: u64) -> bool {
         let now = self.now();
         let arrival = self.timers.renew(number, now);
         if !self.clients.contains_key(&number) {
@@ -156,35 +156,37 @@ impl TestCluster {
 
     /// Elects another leader or, with the injected bug, an earlier one again. The proposal in
     /// flight is inherited or lost.
-    fn elect(&mut self, leadership_to_go_on_with: Option<u64>, inherits: bool) {
+    fn elect(&mut self, earlier_leadership: Option<u64>, inherits: bool) {
         let in_flight = self.in_flight.take();
         let inherited = if inherits { in_flight } else { None };
         self.leadership += 1;
-        let first = |cluster: &mut Self| {
-            cluster.led_since_ms = cluster.now_ms;
-            let timers =
-                LeaseTimers::begin(cluster.leadership, cluster.table.leases(), cluster.now());
-            let last = std::mem::replace(&mut cluster.timers, timers);
-            cluster.old.insert(last.term(), last);
-        };
         if self.bugs.before_first_entry {
-            first(self);
+            self.begin_timers();
             self.in_flight = inherited;
         } else {
             if let Some(leases) = inherited {
                 self.apply(&LogCommand::Expire { leases });
             }
-            first(self);
+            self.begin_timers();
         }
         if self.bugs.old_timers
-            && let Some(old) =
-                leadership_to_go_on_with.and_then(|leadership| self.old.remove(&leadership))
+            && let Some(leadership) = earlier_leadership
+            && let Some(old) = self.old.remove(&leadership)
         {
             self.timers = old;
         }
     }
 
-    fn early(&self) -> bool {
+    /// Gives every lease its full TTL, as a new leader does.
+    fn begin_timers(&mut self) {
+        self.led_since_ms = self.now_ms;
+
+        let timers = LeaseTimers::begin(self.leadership, self.table.leases(), self.now());
+        let last = std::mem::replace(&mut self.timers, timers);
+        self.old.insert(last.term(), last);
+    }
+
+    fn has_early_expiry(&self) -> bool {
         self.violations.iter().any(|violation| violation.contains("ended"))
     }
 }
@@ -215,7 +217,7 @@ fn run(events: &[Event], bugs: Bugs) -> TestCluster {
             Event::Create => cluster.create(),
             Event::Keep(at) => {
                 if let Some(number) = cluster.clients.keys().nth(*at).copied() {
-                    cluster.keep(number);
+                    cluster.keep_alive(number);
                 }
             }
             Event::Pass(ms) => cluster.pass(*ms),
@@ -255,11 +257,11 @@ fn a_new_leader_resets_every_lease_to_its_full_ttl() {
 }
 
 /// Checks that the scenario expires a lease early without this rule, but not with all rules.
-fn only_without(bugs: Bugs, run: fn(Bugs) -> TestCluster) {
+fn assert_expires_early_only_with(bugs: Bugs, run: fn(Bugs) -> TestCluster) {
     let sound = run(Bugs::default());
     assert!(sound.violations.is_empty(), "{:?}", sound.violations);
     let buggy = run(bugs);
-    assert!(buggy.early(), "nothing is wrong without the rule: {:?}", buggy.violations);
+    assert!(buggy.has_early_expiry(), "nothing is wrong without the rule: {:?}", buggy.violations);
 }
 
 /// Passes time until an expiry is in flight.
@@ -272,12 +274,12 @@ fn until_due(cluster: &mut TestCluster) {
 
 #[test]
 fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
-    only_without(Bugs { before_first_entry: true, ..Bugs::default() }, |bugs| {
+    assert_expires_early_only_with(Bugs { before_first_entry: true, ..Bugs::default() }, |bugs| {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
         until_due(&mut cluster);
         cluster.elect(None, true);
-        cluster.keep(1);
+        cluster.keep_alive(1);
         cluster.pass(200);
         cluster
     });
@@ -285,11 +287,11 @@ fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
 
 #[test]
 fn a_keep_alive_waits_for_an_expiry_in_flight() {
-    only_without(Bugs { over_expiry: true, ..Bugs::default() }, |bugs| {
+    assert_expires_early_only_with(Bugs { over_expiry: true, ..Bugs::default() }, |bugs| {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
         until_due(&mut cluster);
-        cluster.keep(1);
+        cluster.keep_alive(1);
         cluster.pass(200);
         cluster
     });
@@ -297,13 +299,13 @@ fn a_keep_alive_waits_for_an_expiry_in_flight() {
 
 #[test]
 fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
-    only_without(Bugs { old_timers: true, ..Bugs::default() }, |bugs| {
+    assert_expires_early_only_with(Bugs { old_timers: true, ..Bugs::default() }, |bugs| {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
         cluster.pass(1_000);
         cluster.elect(None, false);
         cluster.pass(3_000);
-        cluster.keep(1);
+        cluster.keep_alive(1);
         cluster.elect(Some(1), false);
         cluster.pass(2_000);
         cluster
@@ -312,10 +314,10 @@ fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
 
 #[test]
 fn an_injected_early_expiry_is_detected() {
-    only_without(Bugs { hasty: true, ..Bugs::default() }, |bugs| {
+    assert_expires_early_only_with(Bugs { hasty: true, ..Bugs::default() }, |bugs| {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
-        cluster.keep(1);
+        cluster.keep_alive(1);
         cluster.pass(4_000);
         cluster
     });
@@ -350,19 +352,19 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
     let began = Instant::now();
     let mut timers = LeaseTimers::begin(1, table.leases(), began);
     let due = began + Duration::from_millis(TTL_MS);
-    let mut look = due;
+    let mut next_check = due;
     let mut now = due;
     while table.leases().next().is_some() {
-        let looked = now.max(look);
+        let checked_at = now.max(next_check);
         let mut events = Events::default();
         table.apply_log_command(
-            &LogCommand::Expire { leases: timers.due(looked, |_| 0) },
+            &LogCommand::Expire { leases: timers.due(checked_at, |_| 0) },
             &mut events,
         );
         // Committing takes time.
-        now = looked + Duration::from_millis(20);
+        now = checked_at + Duration::from_millis(20);
         events.leases.iter().for_each(|event| timers.apply(event, now));
-        look = timers.next_check(looked);
+        next_check = timers.next_check(checked_at);
     }
     assert!(now - due <= Duration::from_secs(1), "{:?}", now - due);
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -59,23 +59,25 @@ pub async fn all(store: &mut LogStore) -> Vec<LogEntry> {
 /// Copies the directory as a kill would leave it now: with everything that the kernel has, and
 /// nothing that a proper stop would write.
 pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
-    let written = || {
-        fs::read_dir(path)
-            .unwrap()
-            .map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap())
-            .max()
-    };
     loop {
         let copy = directory();
-        let before = written();
+        let before = last_modified(path);
         let to = copy.path().join("copy");
         copy_all(path, &to);
         // Retry if a purge changed the files meanwhile, because a kill never mixes two points in
         // time.
-        if written() == before {
+        if last_modified(path) == before {
             return (copy, to);
         }
     }
+}
+
+/// Returns when a direct child of this directory was last modified.
+fn last_modified(path: &Path) -> Option<SystemTime> {
+    fs::read_dir(path)
+        .unwrap()
+        .map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap())
+        .max()
 }
 
 fn copy_all(from: &Path, to: &Path) {

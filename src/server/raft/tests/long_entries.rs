@@ -2,11 +2,13 @@
 //! when complete.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+use tempfile::TempDir;
 
 use super::log_helpers::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
@@ -120,23 +122,43 @@ async fn a_partly_written_long_entry_is_discarded() {
     tear("db", wal::LEN + 1).await;
 }
 
-/// Tears the file that an entry of this length is written to.
-async fn tear(file: &str, len: usize) {
-    let (_guards, before, old, whole) = loop {
+/// The effect of one append on one file of a log.
+struct RecordedAppend {
+    /// A copy of the log's directory from before the append.
+    before: PathBuf,
+    /// The file's content before the append.
+    old: Vec<u8>,
+    /// The file's content after the append.
+    whole: Vec<u8>,
+    _guards: [TempDir; 2],
+}
+
+/// Appends an entry of `len` bytes to a log of ten short entries, and records how `file` changes.
+async fn record_append(file: &str, len: usize) -> RecordedAppend {
+    loop {
         let data = directory();
         let mut store = open(data.path()).unwrap().0;
         store.blocking_append(entries(1, 0..10)).await.unwrap();
         let (first, before) = as_killed(data.path());
+
         store.blocking_append([long_entry(1, 10, len)]).await.unwrap();
         let (second, after) = as_killed(data.path());
+
         let old = fs::read(before.join(file)).unwrap();
         let whole = fs::read(after.join(file)).unwrap();
-        // After a pause, the WAL begins a new generation. Retry then, because more than one file
-        // has changed.
+
+        // After a pause, the WAL begins a new generation, whose id is in its first eight bytes.
+        // Retry then, because more than one file has changed.
         if file != "journal" || old[..8] == whole[..8] {
-            break ((first, second), before, old, whole);
+            return RecordedAppend { before, old, whole, _guards: [first, second] };
         }
-    };
+    }
+}
+
+/// Interrupts the write of an entry of `len` bytes to `file` at about a dozen positions, and checks
+/// that the log recovers from each.
+async fn tear(file: &str, len: usize) {
+    let RecordedAppend { before, old, whole, _guards } = record_append(file, len).await;
     let common = old.iter().zip(&whole).take_while(|(old, new)| old == new).count();
     let end = whole.len() - whole.iter().rev().take_while(|byte| **byte == 0).count();
     assert!(end > common + len);
@@ -182,8 +204,11 @@ async fn any_missing_piece_is_reported_as_damage() {
     for piece in 0..5 {
         let (_guard, copy) = as_killed(data.path());
         let mut disk = SledDatabase::open(&SystemDisk, &copy, Box::new(Fdatasync)).unwrap();
-        if piece == 0 { disk.remove(&chunk_key(1)) } else { disk.remove(&piece_key(1, piece)) }
-            .unwrap();
+        if piece == 0 {
+            disk.remove(&chunk_key(1)).unwrap();
+        } else {
+            disk.remove(&piece_key(1, piece)).unwrap();
+        }
         disk.commit().unwrap();
         drop(disk);
         let line = rejection(open_with(&copy, true, Fdatasync));

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RPCError, RaftError, ReplicationClosed, StreamingError};
@@ -52,7 +53,7 @@ async fn network() -> NetworkFactory {
     )
     .await;
     let contacts = Arc::new(Contacts::default());
-    NetworkFactory::new(transport.unwrap(), contacts, std::time::Duration::from_millis(300))
+    NetworkFactory::new(transport.unwrap(), contacts, Duration::from_millis(300))
 }
 
 async fn node_over<N>(network: N, data: &TempDir) -> (Raft, LogStore)
@@ -105,7 +106,7 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
     raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await.unwrap();
     let lead_after = async |former: u64| {
         raft.trigger().elect(false).await.unwrap();
-        let led = raft.wait(Some(std::time::Duration::from_secs(20)));
+        let led = raft.wait(Some(Duration::from_secs(20)));
         let leads = |metrics: &openraft::RaftMetrics<_>| {
             metrics.current_leader == Some(1)
                 && metrics.current_term > former
@@ -140,13 +141,13 @@ async fn a_command_redirected_to_the_leader_has_not_been_appended() {
     let data = temporary();
     let (raft, mut log) = node(&data).await;
     let command = || Proposal::from_bytes(vec![1; 100].into());
-    let sent_on = |result: Result<_, RaftError<_, ClientWriteError<_>>>| match result {
+    let redirect_target = |result: Result<_, RaftError<_, ClientWriteError<_>>>| match result {
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward.leader_id,
         Err(other) => panic!("{other}"),
         Ok::<openraft::raft::ClientWriteResponse<_>, _>(_) => panic!("it was written"),
     };
 
-    assert_eq!(sent_on(raft.client_write(command()).await), None);
+    assert_eq!(redirect_target(raft.client_write(command()).await), None);
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, None);
 
     // A leader appears: node 2 of three.
@@ -163,7 +164,7 @@ async fn a_command_redirected_to_the_leader_has_not_been_appended() {
     assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
     let before = log.get_log_state().await.unwrap().last_log_id;
     assert!(before.is_some());
-    assert_eq!(sent_on(raft.client_write(command()).await), Some(2));
+    assert_eq!(redirect_target(raft.client_write(command()).await), Some(2));
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, before);
     raft.shutdown().await.unwrap();
 }
@@ -304,13 +305,12 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
 
     raft.trigger().elect(false).await.unwrap();
-    let timeout = std::time::Duration::from_secs(20);
+    let timeout = Duration::from_secs(20);
     let leads = |metrics: &openraft::RaftMetrics<_>| {
         metrics.current_leader == Some(1) && metrics.current_term > 5
     };
     raft.wait(Some(timeout)).metrics(leads, "it leads").await.unwrap();
-    let option =
-        LinearizerOption::new(Some(std::time::Duration::ZERO), true).with_wait_timeout(timeout);
+    let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
     let linearizer = raft.get_read_linearizer(option).await.unwrap();
     let read = linearizer.read_log_id();
     assert_eq!((read.committed_leader_id().term, read.index()), (6, 2));
@@ -383,18 +383,16 @@ async fn a_panic_in_openrafts_task_stops_the_node() {
     let data = temporary();
     let log = log(&data);
     let raft = node_with(network().await, Panicking(log.clone()), log, &data).await;
-    let (said, mut heard) = mpsc::unbounded_channel();
+    let (fatal, mut fatal_lines) = mpsc::unbounded_channel();
     tokio::spawn(end_node_when_raft_fails(
         raft.clone(),
         watch_role(&raft),
-        test_env().on_fatal(move |line| said.send(line.to_owned()).unwrap()),
+        test_env().on_fatal(move |line| fatal.send(line.to_owned()).unwrap()),
     ));
     let bootstrapped =
         raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
     assert!(bootstrapped.is_err(), "the log took an entry");
-    let line = tokio::time::timeout(std::time::Duration::from_secs(20), heard.recv())
-        .await
-        .unwrap()
-        .unwrap();
+    let line =
+        tokio::time::timeout(Duration::from_secs(20), fatal_lines.recv()).await.unwrap().unwrap();
     assert!(line.contains("this server stops") && !line.contains('\n'), "{line}");
 }

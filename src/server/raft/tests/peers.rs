@@ -200,7 +200,7 @@ fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
 }
 
 /// Sends these frames to a node, and returns its response.
-async fn say(
+async fn exchange(
     transport: &PeerTransport,
     to: NodeId,
     at: &str,
@@ -234,7 +234,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let announced = |pieces| {
         message::encode_small(&SmallRequest::Snapshot { vote, meta: meta.clone(), pieces })
     };
-    let said = [
+    let attacks = [
         (
             Purpose::Election,
             vec![message::encode_small(&SmallRequest::Vote(
@@ -249,9 +249,9 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
         (Purpose::Snapshot, vec![announced(1), message::encode_piece(b"no table")]),
         (Purpose::Snapshot, vec![announced(1), message::encode_piece(&[0; 100_000])]),
     ];
-    for (at_which, (purpose, frames)) in said.iter().enumerate() {
-        let response = say(&transport, victim, &at, *purpose, frames).await;
-        assert!(matches!(response, RaftResponse::Rejected(_)), "{at_which} was taken in");
+    for (index, (purpose, frames)) in attacks.iter().enumerate() {
+        let response = exchange(&transport, victim, &at, *purpose, frames).await;
+        assert!(matches!(response, RaftResponse::Rejected(_)), "{index} was taken in");
     }
     let contacts = Arc::new(Contacts::default());
     let address = cluster.address(leader);
@@ -307,10 +307,10 @@ async fn s4_a_deposed_leaders_snapshot_does_not_block_that_of_its_successor() {
 
     let vote = Vote::new_committed(term + 2, 2);
     let first_append = message::encode_append(&append(vote, None, Vec::new()));
-    say(&successor, 3, &at, Purpose::Replication, &[first_append]).await;
+    exchange(&successor, 3, &at, Purpose::Replication, &[first_append]).await;
     tokio::time::timeout(SOON, sending).await.expect("the old transfer must end").unwrap();
     // The node finds that this snapshot is empty only after it has got the permit to write it.
-    let response = say(&successor, 3, &at, Purpose::Snapshot, &[announced(vote, 0)]).await;
+    let response = exchange(&successor, 3, &at, Purpose::Snapshot, &[announced(vote, 0)]).await;
     assert!(matches!(response, RaftResponse::Rejected(why) if why.contains("cannot be read")));
 }
 

@@ -9,16 +9,25 @@ use tokio::sync::watch;
 
 use crate::raft::requests::reads::{Rounds, rounds};
 
-/// Returns rounds that end only when allowed to, and that return the value written when they began.
-/// Also returns the number of rounds begun, the written value, and the number of rounds that may
-/// end.
-fn gated_rounds() -> (Rounds<u64>, watch::Receiver<u64>, Arc<AtomicU64>, watch::Sender<u64>) {
+/// Read rounds that the test holds up. Each returns the value that was written when it began,
+/// except for the first round, which fails.
+struct GatedRounds {
+    rounds: Rounds<u64>,
+    /// The number of rounds that have begun.
+    begun: watch::Receiver<u64>,
+    /// The last acknowledged write.
+    written: Arc<AtomicU64>,
+    /// The number of rounds that may end.
+    let_end: watch::Sender<u64>,
+}
+
+fn gated_rounds() -> GatedRounds {
     let (began, begun) = watch::channel(0);
     let (let_end, may_end) = watch::channel(0);
     let written = Arc::new(AtomicU64::new(0));
-    let at = written.clone();
+    let latest = written.clone();
     let rounds = rounds(move || {
-        let found = at.load(Ordering::SeqCst);
+        let found = latest.load(Ordering::SeqCst);
         let mut may_end = may_end.clone();
         began.send_modify(|rounds| *rounds += 1);
         let round = *began.borrow();
@@ -28,7 +37,7 @@ fn gated_rounds() -> (Rounds<u64>, watch::Receiver<u64>, Arc<AtomicU64>, watch::
             if round == 1 { Err(FailureReason::NoLeader) } else { Ok(found) }
         }
     });
-    (rounds, begun, written, let_end)
+    GatedRounds { rounds, begun, written, let_end }
 }
 
 async fn join(rounds: &Rounds<u64>) -> Result<u64, FailureReason> {
@@ -39,7 +48,7 @@ async fn join(rounds: &Rounds<u64>) -> Result<u64, FailureReason> {
 /// acknowledged in between.
 #[tokio::test]
 async fn a_read_that_is_tried_again_begins_a_new_round() {
-    let (rounds, begun, written, let_end) = gated_rounds();
+    let GatedRounds { rounds, begun, written, let_end } = gated_rounds();
     let_end.send_replace(u64::MAX);
     assert_eq!(join(&rounds).await, Err(FailureReason::NoLeader));
     written.store(7, Ordering::SeqCst);
@@ -51,7 +60,7 @@ async fn a_read_that_is_tried_again_begins_a_new_round() {
 
 #[tokio::test]
 async fn a_read_does_not_join_a_round_that_began_before_it() {
-    let (rounds, mut begun, written, let_end) = gated_rounds();
+    let GatedRounds { rounds, mut begun, written, let_end } = gated_rounds();
     let (first, later) = tokio::join!(join(&rounds), async {
         begun.wait_for(|rounds| *rounds == 1).await.unwrap();
         // This write is acknowledged while the first round is in progress.

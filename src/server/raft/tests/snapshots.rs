@@ -113,21 +113,19 @@ fn a_snapshot_that_has_arrived_replaces_the_current_one_and_leaves_nothing_of_it
     assert_eq!(stored_pieces(data.path()), pieces(&arrived).len());
 }
 
+/// Returns how many bytes this process has passed to `write` and similar system calls.
+fn written_by_process() -> u64 {
+    let counters = std::fs::read_to_string("/proc/self/io").unwrap();
+    let written = counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap();
+    written.parse().unwrap()
+}
+
 /// Without the placeholders, sled writes each row nearly four times.
 #[test]
 fn the_rows_of_a_snapshot_are_written_about_once() {
     if !in_own_process("raft::tests::snapshots::the_rows_of_a_snapshot_are_written_about_once") {
         return;
     }
-    let written_by_process = || {
-        let counters = std::fs::read_to_string("/proc/self/io").unwrap();
-        counters
-            .lines()
-            .find_map(|line| line.strip_prefix("wchar: "))
-            .unwrap()
-            .parse::<u64>()
-            .unwrap()
-    };
     let data = directory();
     let store = open(data.path());
 

@@ -68,21 +68,24 @@ async fn every_acknowledgement_follows_a_sync(
 ) -> Result<(), String> {
     let data = directory();
     let mut store = open_with(data.path(), false, barrier).unwrap();
-    let paid = |before: u64, what: &str| match syncs.load(Ordering::SeqCst) > before {
-        true => Ok(()),
-        false => Err(format!("{what} was acknowledged without fdatasync")),
+    let check_synced_since = |before: u64, what: &str| {
+        if syncs.load(Ordering::SeqCst) > before {
+            Ok(())
+        } else {
+            Err(format!("{what} was acknowledged without fdatasync"))
+        }
     };
     for index in 0..20 {
         let before = syncs.load(Ordering::SeqCst);
         store.0.blocking_append([entry(1, index)]).await.unwrap();
-        paid(before, "an append")?;
+        check_synced_since(before, "an append")?;
         let before = syncs.load(Ordering::SeqCst);
         store.0.save_vote(&Vote::new(index, 1)).await.unwrap();
-        paid(before, "a vote")?;
+        check_synced_since(before, "a vote")?;
     }
     let before = syncs.load(Ordering::SeqCst);
     store.0.truncate_after(Some(LogId::new_term_index(1, 10))).await.unwrap();
-    paid(before, "a truncation")
+    check_synced_since(before, "a truncation")
 }
 
 #[tokio::test]
@@ -239,13 +242,13 @@ async fn a_purge_beyond_the_end_makes_room_for_what_follows_a_snapshot() {
 #[tokio::test]
 async fn a_log_larger_than_its_cache_is_read_completely() {
     let data = directory();
-    let mirror_bytes_max = 64 * 1024;
+    let cache_bytes = 64 * 1024;
     let (mut store, _closed) = LogStore::open(
         &test_env(),
         data.path(),
         false,
         Box::new(Fdatasync),
-        LogLimits { cache_bytes: mirror_bytes_max, ..LogLimits::default() },
+        LogLimits { cache_bytes, ..LogLimits::default() },
     )
     .unwrap();
     let mut committed = None;
@@ -412,6 +415,21 @@ async fn a_flipped_bit_and_a_hole_are_rejected_with_a_one_line_error() {
     assert_eq!(all(&mut open(data.path()).unwrap().0).await, entries(1, 0..14));
 }
 
+/// Damages sled's file in a copy of this log, and checks that the copy is rejected and not changed.
+fn assert_damage_is_rejected(log: &Path, name: &str, damage: impl Fn(&mut File)) {
+    let (_guard, torn) = as_killed(log);
+    damage(&mut OpenOptions::new().write(true).open(torn.join("db")).unwrap());
+    let before = fs::read(torn.join("db")).unwrap();
+
+    let line = match open_with(&torn, true, Fdatasync) {
+        Ok((store, _)) => panic!("{name}: opened with a log up to {:?}", store.recovery()),
+        Err(e) => e.to_string(),
+    };
+
+    assert!(!line.contains('\n') && line.contains("nothing was changed"), "{name}: {line}");
+    assert!(before == fs::read(torn.join("db")).unwrap(), "{name}: the file was changed");
+}
+
 #[tokio::test]
 async fn a_torn_database_is_rejected_and_left_unchanged() {
     const SEGMENT_LEN: usize = 1 << 20;
@@ -426,21 +444,9 @@ async fn a_torn_database_is_rejected_and_left_unchanged() {
     store.0.clone().blocking_append([entry(1, 7_999)]).await.unwrap();
     close(store);
     let whole = fs::read(data.path().join("db")).unwrap();
-    let tear = |name: &str, tear: &dyn Fn(&mut File)| {
-        let (guard, torn) = as_killed(data.path());
-        tear(&mut OpenOptions::new().write(true).open(torn.join("db")).unwrap());
-        let before = fs::read(torn.join("db")).unwrap();
-        let line = match open_with(&torn, true, Fdatasync) {
-            Ok((store, _)) => panic!("{name}: opened with a log up to {:?}", store.recovery()),
-            Err(e) => e.to_string(),
-        };
-        assert!(!line.contains('\n') && line.contains("nothing was changed"), "{name}: {line}");
-        assert!(before == fs::read(torn.join("db")).unwrap(), "{name}: the file was changed");
-        drop(guard);
-    };
     let len = whole.len() as u64;
-    tear("half is gone", &|file| file.set_len(len / 2).unwrap());
-    tear("all is gone", &|file| file.set_len(0).unwrap());
+    assert_damage_is_rejected(data.path(), "half is gone", |file| file.set_len(len / 2).unwrap());
+    assert_damage_is_rejected(data.path(), "all is gone", |file| file.set_len(0).unwrap());
 
     // Which segments of the file are still in use depends on the timing of sled's threads. Damage
     // to a segment that sled has freed is harmless, so the log may be opened if it is complete.
@@ -452,7 +458,9 @@ async fn a_torn_database_is_rejected_and_left_unchanged() {
             file.seek(SeekFrom::Start(place)).unwrap();
             file.write_all(&[byte; 4096]).unwrap();
         };
-        tear(name, &|file| places.iter().for_each(|place| damage(file, *place)));
+        assert_damage_is_rejected(data.path(), name, |file| {
+            places.iter().for_each(|place| damage(file, *place))
+        });
         for &place in &places {
             let (_guard, torn) = as_killed(data.path());
             damage(&mut OpenOptions::new().write(true).open(torn.join("db")).unwrap(), place);

@@ -48,6 +48,13 @@ struct Crashes {
     found: Vec<Crashed>,
 }
 
+impl Crashes {
+    /// Begins the step from the result of the last step to this content.
+    fn begin_step(&mut self, after: &Content) {
+        self.before = std::mem::replace(&mut self.after, after.clone());
+    }
+}
+
 /// Records what a kill and a power failure would leave at each sync.
 struct Crashing {
     path: PathBuf,
@@ -59,7 +66,29 @@ struct Crashing {
 const FILES: [&str; 2] = ["db", "journal"];
 
 impl Crashing {
-    fn keep(&self, what: &str, files: [&[u8]; 2]) {
+    /// Records each crash that could interrupt a sync while the [`FILES`] have these contents.
+    fn record_crashes(&self, written: &[Vec<u8>; 2]) {
+        let [durable_db, durable_wal] = &self.durable;
+        let [written_db, written_wal] = written;
+
+        // The kernel survives a kill, so even the writes that were not synced are kept.
+        self.record("a kill", [written_db, written_wal]);
+
+        if durable_db != written_db {
+            self.record("a power failure that loses all writes", [durable_db, durable_wal]);
+
+            let torn_db = half_written(durable_db, written_db);
+            self.record("a power failure that tears sled's file", [&torn_db, durable_wal]);
+        }
+
+        if durable_wal != written_wal {
+            let torn_wal = half_written(durable_wal, written_wal);
+            self.record("a power failure that tears the journal", [durable_db, &torn_wal]);
+        }
+    }
+
+    /// Records a copy of the log's directory in which the [`FILES`] have these contents.
+    fn record(&self, what: &str, files: [&[u8]; 2]) {
         let directory = directory();
         for name in ["conf", "log-end"] {
             fs::copy(self.path.join(name), directory.path().join(name)).unwrap();
@@ -77,24 +106,12 @@ impl Crashing {
 impl Barrier for Crashing {
     fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         let written = FILES.map(|name| fs::read(self.path.join(name)).unwrap_or_default());
-        // Not during the first opening of the log.
+
+        // The syncs that open the log come before the first step, and are not examined.
         if self.crashes.lock().unwrap().after != Content::default() {
-            let [db, wal] = &self.durable;
-            self.keep("a kill", [&written[0], &written[1]]);
-            if *db != written[0] {
-                self.keep("a power failure that loses all writes", [db, wal]);
-                self.keep(
-                    "a power failure that tears sled's file",
-                    [&half_written(db, &written[0]), wal],
-                );
-            }
-            if *wal != written[1] {
-                self.keep(
-                    "a power failure that tears the journal",
-                    [db, &half_written(wal, &written[1])],
-                );
-            }
+            self.record_crashes(&written);
         }
+
         Fdatasync.sync(file)?;
         for (at, content) in written.into_iter().enumerate() {
             if is_at(file, &self.path.join(FILES[at])) {
@@ -131,22 +148,27 @@ fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
 /// Returns whether a crash between `before` and `after` may leave this log. It must have all
 /// acknowledged entries, and no truncated entries after those that replaced them.
 fn is_between(before: &Content, found: &Content, after: &Content) -> bool {
-    let begins = |whole: &[LogId]| whole.starts_with(&found.entries);
-    let common =
+    let has_either_vote = found.vote == before.vote || found.vote == after.vote;
+
+    // The entries that the step does not touch were acknowledged earlier.
+    let untouched =
         before.entries.iter().zip(&after.entries).take_while(|(one, other)| one == other).count();
-    let votes = [before.vote, after.vote];
-    votes.contains(&found.vote)
-        && found.entries.len() >= common
-        && (begins(&before.entries) || begins(&after.entries))
+    let is_prefix_of_either =
+        before.entries.starts_with(&found.entries) || after.entries.starts_with(&found.entries);
+
+    has_either_vote && found.entries.len() >= untouched && is_prefix_of_either
 }
 
 /// Counts the syncs of sled's file.
-struct CountingSled(PathBuf, Arc<AtomicU64>);
+struct CountingSled {
+    path: PathBuf,
+    syncs: Arc<AtomicU64>,
+}
 
 impl Barrier for CountingSled {
     fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
-        let is_sled = is_at(file, &self.0.join("db"));
-        self.1.fetch_add(u64::from(is_sled), Ordering::SeqCst);
+        let is_sled = is_at(file, &self.path.join("db"));
+        self.syncs.fetch_add(u64::from(is_sled), Ordering::SeqCst);
         Fdatasync.sync(file)
     }
 }
@@ -156,9 +178,8 @@ impl Barrier for CountingSled {
 async fn entries_of_a_busy_log_reach_sled_within_seconds() {
     let data = directory();
     let synced = Arc::<AtomicU64>::default();
-    let mut store =
-        open_with(data.path(), false, CountingSled(data.path().to_owned(), synced.clone()))
-            .unwrap();
+    let barrier = CountingSled { path: data.path().to_owned(), syncs: synced.clone() };
+    let mut store = open_with(data.path(), false, barrier).unwrap();
     let before = synced.load(Ordering::SeqCst);
     let began = Instant::now();
     for index in 0.. {
@@ -168,57 +189,6 @@ async fn entries_of_a_busy_log_reach_sled_within_seconds() {
         }
         assert!(began.elapsed() < Duration::from_secs(10), "it is all in the journal");
         tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
-    let data = directory();
-    let crashes = Arc::new(Mutex::new(Crashes::default()));
-    let durable = [Vec::new(), Vec::new()];
-    let barrier = Crashing { path: data.path().to_owned(), durable, crashes: crashes.clone() };
-    let mut store = open_with(data.path(), false, barrier).unwrap();
-    let mut now = Content::default();
-    let mut begin = |after: &Content| {
-        let mut crashes = crashes.lock().unwrap();
-        crashes.before = std::mem::replace(&mut now, after.clone());
-        crashes.after = after.clone();
-    };
-    let mut content = Content::default();
-    let too_long = wal::LEN + 1;
-    for step in [
-        Step::Vote(1),
-        Step::Append(entries(1, 0..3)),
-        Step::Append(entries(1, 3..6)),
-        Step::TruncateAfter(4),
-        Step::Append(entries(2, 5..7)),
-        Step::TruncateAfter(5),
-        Step::Vote(3),
-        // Nearly fills the WAL, so that the next record begins another generation.
-        Step::Append(vec![long_entry(3, 6, wal::LEN - 2_000)]),
-        Step::Append(entries(3, 7..20)),
-        Step::Append(entries(3, 20..22)),
-        Step::Append(vec![long_entry(3, 22, too_long), entry(3, 23)]),
-        Step::Append(entries(3, 24..26)),
-    ] {
-        step.change(&mut content);
-        begin(&content);
-        step.carry_out(&mut store.0).await;
-    }
-    begin(&content);
-    close(store);
-
-    let crashes = std::mem::take(&mut crashes.lock().unwrap().found);
-    assert!(crashes.len() > 2 * 12, "{} crashes", crashes.len());
-    for Crashed { what, directory, before, after } in crashes {
-        let mut again = open_with(directory.path(), true, Fdatasync)
-            .unwrap_or_else(|e| panic!("after {what}: {e}"));
-        let entries = all(&mut again.0).await.iter().map(|entry| entry.log_id).collect();
-        let found = Content { vote: again.0.read_vote().await.unwrap(), entries };
-        assert!(
-            is_between(&before, &found, &after),
-            "after {what}: {found:?}\nfrom {before:?}\nto {after:?}"
-        );
     }
 }
 
@@ -246,6 +216,51 @@ impl Step {
                 store.truncate_after(Some(last)).await.unwrap();
             }
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
+    let data = directory();
+    let crashes = Arc::new(Mutex::new(Crashes::default()));
+    let durable = [Vec::new(), Vec::new()];
+    let barrier = Crashing { path: data.path().to_owned(), durable, crashes: crashes.clone() };
+    let mut store = open_with(data.path(), false, barrier).unwrap();
+    let mut content = Content::default();
+    let too_long = wal::LEN + 1;
+    for step in [
+        Step::Vote(1),
+        Step::Append(entries(1, 0..3)),
+        Step::Append(entries(1, 3..6)),
+        Step::TruncateAfter(4),
+        Step::Append(entries(2, 5..7)),
+        Step::TruncateAfter(5),
+        Step::Vote(3),
+        // Nearly fills the WAL, so that the next record begins another generation.
+        Step::Append(vec![long_entry(3, 6, wal::LEN - 2_000)]),
+        Step::Append(entries(3, 7..20)),
+        Step::Append(entries(3, 20..22)),
+        Step::Append(vec![long_entry(3, 22, too_long), entry(3, 23)]),
+        Step::Append(entries(3, 24..26)),
+    ] {
+        step.change(&mut content);
+        crashes.lock().unwrap().begin_step(&content);
+        step.carry_out(&mut store.0).await;
+    }
+    crashes.lock().unwrap().begin_step(&content);
+    close(store);
+
+    let crashes = std::mem::take(&mut crashes.lock().unwrap().found);
+    assert!(crashes.len() > 2 * 12, "{} crashes", crashes.len());
+    for Crashed { what, directory, before, after } in crashes {
+        let mut again = open_with(directory.path(), true, Fdatasync)
+            .unwrap_or_else(|e| panic!("after {what}: {e}"));
+        let entries = all(&mut again.0).await.iter().map(|entry| entry.log_id).collect();
+        let found = Content { vote: again.0.read_vote().await.unwrap(), entries };
+        assert!(
+            is_between(&before, &found, &after),
+            "after {what}: {found:?}\nfrom {before:?}\nto {after:?}"
+        );
     }
 }
 

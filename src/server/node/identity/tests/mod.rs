@@ -26,7 +26,7 @@ fn bootstrapped(dir: &Path) -> IdentityStore {
     store
 }
 
-fn with(
+fn members_with(
     store: &IdentityStore,
     id: NodeId,
     member: ClusterMember,
@@ -78,7 +78,7 @@ fn a_hanging_write_does_not_block_handshakes() {
     // Hold the lock, as a hanging write would.
     let writing = store.writing.try_lock().unwrap();
     let hanging = store.clone();
-    let members = with(&store, 3, member("c", 88));
+    let members = members_with(&store, 3, member("c", 88));
     let writer = std::thread::spawn(move || hanging.update(members, &[].into()));
     while !store.current().members.contains_key(&3) {
         std::thread::yield_now();
@@ -97,7 +97,7 @@ fn an_unknown_node_does_not_block_an_id() {
     // This node may have been away while node 4 was added.
     assert_eq!(admission(&store, 4, "d", 66, Purpose::Election), Admission::Guest);
     assert_eq!(admission(&store, 4, "d", 66, Purpose::Forward), Admission::Later);
-    store.update(with(&store, 4, member("d", 77)), &BTreeSet::new());
+    store.update(members_with(&store, 4, member("d", 77)), &BTreeSet::new());
     assert_eq!(admission(&store, 4, "d", 77, Purpose::Forward), Admission::Member);
 }
 
@@ -110,7 +110,10 @@ fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
     store.update(first.clone(), &BTreeSet::new());
     assert_eq!(reopen(dir.path()).current().removed, [3].into());
     let version = crate::net::identity::PROTOCOL_VERSION + 1;
-    store.update(with(&store, 2, ClusterMember { version, ..member("b", 77) }), &BTreeSet::new());
+    store.update(
+        members_with(&store, 2, ClusterMember { version, ..member("b", 77) }),
+        &BTreeSet::new(),
+    );
     store.update(first, &BTreeSet::new());
     assert!(matches!(
         open_as(dir.path(), "a"),
@@ -128,7 +131,7 @@ fn s6_an_identity_is_not_created_because_it_is_unreadable_or_was_deleted_under_a
 
     // With an identity, the emptied directory would start as a voter that has forgotten its votes.
     fs::remove_file(&path).unwrap();
-    store.update(with(&store, 3, member("c", 88)), &BTreeSet::new());
+    store.update(members_with(&store, 3, member("c", 88)), &BTreeSet::new());
     assert!(!path.exists());
 
     std::os::unix::fs::symlink(&path, &path).unwrap();

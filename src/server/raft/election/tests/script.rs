@@ -156,28 +156,11 @@ impl Script {
                 self.view.vote_progress = VoteProgress::Saving(Vote::new(term, node))
             }
             ScriptCommand::Save { node, term, took: Some(ms) } => {
-                let vote = Vote::new(term, node);
-                self.view.stored_vote = vote;
-                self.view.vote_progress = VoteProgress::Saved {
-                    vote,
-                    at: self.view.now,
-                    took: Duration::from_millis(ms),
-                };
-                self.step(ElectionInput::RaftChanged);
+                self.finish_saving(Vote::new(term, node), Duration::from_millis(ms))
             }
             ScriptCommand::Candidate { node, term, index } => {
-                let last = LogId::new_term_index(1, index.unwrap_or(LAST_INDEX));
-                let pre_vote = self.machine.pre_vote(Vote::new(term, node), Some(last), &self.view);
-                let vote = if self.machine.admits_vote(false, &self.view) {
-                    "left to openraft"
-                } else {
-                    "Reject"
-                };
-                assert!(
-                    self.machine.admits_vote(true, &self.view),
-                    "a transfer is always admitted"
-                );
-                return Some(format!("pre-vote: {pre_vote:?}, vote: {vote}"));
+                let last_index = index.unwrap_or(LAST_INDEX);
+                return Some(self.respond_to_candidate(Vote::new(term, node), last_index));
             }
             ScriptCommand::Transfer(successor) => {
                 let leader = self.view.last_leader.expect("the command needs a leader");
@@ -197,6 +180,25 @@ impl Script {
             }
         }
         None
+    }
+
+    /// Reports that this vote has reached the disk.
+    fn finish_saving(&mut self, vote: Vote, took: Duration) {
+        self.view.stored_vote = vote;
+        self.view.vote_progress = VoteProgress::Saved { vote, at: self.view.now, took };
+        self.step(ElectionInput::RaftChanged);
+    }
+
+    /// Describes the responses to a candidate's pre-vote and vote request. Changes nothing.
+    fn respond_to_candidate(&self, proposed: Vote, last_index: u64) -> String {
+        let last = LogId::new_term_index(1, last_index);
+        let pre_vote = self.machine.pre_vote(proposed, Some(last), &self.view);
+
+        let is_admitted = self.machine.admits_vote(false, &self.view);
+        let vote = if is_admitted { "left to openraft" } else { "Reject" };
+        assert!(self.machine.admits_vote(true, &self.view), "a transfer is always admitted");
+
+        format!("pre-vote: {pre_vote:?}, vote: {vote}")
     }
 
     fn leading(&mut self) -> &mut LeaderView {

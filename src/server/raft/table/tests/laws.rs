@@ -86,7 +86,7 @@ fn commands() -> impl Strategy<Value = Vec<Command>> {
     vec(command.prop_map(|(action, node, at)| Command { action, node, at: UnixMillis(at) }), 0..60)
 }
 
-fn changes(outcome: &Outcome, before: &Table, command: &Command) -> bool {
+fn is_change(outcome: &Outcome, before: &Table, command: &Command) -> bool {
     match outcome {
         Outcome::Granted { .. }
         | Outcome::LeaseCreated { .. }
@@ -118,7 +118,7 @@ proptest! {
         for command in &commands {
             let before = table.clone();
             let outcome = table.apply(command, &mut Events::default());
-            if changes(&outcome, &before, command) {
+            if is_change(&outcome, &before, command) {
                 prop_assert_eq!(table.revision(), before.revision() + 1);
             } else {
                 prop_assert_eq!(&table, &before);
@@ -208,7 +208,7 @@ proptest! {
         let mut other = Table::default();
         for (at, log_command) in steps.iter().enumerate() {
             if at == split {
-                other = copied(other);
+                other = through_snapshot(other);
                 prop_assert_eq!(&other, &one);
             }
             prop_assert_eq!(
@@ -317,7 +317,7 @@ proptest! {
 }
 
 /// Returns the table after a round trip through a snapshot.
-fn copied(table: Table) -> Table {
+fn through_snapshot(table: Table) -> Table {
     let mut pieces = Vec::new();
     let mut take = |piece| {
         pieces.push(Ok(piece));
@@ -346,7 +346,7 @@ fn entries(table: &Table) -> Vec<quorate_api::Entry> {
     all
 }
 
-fn done(table: &mut Table, action: Action) -> (Outcome, Events) {
+fn apply(table: &mut Table, action: Action) -> (Outcome, Events) {
     let mut events = Events::default();
     let outcome = table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut events);
     (outcome, events)
@@ -365,9 +365,9 @@ fn join(member: usize, lease: &str) -> Action {
 #[test]
 fn one_step_can_release_a_large_lease_in_several_revisions() {
     let mut table = Table::default();
-    done(&mut table, create("l"));
+    apply(&mut table, create("l"));
     for member in 0..2 * RELEASES_PER_EVENT_MAX + 1 {
-        done(&mut table, join(member, "l"));
+        apply(&mut table, join(member, "l"));
     }
     let before = table.revision();
     let mut events = Events::default();
@@ -382,8 +382,8 @@ fn one_step_can_release_a_large_lease_in_several_revisions() {
 #[test]
 fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     let mut table = Table::default();
-    done(&mut table, create("l"));
-    (0..10).for_each(|member| drop(done(&mut table, join(member, "l"))));
+    apply(&mut table, create("l"));
+    (0..10).for_each(|member| drop(apply(&mut table, join(member, "l"))));
     let release = LogCommand::Release { lease: 1, entries_max: 4 };
     let mut events = Events::default();
     table.apply_log_command(&release, &mut events);
@@ -403,14 +403,14 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     assert_eq!(groups(&table), QueryResult::Groups { groups: Vec::new(), next: None });
 
     // The client recreates the lease with the same id. What it registers now is a new grant.
-    done(&mut table, create("l"));
-    let (outcome, events) = done(&mut table, join(9, "l"));
+    apply(&mut table, create("l"));
+    let (outcome, events) = apply(&mut table, join(9, "l"));
     assert!(matches!(outcome, Outcome::Granted { .. }), "{outcome:?}");
     assert!(
         matches!(events.change_sets[0].changes[..], [Change::Left { .. }, Change::Joined { .. }]),
         "{events:?}"
     );
-    let mut table = copied(table);
+    let mut table = through_snapshot(table);
     for left in [4, 1] {
         assert_eq!(table.ending().first(), Some(1));
         let mut events = Events::default();
@@ -427,8 +427,8 @@ fn a_lease_that_ended_long_ago_is_forgotten() {
     let mut table = Table::default();
     for at in 0..=ENDED_KEPT_MAX {
         let lease = format!("lease-{at}");
-        done(&mut table, create(&lease));
-        done(&mut table, Action::RevokeLease { lease: lease.parse().unwrap(), by: None });
+        apply(&mut table, create(&lease));
+        apply(&mut table, Action::RevokeLease { lease: lease.parse().unwrap(), by: None });
     }
     let rejected = |at: usize, table: &Table| {
         table.renewable(&format!("lease-{at}").parse().unwrap(), None).unwrap_err()

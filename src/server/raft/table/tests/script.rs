@@ -141,18 +141,11 @@ impl Runner for Script {
 
 impl Script {
     fn execute(&mut self, command: ScriptCommand) -> Result<String, Box<dyn Error>> {
-        let meta = |text: Option<String>| text.map_or(Ok(Meta::empty()), |text| text.parse());
-        let cp = |token: Option<u64>| token.map(Token::Cp);
-        let page = |prefix: Option<String>, after, limit: Option<usize>| Page {
-            prefix: prefix.unwrap_or_default(),
-            after,
-            limit: limit.unwrap_or(PAGE_LIMIT_DEFAULT),
-        };
         Ok(match command {
             ScriptCommand::Register {
                 name,
                 owner,
-                meta: text,
+                meta,
                 lease,
                 token,
                 unchanged,
@@ -171,27 +164,33 @@ impl Script {
                 let lease = lease.map(|id| id.parse()).transpose()?;
                 let name = name.parse()?;
                 let owner = owner.parse()?;
-                self.apply(Action::Register { name, owner, meta: meta(text)?, lease, condition })
+                self.apply(Action::Register {
+                    name,
+                    owner,
+                    meta: parse_meta(meta)?,
+                    lease,
+                    condition,
+                })
             }
             ScriptCommand::Unregister { name, token } => {
-                self.apply(Action::Unregister { name: name.parse()?, token: cp(token) })
+                self.apply(Action::Unregister { name: name.parse()?, token: token.map(Token::Cp) })
             }
-            ScriptCommand::Join { group, member, meta: text, lease } => {
+            ScriptCommand::Join { group, member, meta, lease } => {
                 let lease = lease.map(|id| id.parse()).transpose()?;
                 self.apply(Action::Join {
                     group: group.parse()?,
                     member: member.parse()?,
-                    meta: meta(text)?,
+                    meta: parse_meta(meta)?,
                     lease,
                 })
             }
             ScriptCommand::Leave { group, member, token } => self.apply(Action::Leave {
                 group: group.parse()?,
                 member: member.parse()?,
-                token: cp(token),
+                token: token.map(Token::Cp),
             }),
             ScriptCommand::Whereis { name, token } => {
-                self.query(Query::Whereis { name: name.parse()?, token: cp(token) })
+                self.query(Query::Whereis { name: name.parse()?, token: token.map(Token::Cp) })
             }
             ScriptCommand::Names { prefix, after, limit } => {
                 self.query(Query::Names { page: page(prefix, after, limit) })
@@ -219,24 +218,7 @@ impl Script {
             ScriptCommand::Leases { after, limit } => {
                 self.query(Query::Leases { page: page(None, after, limit), of: None })
             }
-            ScriptCommand::Renew { id, by } => {
-                let by = by.map(|by| by.parse()).transpose()?;
-                match self.table.renewable(&id.parse()?, by.as_ref()) {
-                    Ok(facts) => {
-                        let issued = (1..=self.table.revision()).map(Token::Cp).collect::<Vec<_>>();
-                        let reply = self.table.keep_alive_reply(&facts, &issued);
-                        let held = issued.iter().filter(|token| !reply.ended.contains(token));
-                        assert_eq!(reply.digest, TokenDigest::from_iter(held.clone()));
-                        let held =
-                            held.map(|token| format!(", holds token {token}")).collect::<String>();
-                        format!(
-                            "lease {} may be renewed, {} ms left{held}",
-                            facts.number, facts.ttl_ms
-                        )
-                    }
-                    Err(rejection) => rejection_text(&rejection),
-                }
-            }
+            ScriptCommand::Renew { id, by } => self.renew(id, by)?,
             ScriptCommand::Expire(ids) => {
                 let leases = self.numbers(&ids)?;
                 self.log_command(LogCommand::Expire { leases })
@@ -258,8 +240,26 @@ impl Script {
             .table
             .apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
         let after = self.table.revision();
-        let log_command = if before == after { String::new() } else { format!(" [{after}]") };
-        outcome_text(&outcome) + &log_command
+        let new_revision = if before == after { String::new() } else { format!(" [{after}]") };
+        outcome_text(&outcome) + &new_revision
+    }
+
+    /// Describes the reply to a keep-alive that claims every fencing token up to the revision.
+    fn renew(&self, id: String, by: Option<String>) -> Result<String, Box<dyn Error>> {
+        let by = by.map(|by| by.parse()).transpose()?;
+        let facts = match self.table.renewable(&id.parse()?, by.as_ref()) {
+            Ok(facts) => facts,
+            Err(rejection) => return Ok(rejection_text(&rejection)),
+        };
+
+        // The lease holds the tokens that the reply does not list as ended. The digest must agree.
+        let issued = (1..=self.table.revision()).map(Token::Cp).collect::<Vec<_>>();
+        let reply = self.table.keep_alive_reply(&facts, &issued);
+        let held = issued.iter().filter(|token| !reply.ended.contains(token));
+        assert_eq!(reply.digest, TokenDigest::from_iter(held.clone()));
+
+        let held = held.map(|token| format!(", holds token {token}")).collect::<String>();
+        Ok(format!("lease {} may be renewed, {} ms left{held}", facts.number, facts.ttl_ms))
     }
 
     fn log_command(&mut self, log_command: LogCommand) -> String {
@@ -305,6 +305,17 @@ impl Script {
             QueryResult::Rejected(rejection) => rejection_text(&rejection),
         }
     }
+}
+
+fn parse_meta(text: Option<String>) -> Result<Meta, Box<dyn Error>> {
+    match text {
+        Some(text) => Ok(text.parse()?),
+        None => Ok(Meta::empty()),
+    }
+}
+
+fn page(prefix: Option<String>, after: Option<String>, limit: Option<usize>) -> Page {
+    Page { prefix: prefix.unwrap_or_default(), after, limit: limit.unwrap_or(PAGE_LIMIT_DEFAULT) }
 }
 
 fn list_text(items: String, next: Option<String>) -> String {
