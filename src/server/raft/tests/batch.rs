@@ -12,11 +12,15 @@ use crate::tests::clusters::register;
 async fn a_thousand_large_commands_succeed_at_any_node_and_survive_a_cluster_restart() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
+
+    // Send one batch to the leader, and one through a follower.
     for (through, prefix) in [(leader, "l"), (leader % 3 + 1, "f")] {
-        // 1.0 MB of commands, as long as a request's body may be.
+        // These are 1.0 MB of commands, as long as a request's body may be.
         let actions = (0..1000).map(|at| with_meta(&format!("{prefix}{at:04}"), 980)).collect();
         let reply =
             cluster.nodes[&through].registry.batch(actions, &command_call(20_000)).await.unwrap();
+
+        // The outcomes are in the order of the commands.
         assert_eq!(reply.value.len(), 1000);
         for (at, outcome) in reply.value.iter().enumerate() {
             let Outcome::Granted { entry, .. } = outcome else { panic!("{outcome:?}") };
@@ -24,7 +28,9 @@ async fn a_thousand_large_commands_succeed_at_any_node_and_survive_a_cluster_res
             assert_eq!(name.as_str(), format!("{prefix}{at:04}"));
         }
     }
-    // All commands are rejected, and each result contains a large entry.
+
+    // The response can be large too: all commands are rejected, and each rejection contains the
+    // entry that has the name.
     let again = (0..1000).map(|at| register(&format!("f{at:04}"), "other")).collect();
     let follower = leader % 3 + 1;
     let reply =
@@ -32,6 +38,7 @@ async fn a_thousand_large_commands_succeed_at_any_node_and_survive_a_cluster_res
     assert!(
         reply.value.iter().all(|o| matches!(o, Outcome::Rejected(Rejection::NameTaken { .. })))
     );
+
     for id in 1..=3 {
         cluster.stop(id).await;
     }
@@ -50,6 +57,9 @@ async fn a_batch_too_large_for_a_log_entry_is_rejected_before_it_is_proposed() {
     let node = &cluster.nodes[&1];
     cluster.register(1, "x", "a").await.unwrap();
     let before = node.log_extent().last;
+
+    // The batches have too many bytes, one command too many, and a command that is not allowed in a
+    // batch.
     let long = (0..1000).map(|at| with_meta(&format!("n{at}"), 16_000)).collect::<Vec<_>>();
     let many = (0..1001).map(|at| register(&format!("n{at}"), "a")).collect();
     let lease = vec![Action::CreateLease { lease: None, ttl_ms: 5_000, credential: None }];
@@ -63,6 +73,7 @@ async fn a_batch_too_large_for_a_log_entry_is_rejected_before_it_is_proposed() {
             other => panic!("{other:?}"),
         }
     }
+
     assert_eq!(node.log_extent().last, before);
 }
 
@@ -72,12 +83,15 @@ async fn a_batch_too_large_for_a_log_entry_is_rejected_before_it_is_proposed() {
 async fn a_log_of_few_long_entries_is_purged_by_size() {
     let cluster = Cluster::start_tuned(3, |config| config.log_bytes_max = 4 * 1024 * 1024).await;
     let leader = cluster.leader().await;
-    // The same 100 names each time, in 1 MB.
+
+    // Each round is one log entry of 1 MB. It rewrites the same 100 names, so only the log grows.
     for round in 0..20 {
         let fill = |at: u64| with_meta(&format!("n{at}"), 10_000 + round);
         let registry = &cluster.nodes[&leader].registry;
         registry.batch((0..100).map(fill).collect(), &command_call(20_000)).await.unwrap();
     }
+
+    // The limit of 4 MiB has no room for even half of the 20 entries.
     let deadline = Instant::now() + Duration::from_secs(30);
     for node in cluster.nodes.values() {
         while node.log_extent().purged < Some(10) {

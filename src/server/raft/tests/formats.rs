@@ -79,6 +79,7 @@ fn create_lease(lease: &str) -> Action {
     }
 }
 
+/// Returns the proposal of an ordinary registration.
 fn proposal() -> Proposal {
     Proposal::encode(&LogCommand::Command(command(register("billing", "a", None)))).unwrap()
 }
@@ -97,6 +98,7 @@ fn membership() -> RaftMembership {
             },
         )
     };
+
     RaftMembership::new(vec![[1].into(), [1, 2].into()], BTreeMap::from([1, 2, 3].map(member)))
         .unwrap()
 }
@@ -133,6 +135,8 @@ fn table() -> Table {
         create_lease("w2"),
         register("unreleased", "e", Some("w2")),
     ];
+
+    // `Revoke` ends lease w2 without releasing its entry, so the table has a lease that is ending.
     let mut table = Table::default();
     for log_command in [
         LogCommand::Batch(commands.map(command).to_vec()),
@@ -140,6 +144,7 @@ fn table() -> Table {
     ] {
         table.apply_log_command(&log_command, &mut Events::default());
     }
+
     assert!(table.revision() == 10 && !table.ending().is_empty());
     table
 }
@@ -148,6 +153,7 @@ fn snapshot_content() -> SnapshotContent {
     SnapshotContent { table: table(), removed: [8, 9].into() }
 }
 
+/// Encodes a snapshot, and joins its pieces.
 fn encode_snapshot(content: &SnapshotContent) -> Vec<u8> {
     let mut bytes = Vec::new();
     snapshot_format::encode(content, &mut |piece| std::io::Write::write_all(&mut bytes, &piece))
@@ -160,6 +166,7 @@ fn steps_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/step", "LOG_COMMAND_VERSION", LOG_COMMAND_VERSION);
     let one = || command(join("m", None));
     let other = || command(register("billing", "a", None));
+
     let steps = variants!(LogCommand {
         Command => LogCommand::Command(one()),
         Batch => LogCommand::Batch(vec![one(), other()]),
@@ -172,11 +179,14 @@ fn steps_have_their_golden_bytes() {
         StrictBatch =>
             LogCommand::StrictBatch { by: Some(text("team")), commands: vec![one(), other()] },
     });
+
+    // The cluster version that each log command requires is part of the format (protocol V2).
     let versions = steps
         .iter()
         .map(|(_, log_command)| Proposal::encode(log_command).unwrap().version())
         .collect::<Vec<_>>();
     assert_eq!(versions, [3, 3, 3, 3, 3, 3, 3, PROTOCOL_VERSION + 1, 3]);
+
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
     golden.values(
         steps,
@@ -184,6 +194,7 @@ fn steps_have_their_golden_bytes() {
         decode,
     );
 
+    // The enums inside a command have golden bytes for each of their variants too.
     let actions = variants!(Action {
         Register => register("billing", "a", Some("w1")),
         Unregister => Action::Unregister { name: text("billing"), token: Some(Token::Cp(6)) },
@@ -194,6 +205,7 @@ fn steps_have_their_golden_bytes() {
         RevokeLease => Action::RevokeLease { lease: text("w1"), by: Some(text("team")) },
     });
     golden.parts(actions);
+
     let conditions = variants!(Condition {
         Free => Condition::Free,
         Takeover => Condition::Takeover,
@@ -203,9 +215,11 @@ fn steps_have_their_golden_bytes() {
         Absent => Condition::Absent,
     });
     golden.parts(conditions);
+
     let of_ap = ApToken { hlc: 1, node: 2, run: 3, number: 4 };
     golden.parts(variants!(Token { Cp => Token::Cp(6), Ap => Token::Ap(of_ap) }));
     golden.parts(variants!(Revision { Cp => Revision::Cp(7), Ap => Revision::Ap("r".into()) }));
+
     golden.check();
 }
 
@@ -221,6 +235,7 @@ fn messages_have_their_golden_bytes() {
     golden.check();
 }
 
+/// Adds each kind of request that one Raft node sends to another.
 fn add_raft_requests(golden: &mut Golden) {
     let vote = Vote::new_committed(7, 2);
     let candidacy = |is_transfer| Candidacy {
@@ -237,6 +252,7 @@ fn add_raft_requests(golden: &mut Golden) {
             leader_commit: Some(id(6, 1)),
         })
     };
+
     let mut requests = variants!(RaftRequest {
         Append => append(None, log_entries()),
         Heartbeat => RaftRequest::Heartbeat(
@@ -253,6 +269,7 @@ fn add_raft_requests(golden: &mut Golden) {
     });
     requests.push(("a later entry", append(Some(id(5, 1)), log_entries().split_off(2))));
     requests.push(("a commit index alone", append(Some(id(7, 300)), Vec::new())));
+
     let small = variants!(SmallRequest {
         Vote => SmallRequest::Vote(candidacy(true)),
         PreVote => SmallRequest::PreVote(candidacy(false)),
@@ -260,6 +277,7 @@ fn add_raft_requests(golden: &mut Golden) {
         Snapshot => SmallRequest::Snapshot { vote, meta: snapshot_meta(), pieces: 9 },
     });
     requests.extend(small.into_iter().map(|(label, request)| (label, RaftRequest::Other(request))));
+
     let encode = |request: &RaftRequest| match request {
         RaftRequest::Append(append) => message::encode_append(append),
         RaftRequest::Heartbeat(append, report) => message::encode_heartbeat(append, report.clone()),
@@ -271,9 +289,11 @@ fn add_raft_requests(golden: &mut Golden) {
     });
 }
 
+/// Adds each kind of response to those requests.
 fn add_raft_responses(golden: &mut Golden) {
     let vote = Vote::new_committed(7, 2);
     let later = Vote::new(8, 3);
+
     let mut responses = variants!(RaftResponse {
         Append => RaftResponse::Append(AppendResponse::Success),
         Vote => RaftResponse::Vote(VoteResponse::new(later, Some(id(7, 300)), true)),
@@ -286,11 +306,14 @@ fn add_raft_responses(golden: &mut Golden) {
             Box::new(RaftResponse::Alive { stall_ms: 900 }),
         ),
     });
+
     golden.parts(variants!(DiskCapacity {
         Full => DiskCapacity::Full,
         Deletes => DiskCapacity::Deletes,
         Table => DiskCapacity::Table(300),
     }));
+
+    // These are the remaining results of an append and of a transfer.
     let behind =
         TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
     let changed = TransferLeaderError::VoteChanged { expected: vote, actual: later };
@@ -300,10 +323,12 @@ fn add_raft_responses(golden: &mut Golden) {
         ("a transfer by a former leader", RaftResponse::Transfer(Err(changed))),
         ("a transfer to a node that is behind", RaftResponse::Transfer(Err(behind))),
     ]);
+
     golden
         .values(responses, message::encode_response, |bytes| message::decode_response(bytes).ok());
 }
 
+/// Adds the requests that a node forwards to the leader, and the leader's replies.
 fn add_forwarded_requests(golden: &mut Golden) {
     let keep = KeepAlive {
         leases: vec![text("w1")],
@@ -318,6 +343,8 @@ fn add_forwarded_requests(golden: &mut Golden) {
         KeepAlive => ForwardRequest::KeepAlive(keep),
         Lease => ForwardRequest::Lease(text("w1")),
     });
+
+    // Each case is a message with one request and a time budget of two seconds.
     let requests = requests.into_iter().map(|(label, request)| (label, (2_000, vec![request])));
     let encode = |(budget_ms, requests): &(u64, Vec<ForwardRequest>)| {
         forward::encode_requests(*budget_ms, &requests.iter().collect::<Vec<_>>()).to_vec()
@@ -346,6 +373,7 @@ fn add_forwarded_requests(golden: &mut Golden) {
         &LogCommand::Command(command(create_lease("w3"))),
         &mut Events::default(),
     );
+
     let mut replies = variants!(ForwardReply {
         Applied => ForwardReply::Applied(applied),
         Index => ForwardReply::Index(300),
@@ -360,6 +388,8 @@ fn add_forwarded_requests(golden: &mut Golden) {
         "a refused transfer",
         ForwardReply::LeadDecided(Err(MembershipRejection::UnderWay)),
     ));
+
+    // A result is a reply or a failure, and each case is a message with one result.
     let failures = variants!(CommandFailure {
         NotApplied => CommandFailure::NotApplied(FailureReason::NoQuorum),
         Unknown => CommandFailure::Unknown(FailureReason::Timeout),
@@ -374,6 +404,7 @@ fn add_forwarded_requests(golden: &mut Golden) {
     );
 }
 
+/// Adds the outcomes of a command, which are part of the reply to a forwarded command.
 fn add_outcomes(golden: &mut Golden) {
     let entry = || Entry {
         holder: Holder::Owner(text("billing"), text("a")),
@@ -385,6 +416,7 @@ fn add_outcomes(golden: &mut Golden) {
         since: UnixMillis(9),
         hidden: false,
     };
+
     let hides = Some(HiddenOwner { owner: text("b"), token: Token::Cp(5) });
     let outcomes = variants!(Outcome {
         Granted => Outcome::Granted { entry: entry(), hides },
@@ -395,6 +427,7 @@ fn add_outcomes(golden: &mut Golden) {
         Rejected => Outcome::Rejected(Rejection::NotFound),
     });
     golden.parts(outcomes);
+
     let rejections = variants!(Rejection {
         NameTaken => Rejection::NameTaken { current: entry() },
         NotFound => Rejection::NotFound,
@@ -408,6 +441,7 @@ fn add_outcomes(golden: &mut Golden) {
         MemberLeased => Rejection::MemberLeased { current: entry() },
     });
     golden.parts(rejections);
+
     let member = Holder::Member(text("workers"), text("m"));
     golden.parts(variants!(Holder { Owner => entry().holder, Member => member }));
     golden.parts(
@@ -433,6 +467,7 @@ fn add_failures(golden: &mut Golden) {
 fn add_membership_results(golden: &mut Golden) {
     let node = 3;
     let peer = || "h:3".to_owned();
+
     let outcomes = variants!(MembershipOutcome {
         Member => MembershipOutcome::Member { node, peer: peer(), role: Role::Learner, now: true },
         Removed => MembershipOutcome::Removed { node, now: true },
@@ -440,6 +475,7 @@ fn add_membership_results(golden: &mut Golden) {
         Version => MembershipOutcome::Version { version: 2, now: true },
     });
     golden.parts(outcomes);
+
     let rejections = variants!(MembershipRejection {
         Unknown => MembershipRejection::Unknown { node },
         Removed => MembershipRejection::Removed { node },
@@ -450,6 +486,7 @@ fn add_membership_results(golden: &mut Golden) {
         UnderWay => MembershipRejection::UnderWay,
     });
     golden.parts(rejections);
+
     golden.parts(
         variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }),
     );
@@ -463,6 +500,7 @@ fn snapshots_and_backups_have_their_golden_bytes() {
     golden.values(contents, encode_snapshot, |bytes| {
         snapshot_format::decode(std::iter::once(Ok(bytes))).ok()
     });
+
     let reasons = variants!(EndReason {
         Given => EndReason::Given,
         LeaseExpired => EndReason::LeaseExpired,
@@ -472,9 +510,11 @@ fn snapshots_and_backups_have_their_golden_bytes() {
     golden.parts(reasons);
     golden.check();
 
+    // The backup is a golden file of its own, which must also be readable.
     let mut written = Vec::new();
     let draft = BackupDraft::new("0.1.0", "blue", table(), 7, UnixMillis(9)).unwrap();
     draft.write(&mut |piece| std::io::Write::write_all(&mut written, &piece)).unwrap();
+
     let (head, read) = backup::read(&golden.check_file("backup", &written)).unwrap();
     assert_eq!(
         (&*head.release, &*head.cluster, head.term, head.taken_at),
@@ -491,6 +531,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     let copy = temporary();
     let written = written.path();
     let copy = copy.path();
+
     let owner = DataOwner { cluster: "blue".to_owned(), node: 2 };
     let vote = Vote::new_committed(8, 2);
     let mut entries = log_entries();
@@ -501,6 +542,8 @@ async fn a_data_directory_has_its_golden_bytes() {
     ));
     let in_wal = LogEntry::new(id(8, 4), EntryPayload::Normal(proposal()));
 
+    // Write every kind of record: the owner, a vote, entries, a commit index, a purge, a record in
+    // the WAL, and a snapshot.
     owner.claim(&SystemDisk, written).unwrap();
     let (mut log, closed) = open(&written.join("raft")).unwrap();
     log.save_vote(&vote).await.unwrap();
@@ -509,12 +552,15 @@ async fn a_data_directory_has_its_golden_bytes() {
     log.purge(id(7, 0)).await.unwrap();
     close((log, closed));
     replace_wal(&written.join("raft"), &in_wal);
+
     let snapshots =
         SnapshotStore::open(&test_env(), &written.join("snap"), false, Box::new(Fdatasync))
             .unwrap();
     snapshots.build(&snapshot_meta(), &snapshot_content()).unwrap();
     drop(snapshots);
 
+    // Build the copy from the golden bytes. The databases are compared row by row, because the
+    // layout of sled's file is not part of the format.
     for database in ["raft", "snap"] {
         let [from, mut to] = [written, copy].map(|data| {
             SledDatabase::open(&SystemDisk, &data.join(database), Box::new(Fdatasync)).unwrap()
@@ -531,10 +577,12 @@ async fn a_data_directory_has_its_golden_bytes() {
     }
     golden.check();
 
+    // Everything that was written can be read from the golden bytes.
     assert!(owner.check(&SystemDisk, copy).unwrap());
     // Startup treats an unreadable note as absent, so read the note directly.
     let (_, note) = GapCheck::open(&SystemDisk, &copy.join("raft/log-end")).unwrap();
     assert_eq!(note, Some(LogEnd { last: Some(id(7, 3)), vote: Some(vote) }));
+
     let (mut log, closed) = open_with(&copy.join("raft"), true, Fdatasync).unwrap();
     assert_eq!(all(&mut log).await, [&entries[1..], &[in_wal]].concat());
     assert_eq!(
@@ -543,6 +591,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     );
     assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(id(7, 0)));
     close((log, closed));
+
     let snapshots =
         SnapshotStore::open(&test_env(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = snapshots.current().unwrap();
@@ -557,6 +606,8 @@ fn replace_wal(log: &Path, entry: &LogEntry) {
     let mut wal = Wal::open(&SystemDisk, &log.join("journal"), 128).unwrap();
     wal.push(entry);
     wal.write().unwrap();
+
+    // Recovery reads only the records of the generation that sled names.
     let mut disk = SledDatabase::open(&SystemDisk, log, Box::new(Fdatasync)).unwrap();
     let generation = disk.get(WAL_FILE).unwrap().unwrap();
     disk.insert(WAL_FILE, vec![0; generation.len()]).and_then(|()| disk.commit()).unwrap();
@@ -569,11 +620,17 @@ fn key_text(key: &[u8]) -> String {
     String::from_utf8_lossy(letters).into_owned() + &HEXLOWER.encode(numbers)
 }
 
+/// A table from a peer or a backup is input. If it passes the check, it must be safe to apply log
+/// commands to it.
 #[test]
 fn t2_a_table_with_a_wrong_number_is_rejected_or_stays_consistent() {
     let bytes = postcard::to_allocvec(&table()).unwrap();
+
     let mut accepted = 0;
     let mut broken = Vec::new();
+
+    // Replace each byte with each small number. The table's revisions and counts are at most 10, so
+    // the forged values are plausible.
     for at in 0..bytes.len() {
         for number in 0..12 {
             let mut forged = bytes.clone();
@@ -588,5 +645,6 @@ fn t2_a_table_with_a_wrong_number_is_rejected_or_stays_consistent() {
             }
         }
     }
+
     assert!(accepted > 0 && broken.is_empty(), "{broken:?}");
 }

@@ -19,7 +19,7 @@ use crate::raft::table::{Events, LeaseEvent, LeaseFacts, Table};
 const TTL_MS: u64 = 5_000;
 const TICK_MS: u64 = 100;
 
-/// The rule that is disabled.
+/// The injected bugs. Each disables one rule.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bugs {
     /// Leases expire after half their TTL.
@@ -33,7 +33,7 @@ struct Bugs {
     old_timers: bool,
 }
 
-/// A lease as its client sees it, and as an outside observer does.
+/// The times of a lease's keep-alives, which bound how early and how late it may expire.
 #[derive(Clone, Copy, Debug)]
 struct Client {
     /// When the client sent the last acknowledged keep-alive.
@@ -42,17 +42,28 @@ struct Client {
     arrived_ms: u64,
 }
 
+/// A cluster that consists of a table and the timers of its current leader.
+///
+/// It records a violation whenever one of these guarantees is broken:
+/// - A lease lasts for its TTL after the last acknowledged keep-alive, because its client relies on
+///   that.
+/// - A lease is gone a second after its TTL, counted from the last keep-alive or the last election,
+///   whichever is later.
 struct TestCluster {
+    /// The instant that stands for the simulated time 0.
     began: Instant,
     now_ms: u64,
-    /// As of everything committed and applied.
+    /// The state after everything that is committed.
     table: Table,
+    /// The current leader's term.
     leadership: u64,
     led_since_ms: u64,
     timers: LeaseTimers,
+    /// The timers of earlier terms, for [`Bugs::old_timers`].
     old: BTreeMap<u64, LeaseTimers>,
-    /// In the leader's log, but not committed yet.
+    /// The leases of an expiry that is in the leader's log, but is not committed yet.
     in_flight: Option<Vec<u64>>,
+    /// The client of each live lease, by the lease's number.
     clients: BTreeMap<u64, Client>,
     bugs: Bugs,
     violations: Vec<String>,
@@ -63,6 +74,7 @@ impl TestCluster {
         let began = Instant::now();
         let table = Table::default();
         let timers = LeaseTimers::begin(1, table.leases(), began);
+
         Self {
             began,
             now_ms: 0,
@@ -82,11 +94,14 @@ impl TestCluster {
         self.began + Duration::from_millis(self.now_ms)
     }
 
+    /// Commits and applies a log command, and records a violation if it ends a lease early.
     fn apply(&mut self, step: &LogCommand) {
         let mut events = Events::default();
         self.table.apply_log_command(step, &mut events);
+
         for event in &events.leases {
             self.timers.apply(event, self.now());
+
             match event {
                 LeaseEvent::Began { number, .. } => {
                     let client = Client { acknowledged_ms: self.now_ms, arrived_ms: self.now_ms };
@@ -103,6 +118,7 @@ impl TestCluster {
         }
     }
 
+    /// Creates a lease. The first one gets the number 1.
     fn create(&mut self) {
         let ttl_ms = if self.bugs.hasty { TTL_MS / 2 } else { TTL_MS };
         let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
@@ -115,11 +131,14 @@ impl TestCluster {
         if let Some(leases) = self.in_flight.take() {
             self.apply(&LogCommand::Expire { leases });
         }
+
         let now = self.now();
         let due = self.timers.due(now, |_| 0);
         if !due.is_empty() {
             self.in_flight = Some(due);
         }
+
+        // No lease may outlive its TTL by more than a second.
         for (number, client) in &self.clients {
             let since = client.arrived_ms.max(self.led_since_ms);
             if self.now_ms > since + TTL_MS + 1_000 {
@@ -129,6 +148,7 @@ impl TestCluster {
         }
     }
 
+    /// Passes this much time, rounded down to whole ticks.
     fn pass(&mut self, ms: u64) {
         (0..ms / TICK_MS).for_each(|_| self.tick());
     }
@@ -140,12 +160,14 @@ impl TestCluster {
         if !self.clients.contains_key(&number) {
             return false;
         }
+
         let acknowledged = match arrival {
             TimerState::Running => true,
             // The keep-alive waits until the lease has expired.
             TimerState::Expiring => self.bugs.over_expiry,
             TimerState::Unknown => false,
         };
+
         let client = self.clients.get_mut(&number).expect("it lives");
         client.arrived_ms = self.now_ms;
         if acknowledged {
@@ -154,12 +176,14 @@ impl TestCluster {
         acknowledged
     }
 
-    /// Elects another leader or, with the injected bug, an earlier one again. The proposal in
-    /// flight is inherited or lost.
+    /// Elects a new leader. If it `inherits` the expiry in flight, that expiry will commit.
+    /// Otherwise it is lost. `earlier_leadership` is a term in which the same node has led before.
     fn elect(&mut self, earlier_leadership: Option<u64>, inherits: bool) {
         let in_flight = self.in_flight.take();
         let inherited = if inherits { in_flight } else { None };
         self.leadership += 1;
+
+        // A correct leader applies what it has inherited before it starts its timers.
         if self.bugs.before_first_entry {
             self.begin_timers();
             self.in_flight = inherited;
@@ -169,6 +193,7 @@ impl TestCluster {
             }
             self.begin_timers();
         }
+
         if self.bugs.old_timers
             && let Some(leadership) = earlier_leadership
             && let Some(old) = self.old.remove(&leadership)
@@ -191,6 +216,8 @@ impl TestCluster {
     }
 }
 
+/// One step of a random history. `Keep` renews the live lease at that position, if there is one,
+/// and `Pass` is in milliseconds.
 #[derive(Clone, Debug)]
 enum Event {
     Create,
@@ -209,9 +236,11 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     proptest::collection::vec(event, 1..80)
 }
 
+/// Plays a history on a cluster that begins with one lease.
 fn run(events: &[Event], bugs: Bugs) -> TestCluster {
     let mut cluster = TestCluster::new(bugs);
     cluster.create();
+
     for event in events {
         match event {
             Event::Create => cluster.create(),
@@ -242,12 +271,17 @@ proptest! {
 fn a_new_leader_resets_every_lease_to_its_full_ttl() {
     let mut cluster = TestCluster::new(Bugs::default());
     cluster.create();
+
+    // Without any keep-alive, the lease survives four leaders, because none of them leads for a
+    // whole TTL.
     for _ in 0..3 {
         cluster.pass(TTL_MS - 500);
         cluster.elect(None, false);
     }
     cluster.pass(TTL_MS - 500);
     assert_eq!(cluster.clients.len(), 1, "the lease ended before its time");
+
+    // The last leader stays, so the lease expires.
     cluster.pass(1_500);
     assert!(
         cluster.clients.is_empty() && cluster.violations.is_empty(),
@@ -256,10 +290,11 @@ fn a_new_leader_resets_every_lease_to_its_full_ttl() {
     );
 }
 
-/// Checks that the scenario expires a lease early without this rule, but not with all rules.
+/// Checks that the scenario expires a lease early with these bugs, and is correct without them.
 fn assert_expires_early_only_with(bugs: Bugs, run: fn(Bugs) -> TestCluster) {
     let sound = run(Bugs::default());
     assert!(sound.violations.is_empty(), "{:?}", sound.violations);
+
     let buggy = run(bugs);
     assert!(buggy.has_early_expiry(), "nothing is wrong without the rule: {:?}", buggy.violations);
 }
@@ -278,6 +313,8 @@ fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
         until_due(&mut cluster);
+
+        // With the bug, the new leader acknowledges the keep-alive, and then commits the expiry.
         cluster.elect(None, true);
         cluster.keep_alive(1);
         cluster.pass(200);
@@ -291,6 +328,8 @@ fn a_keep_alive_waits_for_an_expiry_in_flight() {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
         until_due(&mut cluster);
+
+        // With the bug, the keep-alive is acknowledged, and the expiry commits nevertheless.
         cluster.keep_alive(1);
         cluster.pass(200);
         cluster
@@ -303,9 +342,13 @@ fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
         cluster.pass(1_000);
+
+        // The first leader's deadline is at 5 s. At 4 s, the second leader renews the lease.
         cluster.elect(None, false);
         cluster.pass(3_000);
         cluster.keep_alive(1);
+
+        // The first leader returns, and its old deadline passes.
         cluster.elect(Some(1), false);
         cluster.pass(2_000);
         cluster
@@ -318,6 +361,8 @@ fn an_injected_early_expiry_is_detected() {
         let mut cluster = TestCluster::new(bugs);
         cluster.create();
         cluster.keep_alive(1);
+
+        // This is more than half of the TTL, and less than all of it.
         cluster.pass(4_000);
         cluster
     });
@@ -349,9 +394,13 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
             &mut Events::default(),
         );
     }
+
     let began = Instant::now();
     let mut timers = LeaseTimers::begin(1, table.leases(), began);
     let due = began + Duration::from_millis(TTL_MS);
+
+    // Play the leader's expiry task: it checks the timers when they ask for it, but not before the
+    // previous expiry is committed.
     let mut next_check = due;
     let mut now = due;
     while table.leases().next().is_some() {
@@ -361,10 +410,12 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
             &LogCommand::Expire { leases: timers.due(checked_at, |_| 0) },
             &mut events,
         );
+
         // Committing takes time.
         now = checked_at + Duration::from_millis(20);
         events.leases.iter().for_each(|event| timers.apply(event, now));
         next_check = timers.next_check(checked_at);
     }
+
     assert!(now - due <= Duration::from_secs(1), "{:?}", now - due);
 }

@@ -14,6 +14,8 @@ async fn revoking_a_large_lease_returns_after_its_last_entry_is_released() {
     let node = cluster.leader().await % 3 + 1;
     execute(&cluster, node, create("l", 3_600_000)).await;
     let registry = &cluster.nodes[&node].registry;
+
+    // Bind 12,000 members to the lease. One log entry releases at most 10,000.
     let mut before = 0;
     for batch in 0..12 {
         let join = |at: u64| Action::Join {
@@ -27,13 +29,16 @@ async fn revoking_a_large_lease_returns_after_its_last_entry_is_released() {
         let Revision::Cp(revision) = reply.revision else { panic!("of another mode") };
         before = revision;
     }
+
     // The node that gets the revoke judges the size by its own table. A follower that is two
     // batches behind would end the lease in one log entry.
     registry.ready(command_call(20_000).deadline).await.unwrap();
+
     let revoke = || Action::RevokeLease { lease: id("l"), by: None };
     let reply = registry.execute(revoke(), &command_call(20_000)).await.unwrap();
     assert_eq!(reply.value, Outcome::Ended(DeleteOutcome::Now));
-    // One revision for the end of the lease, then 10,000 entries, then 2,000.
+
+    // The revocation takes three revisions: the end of the lease, 10,000 entries, and 2,000.
     assert_eq!(reply.revision, Revision::Cp(before + 3));
     assert_eq!(execute(&cluster, node, revoke()).await, Outcome::Ended(DeleteOutcome::Before));
 }

@@ -22,6 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// scaled down, and only show that nothing stalls. At full size they would be slow enough to cause
 /// elections.
 const IS_OPTIMISED: bool = !cfg!(debug_assertions);
+/// The factor by which an optimised build enlarges the long tests.
 const SCALE: usize = if IS_OPTIMISED { 10 } else { 1 };
 
 /// Thousands of requests wait just when an election needs the CPU. Each of them once polled for a
@@ -33,10 +34,14 @@ async fn requests_that_wait_for_a_leader_use_almost_no_cpu() {
     }
     const TIMING: Timing =
         Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(2_000) };
+
+    // Isolate a follower, and wait until it has given up on its leader.
     let cluster = Cluster::start_tuned(3, |config| config.timing = TIMING).await;
     let follower = cluster.leader().await % 3 + 1;
     cluster.partition(&[follower]);
     tokio::time::sleep(TIMING.election_max + ms(200)).await;
+
+    // Start the requests first, so that the measurement covers only their waiting.
     let registry = &cluster.nodes[&follower].registry;
     let calls = (0..2_000).map(|at| async move {
         let action = register(&format!("n{at}"), "a");
@@ -44,6 +49,7 @@ async fn requests_that_wait_for_a_leader_use_almost_no_cpu() {
     });
     let mut calls = calls.collect::<FuturesUnordered<_>>();
     assert!(timeout(ms(300), calls.next()).await.is_err(), "they wait");
+
     // The nodes and the requests run on this thread.
     let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
     let before = used();
@@ -63,6 +69,7 @@ async fn run_all(calls: impl Iterator<Item = impl Future<Output = ()>>, at_once:
 async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     const COUNT: usize = 3_000 * SCALE;
     const TTL: Duration = Duration::from_secs(60);
+
     // Avoid elections on a busy machine, because a new leader would reset all leases to their full
     // TTL.
     let cluster = Cluster::start_tuned(3, |config| {
@@ -73,6 +80,8 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     let cluster = cluster.await;
     let leader = &cluster.nodes[&cluster.leader().await];
     let registry = &leader.registry;
+
+    // Create the leases, each with one name.
     let lease = |at: usize| format!("l{at}").parse::<LeaseId>().unwrap();
     let make = |at| async move {
         let lease = Some(lease(at));
@@ -82,6 +91,7 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
             credential: None,
         };
         registry.execute(action, &command_call(20_000)).await.unwrap();
+
         let Action::Register { name, owner, meta, condition, .. } =
             register(&format!("n{at}"), "a")
         else {
@@ -91,6 +101,8 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
         registry.execute(action, &command_call(20_000)).await.unwrap();
     };
     run_all((0..COUNT).map(make), 256).await;
+
+    // Renew all leases together, so that they have nearly the same deadline.
     let keep = |first| async move {
         let leases = (first..first + 1_000).map(lease).collect();
         let kept = registry
@@ -100,6 +112,8 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     };
     run_all((0..COUNT).step_by(1_000).map(keep), COUNT).await;
     let due = Instant::now() + TTL;
+
+    // Poll from shortly before the deadline until no name is left.
     tokio::time::sleep(TTL - Duration::from_secs(1)).await;
     loop {
         let query = Query::Names { page: Page { limit: 1, ..Page::default() } };
@@ -109,16 +123,19 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     println!("{COUNT} names were free {:?} after the time of their leases", due.elapsed());
     let guaranteed = Duration::from_secs(if IS_OPTIMISED { 1 } else { 5 });
     assert!(due.elapsed() < guaranteed, "{:?}", due.elapsed());
 }
 
-/// Registers names until it is stopped, this many a second, and counts them.
+/// Registers `per_second` names each second until the task is aborted, and counts them in
+/// `written`.
 async fn write(registry: Arc<RaftRegistry>, writer: u64, per_second: u32, written: Arc<AtomicU64>) {
     // The pause between two batches must be much shorter than the time that a follower needs to
     // catch up, which is well below a second. Otherwise no write may fall into that time.
     const BATCH_LEN: u64 = 10 * SCALE as u64;
+
     let mut ticks = interval(Duration::from_secs(BATCH_LEN) / per_second);
     for batch in 0.. {
         ticks.tick().await;
@@ -134,13 +151,15 @@ async fn write(registry: Arc<RaftRegistry>, writer: u64, per_second: u32, writte
 async fn a_new_follower_gets_a_million_names_while_clients_write() {
     let cluster = Cluster::start_tuned(3, |config| {
         config.timing = Timing::default();
-        // As many names as with the defaults, if each entry has a hundred.
+        // These limits cover as many names as the defaults, if each entry has a hundred names.
         config.snapshot_every = 500;
         config.log_kept = 200;
     });
     let mut cluster = cluster.await;
     let leader = cluster.leader().await;
     let registry = cluster.nodes[&leader].registry.clone();
+
+    // Fill the table: a million names in an optimised build.
     let fill = |batch| {
         let names = (0..1_000).map(|at| register(&format!("n{batch:03}-{at:03}"), "a")).collect();
         let registry = &registry;
@@ -148,6 +167,7 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     };
     run_all((0..100 * SCALE).map(fill), 4).await;
 
+    // Four writers add 5,000 names a second in an optimised build, until the log has been purged.
     let written = Arc::<AtomicU64>::default();
     let mut writers = JoinSet::new();
     (0..4).for_each(|writer| {
@@ -158,10 +178,13 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
         cluster.nodes[&leader].log_extent().purged.is_some(),
         "the newcomer will need a snapshot"
     );
+
+    // Add a node while the writers continue.
     let began = Instant::now();
     let before = written.load(Ordering::Relaxed);
     let peer = cluster.newcomer(4).await;
     change_members(&cluster, leader, addition(4, &peer)).await.unwrap().unwrap();
+
     // The promotion is rejected until the new node has nearly all entries.
     while !matches!(
         change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await,
@@ -169,6 +192,8 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     ) {
         assert!(began.elapsed() < 10 * TIMEOUT, "the newcomer never catches up");
     }
+
+    // The writers have kept most of their rate, and the new node has both old and new names.
     let took = began.elapsed();
     let more = written.load(Ordering::Relaxed) - before;
     let rate = more * 1_000 / took.as_millis() as u64;
@@ -195,6 +220,8 @@ async fn pause_of_writes(cluster: &Cluster, through: NodeId, to: NodeId) -> Dura
         }
         longest
     });
+
+    // Transfer the leadership while the writes are under way.
     tokio::time::sleep(Duration::from_millis(500)).await;
     change_members(cluster, through, MembershipChange::Lead { node: Some(to) })
         .await
@@ -211,6 +238,7 @@ async fn leadership_moves_to_a_restarted_node_as_fast_as_to_any_other() {
     let mut cluster = Cluster::start_tuned(3, |config| config.timing = Timing::default()).await;
     let through = cluster.leader().await;
     let mut to = through % 3 + 1;
+
     let mut plain = Vec::new();
     let mut restarted = Vec::new();
     for _ in 0..10 {
@@ -220,10 +248,15 @@ async fn leadership_moves_to_a_restarted_node_as_fast_as_to_any_other() {
                 cluster.restart(to).await;
                 tokio::time::sleep(Duration::from_secs(2)).await;
             }
+
             pauses.push(pause_of_writes(&cluster, through, to).await);
+
+            // Alternate between the two other nodes. The three ids add up to 6.
             to = 6 - through - to;
         }
     }
+
+    // Compare the medians.
     plain.sort();
     restarted.sort();
     println!("pauses of writes: {plain:.0?}; after a restart: {restarted:.0?}");

@@ -1,4 +1,24 @@
 //! The `cp` registry: its log, its snapshots, and whole nodes over real TCP and disks.
+//!
+//! Storage, in reading order:
+//!
+//! - [`log_helpers`]: opens, fills and kills a log for the other files
+//! - [`storage`]: what the log guarantees, and which damage it reports
+//! - [`wal`], [`long_entries`]: crashes in the middle of a write
+//! - [`snapshots`], [`restore`]: snapshots and backups
+//! - [`formats`]: the golden bytes of everything that is stored or sent
+//!
+//! Single parts of a node:
+//!
+//! - [`reads`], [`watch`], [`lease_time`]: read rounds, watches, and lease expiry
+//! - [`network`], [`peers`]: connections to peers, and messages from hostile peers
+//! - [`openraft_assumptions`]: the behaviour of openraft that the rest relies on
+//!
+//! Whole clusters:
+//!
+//! - [`cluster`], [`scenarios`]: restarts, and a node that lags
+//! - [`batch`], [`leases`], [`watch_cluster`]: large batches, and leases with many entries
+//! - [`load`]: performance targets
 
 mod batch;
 mod cluster;

@@ -38,10 +38,12 @@ use crate::raft::types::{
 use crate::tests::clusters::raft::{Cluster, addition, change_members};
 use crate::tests::clusters::test_env;
 
+/// Starts node 1 with the real network and log, and returns it with a handle to its log.
 async fn node(data: &TempDir) -> (Raft, LogStore) {
     node_over(network().await, data).await
 }
 
+/// Returns the real network of node 1, on a free port.
 async fn network() -> NetworkFactory {
     let identity =
         NodeIdentity { cluster: "test".into(), node: 1, incarnation: 1, policy: "oldest".into() };
@@ -52,10 +54,12 @@ async fn network() -> NetworkFactory {
         FaultTable::new(1),
     )
     .await;
+
     let contacts = Arc::new(Contacts::default());
     NetworkFactory::new(transport.unwrap(), contacts, Duration::from_millis(300))
 }
 
+/// Starts node 1 with this network and the real log, and returns it with a handle to its log.
 async fn node_over<N>(network: N, data: &TempDir) -> (Raft, LogStore)
 where
     N: RaftNetworkFactory<
@@ -79,6 +83,8 @@ fn log(data: &TempDir) -> LogStore {
     .0
 }
 
+/// Starts node 1 with this network and `store`, which is `log` or a wrapper around it. The node
+/// campaigns only when the test triggers an election.
 async fn node_with<N, S>(network: N, store: S, log: LogStore, data: &TempDir) -> Raft
 where
     N: RaftNetworkFactory<
@@ -92,6 +98,7 @@ where
             .unwrap();
     let (machine, _) =
         StateMachine::new(snapshots, Some(log.durable()), Feed::new(1, 100), Arc::default());
+
     let config = Config { enable_elect: false, ..Config::default() };
     Raft::new(1, Arc::new(config), network, store, machine).await.unwrap()
 }
@@ -104,6 +111,8 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
     let data = temporary();
     let (raft, mut log) = node(&data).await;
     raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await.unwrap();
+
+    // Elects this node, and returns its new term.
     let lead_after = async |former: u64| {
         raft.trigger().elect(false).await.unwrap();
         let led = raft.wait(Some(Duration::from_secs(20)));
@@ -114,9 +123,12 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
         };
         led.metrics(leads, "it leads anew").await.unwrap().current_term
     };
+
+    // The expiry is accepted while the node leads in the term that it names.
     let expiry = LogCommand::Expire { leases: vec![7] };
     let first = lead_after(0).await;
     propose_internal(&raft, first, &expiry).await.unwrap();
+
     // Another node leads in between.
     let last = log.get_log_state().await.unwrap().last_log_id;
     let vote = Vote::new_committed(first + 1, 2);
@@ -124,6 +136,8 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
         AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
     assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
     assert_eq!(propose_internal(&raft, first, &expiry).await, Err(NOT_LEADER));
+
+    // The node leads again, and accepts only an expiry of its new term.
     let second = lead_after(first).await;
     propose_internal(&raft, second, &expiry).await.unwrap();
     let before = log.get_log_state().await.unwrap().last_log_id;
@@ -131,6 +145,7 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
         assert_eq!(propose_internal(&raft, other, &expiry).await, Err(NOT_LEADER));
     }
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, before);
+
     raft.shutdown().await.unwrap();
 }
 
@@ -147,6 +162,7 @@ async fn a_command_redirected_to_the_leader_has_not_been_appended() {
         Ok::<openraft::raft::ClientWriteResponse<_>, _>(_) => panic!("it was written"),
     };
 
+    // The node knows no leader yet.
     assert_eq!(redirect_target(raft.client_write(command()).await), None);
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, None);
 
@@ -162,10 +178,12 @@ async fn a_command_redirected_to_the_leader_has_not_been_appended() {
     let request =
         AppendEntriesRequest { vote, prev_log_id: None, entries: vec![entry], leader_commit: None };
     assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
+
     let before = log.get_log_state().await.unwrap().last_log_id;
     assert!(before.is_some());
     assert_eq!(redirect_target(raft.client_write(command()).await), Some(2));
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, before);
+
     raft.shutdown().await.unwrap();
 }
 
@@ -189,14 +207,18 @@ async fn only_a_change_of_the_role_or_the_vote_is_reported() {
     };
     hear_leader(5).await;
 
+    // Further heartbeats of the same leadership are not reported.
     let mut changes = watch_role(&raft);
     for _ in 0..20 {
         hear_leader(5).await;
     }
     assert!(!changes.has_changed().unwrap());
 
+    // A new term is reported.
     hear_leader(6).await;
     changes.changed().await.unwrap();
+
+    // The channel closes when openraft stops.
     raft.shutdown().await.unwrap();
     while changes.changed().await.is_ok() {}
 }
@@ -209,6 +231,7 @@ async fn a_change_of_one_voter_passes_through_joint_consensus() {
     let address = cluster.newcomer(2).await;
     change_members(&cluster, 1, addition(2, &address)).await.unwrap().unwrap();
 
+    // Joint consensus takes two entries: the joint membership, and then the new one.
     let last_index = || cluster.nodes[&1].registry.log.last().unwrap().index();
     for change in [MembershipChange::Promote { node: 2 }, MembershipChange::Remove { node: 2 }] {
         let before = last_index();
@@ -248,6 +271,8 @@ impl RaftNetworkV2<TypeConfig> for GatedPeer {
         if !self.is_for_heartbeats {
             self.takes_entries.wait_for(|takes| *takes).await.expect("the test lasts longer");
         }
+
+        // Acknowledge everything that the request covers.
         Ok(Ok(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)))
     }
 
@@ -287,6 +312,7 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     let (let_take, takes_entries) = watch::channel(false);
     let (raft, _log) =
         node_over(GatedPeer { takes_entries, is_for_heartbeats: false }, &data).await;
+
     // This node has the former leader's last entry, but does not know that it was committed and
     // acknowledged.
     let members = (1..=2)
@@ -304,24 +330,29 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
         AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: committed };
     assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
 
+    // The node wins the election, but cannot commit its own first entry.
     raft.trigger().elect(false).await.unwrap();
     let timeout = Duration::from_secs(20);
     let leads = |metrics: &openraft::RaftMetrics<_>| {
         metrics.current_leader == Some(1) && metrics.current_term > 5
     };
     raft.wait(Some(timeout)).metrics(leads, "it leads").await.unwrap();
+
+    // A read is confirmed by heartbeats, and must wait for that entry: index 2 of term 6.
     let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
     let linearizer = raft.get_read_linearizer(option).await.unwrap();
     let read = linearizer.read_log_id();
     assert_eq!((read.committed_leader_id().term, read.index()), (6, 2));
     let applied = raft.metrics().borrow_watched().last_applied;
     assert!(applied.is_none_or(|applied| applied.index() == 0), "{applied:?}");
+
     // The entry that the read waits for is committed as soon as the peer takes entries.
     let_take.send_replace(true);
     raft.wait(Some(timeout))
         .applied_index_at_least(Some(2), "its own entry is committed")
         .await
         .unwrap();
+
     raft.shutdown().await.unwrap();
 }
 
@@ -389,9 +420,12 @@ async fn a_panic_in_openrafts_task_stops_the_node() {
         watch_role(&raft),
         test_env().on_fatal(move |line| fatal.send(line.to_owned()).unwrap()),
     ));
+
+    // Bootstrapping appends the first entry, at which the log panics.
     let bootstrapped =
         raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
     assert!(bootstrapped.is_err(), "the log took an entry");
+
     let line =
         tokio::time::timeout(Duration::from_secs(20), fatal_lines.recv()).await.unwrap().unwrap();
     assert!(line.contains("this server stops") && !line.contains('\n'), "{line}");

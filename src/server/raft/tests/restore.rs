@@ -16,7 +16,7 @@ use crate::raft::table::{Events, Table};
 use crate::tests::clusters::test_env;
 use crate::{RESTORED_REVISION_MAX, Source, restore};
 
-/// The time to live of each lease, in the order of their creation.
+/// Returns the TTL of each lease, in the order of their creation.
 fn ttls(table: &Table) -> Vec<u64> {
     table.leases().map(|facts| facts.ttl_ms).collect()
 }
@@ -29,11 +29,14 @@ async fn c11_leases_are_restored_from_a_backup() {
             Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None };
         table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
+
     let dir = temporary();
     let file = dir.path().join("backup");
     let data = dir.path().join("data");
     write(&file, table);
     restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None).await.unwrap();
+
+    // A restore puts the table into the snapshot of the new data directory.
     let store =
         SnapshotStore::open(&test_env(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = store.current().unwrap();
@@ -41,6 +44,7 @@ async fn c11_leases_are_restored_from_a_backup() {
     assert_eq!(ttls(&content.table), [60_000, 20_000, 50_000]);
 }
 
+/// Writes a backup of this table.
 fn write(file: &Path, table: Table) {
     let mut file = File::create(file).unwrap();
     let draft = BackupDraft::new("0.1.0", "old", table, 3, UnixMillis(0)).unwrap();
@@ -52,6 +56,7 @@ fn write(file: &Path, table: Table) {
 fn a_backup_with_names_that_are_now_invalid_is_still_read() {
     let mut table = Table::default();
     table.apply_log_command(&old_registration().decode().unwrap(), &mut Events::default());
+
     let dir = temporary();
     let file = dir.path().join("backup");
     write(&file, table.clone());
@@ -62,6 +67,7 @@ fn a_backup_with_names_that_are_now_invalid_is_still_read() {
 /// a cluster whose fencing tokens went backwards, or one that crashed at each start.
 #[test]
 fn an_inconsistent_backup_is_rejected() {
+    // The table has a live lease with a name and a member, and a lease that has ended.
     let mut table = Table::default();
     let name = "n".parse().unwrap();
     let group = "g".parse().unwrap();
@@ -83,6 +89,8 @@ fn an_inconsistent_backup_is_rejected() {
     ] {
         table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
+
+    // JSON lets the test change the table's private fields. Without a change, the backup is valid.
     let whole = serde_json::to_value(&table).unwrap();
     assert_eq!(serde_json::from_value::<Table>(whole.clone()).unwrap(), table);
     let dir = temporary();
@@ -92,6 +100,8 @@ fn an_inconsistent_backup_is_rejected() {
         backup::read(&file)
     };
     assert_eq!(read(table).unwrap().1.revision(), 5);
+
+    // Each change makes one field impossible, or contradicts the other fields.
     for (at, wrong) in [
         ("/revision", json!(u64::MAX - 5)),
         ("/revision", json!(2)),
@@ -124,6 +134,8 @@ async fn c11_a_backup_from_the_future_is_restored_only_with_a_given_revision() {
     let data = dir.path().join("data");
     let attempt = |above| restore(Source::Backup(&file), &data, None, "127.0.0.1:1", above);
     assert!(attempt(None).await.unwrap_err().to_string().contains("clock is behind"));
+
+    // Even the highest revision that may be given leaves a result that is exact as a double.
     let highest = attempt(Some(RESTORED_REVISION_MAX)).await.unwrap().revision;
     assert!((RESTORED_REVISION_MAX..1 << 53).contains(&highest));
 }

@@ -12,30 +12,39 @@ fn unregister(name: &str) -> Action {
     Action::Unregister { name: name.parse().unwrap(), token: None }
 }
 
-/// Checks the rejections of a node that receives everything late (protocol C2).
+/// Checks the rejections of a node that receives everything late (protocol C2). Returns an error if
+/// a linearizable read on that node, with these bugs injected, is stale.
 async fn rejections_of_a_lagging_node_are_linearizable(bugs: InjectedBugs) -> Result<(), String> {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let late = leader % 3 + 1;
     cluster.delay(late, Duration::from_millis(60));
     let registry = cluster.buggy(late, bugs);
+
     let mut has_lagged = false;
     for at in 0..5 {
+        // The leader grants a name. A stale read shows whether the lagging node is still unaware.
         let name = format!("n{at}");
         cluster.register(leader, &name, "a").await.unwrap();
         has_lagged |= cluster.whereis(late, &name, Consistency::Stale).await == Ok(None);
+
+        // The lagging node must nevertheless treat the name as taken.
         let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.as_deref() != Some("a") {
             return Err(format!("{name} was acknowledged, and is not found"));
         }
         let taken = cluster.register(late, &name, "b").await.unwrap();
         assert!(matches!(taken, Outcome::Rejected(Rejection::NameTaken { .. })), "{taken:?}");
+
+        // The leader releases the name.
         let ended = cluster.nodes[&leader]
             .registry
             .execute(unregister(&name), &command_call(5_000))
             .await
             .unwrap();
         assert_eq!(ended.value, Outcome::Ended(DeleteOutcome::Now));
+
+        // The lagging node must now treat the name as free.
         let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.is_some() {
             return Err(format!("{name} was given up, and is found"));
@@ -49,6 +58,7 @@ async fn rejections_of_a_lagging_node_are_linearizable(bugs: InjectedBugs) -> Re
         let granted = cluster.register(late, &name, "b").await.unwrap();
         assert!(matches!(granted, Outcome::Granted { .. }), "{granted:?}");
     }
+
     assert!(has_lagged, "nothing was shown: the node was never behind");
     Ok(())
 }

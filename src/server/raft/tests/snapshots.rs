@@ -29,8 +29,10 @@ use crate::raft::types::{LogEntry, LogId, Proposal, SnapshotMeta, Vote};
 use crate::tests::clusters::raft::Cluster;
 use crate::tests::clusters::test_env;
 
+/// A timeout that only a hanging test reaches, even on a busy machine.
 const SOON: Duration = Duration::from_secs(20);
 
+/// Returns a snapshot's content with this many names, of about 1 KB each.
 fn content(names: usize) -> SnapshotContent {
     let mut content = SnapshotContent::default();
     for at in 0..names {
@@ -46,6 +48,7 @@ fn content(names: usize) -> SnapshotContent {
     content
 }
 
+/// Encodes a snapshot into the pieces that a leader would send.
 fn pieces(content: &SnapshotContent) -> Vec<Vec<u8>> {
     let mut pieces = Vec::new();
     let mut take = |piece: bytes::Bytes| {
@@ -56,6 +59,7 @@ fn pieces(content: &SnapshotContent) -> Vec<Vec<u8>> {
     pieces
 }
 
+/// Returns the metadata of a snapshot that ends at this index of term 1.
 fn meta(index: u64) -> SnapshotMeta {
     SnapshotMeta { last_log_id: Some(LogId::new_term_index(1, index)), ..SnapshotMeta::default() }
 }
@@ -64,6 +68,7 @@ fn open(path: &Path) -> Arc<SnapshotStore> {
     SnapshotStore::open(&test_env(), path, false, Box::new(Fdatasync)).unwrap()
 }
 
+/// Closes a store, and waits until it has released its directory.
 fn close(store: Arc<SnapshotStore>) {
     let closed = store.when_closed().unwrap();
     drop(store);
@@ -74,10 +79,12 @@ fn close(store: Arc<SnapshotStore>) {
 fn stored_pieces(path: &Path) -> usize {
     let disk = SledDatabase::open(&SystemDisk, path, Box::new(Fdatasync)).unwrap();
     let keys = disk.keys(b"S").map(Result::unwrap).filter(|key| key.starts_with(b"S"));
+
     // The last byte of a key is the number of the row.
     keys.map(|key| key[..key.len() - 1].to_vec()).collect::<std::collections::BTreeSet<_>>().len()
 }
 
+/// Reads the current snapshot back from the disk, and returns its last log id and its content.
 fn current(store: &Arc<SnapshotStore>) -> (Option<LogId>, SnapshotContent) {
     let snapshot = store.current().unwrap();
     let content = store.install(&snapshot.meta, &snapshot.snapshot).unwrap();
@@ -100,12 +107,16 @@ fn a_snapshot_that_has_arrived_replaces_the_current_one_and_leaves_nothing_of_it
     let data = directory();
     let store = open(data.path());
     store.build(&meta(5), &content(300)).unwrap();
+
     let arrived = content(500);
     assert_eq!(receive(&store, 9, &pieces(&arrived)).unwrap(), arrived);
     assert_eq!(current(&store), (meta(9).last_log_id, arrived.clone()));
+
     // An older snapshot does not replace it, though it was complete.
     receive(&store, 7, &pieces(&content(200))).unwrap();
     assert_eq!(current(&store).0, meta(9).last_log_id);
+
+    // After a restart, the disk has the newest snapshot and no piece of the other two.
     close(store);
     let again = open(data.path());
     assert_eq!(current(&again), (meta(9).last_log_id, arrived.clone()));
@@ -123,9 +134,11 @@ fn written_by_process() -> u64 {
 /// Without the placeholders, sled writes each row nearly four times.
 #[test]
 fn the_rows_of_a_snapshot_are_written_about_once() {
+    // The count of written bytes covers the whole process, so no other test may share it.
     if !in_own_process("raft::tests::snapshots::the_rows_of_a_snapshot_are_written_about_once") {
         return;
     }
+
     let data = directory();
     let store = open(data.path());
 
@@ -142,6 +155,8 @@ fn an_incomplete_snapshot_changes_nothing() {
     let store = open(data.path());
     let kept = content(300);
     store.build(&meta(5), &kept).unwrap();
+
+    // Pieces that are missing, out of order, corrupt or surplus fail the transfer.
     let whole = pieces(&content(500));
     let mut swapped = whole.clone();
     let mut flipped = whole.clone();
@@ -158,18 +173,22 @@ fn an_incomplete_snapshot_changes_nothing() {
         assert!(receive(&store, 9, torn).is_err(), "{what}");
         assert_eq!(current(&store), (meta(5).last_log_id, kept.clone()), "{what}");
     }
-    // The connection breaks, and the leader begins again.
+
+    // The connection breaks after five pieces. A copy of that state stands for a kill.
     let mut draft = store.draft().unwrap();
     whole[..5].iter().for_each(|piece| draft.push(piece).unwrap());
     drop(draft);
     let (_guard, killed) = as_killed(data.path());
+
+    // The leader begins again, and fails again. Each new draft deletes the abandoned ones.
     let mut draft = store.draft().unwrap();
     whole[..3].iter().for_each(|piece| draft.push(piece).unwrap());
     drop(draft);
     drop(store.draft().unwrap());
     close(store);
     assert_eq!(stored_pieces(data.path()), pieces(&kept).len(), "what was given up is gone");
-    // A kill in the middle.
+
+    // After the kill, opening the store deletes the incomplete snapshot.
     let again = open(&killed);
     assert_eq!(current(&again), (meta(5).last_log_id, kept.clone()));
     close(again);
@@ -183,6 +202,8 @@ async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     let store = open(data.path());
     let (mut machine, _view) =
         StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+
+    // Holding a snapshot counts as sending it.
     store.build(&meta(5), &content(300)).unwrap();
     let sent = store.current().unwrap().snapshot;
     assert!(machine.try_create_snapshot_builder(false).await.is_none());
@@ -191,8 +212,11 @@ async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     store.build(&meta(9), &content(10)).unwrap();
     let read = (0..sent.pieces()).map(|at| sent.piece(at).unwrap().to_vec()).collect::<Vec<_>>();
     assert_eq!(read, pieces(&content(300)));
+
+    // The transfer ends, so the next snapshot may begin.
     drop(sent);
     assert!(machine.try_create_snapshot_builder(false).await.is_some());
+
     store.delete_garbage().unwrap();
     drop(machine);
     close(store);
@@ -205,10 +229,13 @@ async fn s4_a_store_has_at_most_two_snapshots() {
     let store = open(data.path());
     let (mut machine, view) =
         StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+
+    // A peer still reads the first snapshot when the second one replaces it.
     store.build(&meta(5), &content(300)).unwrap();
     let sent = store.current().unwrap().snapshot;
     store.build(&meta(9), &content(10)).unwrap();
 
+    // A third snapshot begins to arrive, and the first one has to make room for it.
     let permit = store.reserve().await;
     let received = store.draft().unwrap();
     assert!(sent.piece(0).is_err(), "a slow peer must not keep a third snapshot");
@@ -218,9 +245,11 @@ async fn s4_a_store_has_at_most_two_snapshots() {
         "none is built while one arrives"
     );
 
+    // Building and receiving exclude each other in the opposite order too.
     drop((permit, received));
     let builder = machine.try_create_snapshot_builder(false).await.unwrap();
     assert!(store.try_reserve().is_none(), "none arrives while one is built");
+
     drop((builder, machine, sent));
     close(store);
     assert_eq!(stored_pieces(data.path()), pieces(&content(10)).len());
@@ -232,11 +261,15 @@ async fn the_same_snapshot_is_not_written_twice() {
     let data = directory();
     let (mut machine, view) =
         StateMachine::new(open(data.path()), None, Feed::new(1, 10), Arc::default());
+
     for index in 0..2 {
         let entry = LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Blank);
         machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
+
         view.want_snapshot(true);
         machine.try_create_snapshot_builder(false).await.unwrap().build_snapshot().await.unwrap();
+
+        // The late repetition arrives, and nothing has been applied since the snapshot.
         view.want_snapshot(true);
         assert!(
             machine.try_create_snapshot_builder(false).await.is_none(),
@@ -245,6 +278,7 @@ async fn the_same_snapshot_is_not_written_twice() {
     }
 }
 
+/// Returns a proposal that registers this name.
 fn registration(name: &str) -> Proposal {
     let name = name.parse().unwrap();
     let owner = "owner".parse().unwrap();
@@ -261,11 +295,14 @@ fn registration(name: &str) -> Proposal {
 /// Returns the registration of a name with a line break, which an earlier release may have allowed.
 pub fn old_registration() -> Proposal {
     let log_command = registration("old_name");
+
+    // The parser rejects a line break, so it has to be patched into the encoded bytes.
     let bytes = log_command
         .bytes()
         .iter()
         .map(|byte| if *byte == b'_' { b'\n' } else { *byte })
         .collect::<Vec<_>>();
+
     let old = Proposal::from_bytes(bytes.into());
     assert!(old.check_forwarded().is_err(), "it is let in today");
     old
@@ -287,8 +324,10 @@ async fn a_committed_name_that_is_now_invalid_is_still_applied() {
     let store = open(data.path());
     let (mut machine, _view) =
         StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+
     apply(&mut machine, 1, vec![old_registration()]).await;
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+
     let (_, kept) = current(&store);
     let QueryResult::Entries { entries, .. } =
         kept.table.query(&Query::Names { page: Page::default() })
@@ -310,8 +349,11 @@ async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
     let (mut machine, view) =
         StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     let unreadable = Proposal::from_bytes(vec![9].into());
+
     apply(&mut machine, 0, vec![registration("a")]).await;
     assert_eq!(view.failure(), None);
+
+    // Entry 2 is unreadable, and has valid entries before and after it.
     apply(&mut machine, 1, vec![registration("b"), unreadable, registration("c")]).await;
     apply(&mut machine, 4, vec![registration("d")]).await;
     assert!(
@@ -319,8 +361,11 @@ async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
         "{:?}",
         view.failure()
     );
+
+    // Nothing of the failed batch is visible, not even entry 1, and nothing after it.
     let seen = view.now().clone();
     assert_eq!((seen.table.revision(), seen.applied), (1, Some(LogId::new_term_index(1, 0))));
+
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     let (last, kept) = current(&store);
     assert_eq!((last, kept.table), (seen.applied, seen.table.clone()));
@@ -332,6 +377,7 @@ async fn the_current_snapshot_can_be_queried_while_the_next_one_waits_for_the_di
     let data = directory();
     let (arrived, arrivals) = channel();
     let (go, gate) = channel();
+
     // Opening the store takes the first sync.
     go.send(()).unwrap();
     let store =
@@ -340,13 +386,18 @@ async fn the_current_snapshot_can_be_queried_while_the_next_one_waits_for_the_di
     arrivals.recv().unwrap();
     let (mut machine, _view) =
         StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+
+    // The next sync belongs to the build, which now hangs at the gate.
     let building = thread::spawn(move || store.build(&meta(5), &content(10)).map(drop));
     arrivals.recv().unwrap();
+
     let asking =
         tokio::spawn(
             async move { machine.get_current_snapshot().await.map(|found| found.is_some()) },
         );
     let named = tokio::time::timeout(SOON, asking).await;
+
+    // Open the gate before the check, so that a failing test does not hang.
     drop(go);
     building.join().unwrap().unwrap();
     assert!(!named.expect("the answer waits for the disk").unwrap().unwrap());
@@ -356,12 +407,15 @@ async fn the_current_snapshot_can_be_queried_while_the_next_one_waits_for_the_di
 /// The log once stalled while an old snapshot was deleted.
 #[tokio::test]
 async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() {
+    // The blocked reader below would disturb other tests that use sled in this process.
     if !in_own_process(
         "raft::tests::snapshots::\
      old_snapshots_and_entries_are_deleted_while_another_database_is_read",
     ) {
         return;
     }
+
+    // Prepare a log with entries to purge, and a replaced snapshot to delete.
     let data = directory();
     let (mut log, _closed) = log_helpers::open(&data.path().join("raft")).unwrap();
     for batch in 0..20 {
@@ -373,6 +427,8 @@ async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() 
     store.build(&meta(9), &content(300)).unwrap();
     drop(old);
 
+    // Hold up a thread in the middle of an operation on an unrelated database. A merge operator is
+    // a way to run the test's own code there.
     let other = sled::Config::new().temporary(true).open().unwrap();
     let (begun, has_begun) = channel();
     let (end, may_end) = channel::<()>();
@@ -384,9 +440,12 @@ async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() 
     });
     let reading = thread::spawn(move || other.merge(b"key", b"value").map(drop));
     has_begun.recv().unwrap();
+
+    // Neither the snapshot's deletion nor the log's purge may wait for that thread.
     let (deleted, is_deleted) = channel();
     thread::spawn(move || deleted.send(store.delete_garbage()));
     is_deleted.recv_timeout(SOON).expect("the snapshot waits for the reader").unwrap();
+
     log.purge(LogId::new_term_index(1, 3_000)).await.unwrap();
     let written = async {
         // At first the entries are only in the WAL. Saving a vote forces a write to sled.
@@ -394,6 +453,7 @@ async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() 
         log.blocking_append(entries(1, 4_000..4_010)).await.unwrap();
     };
     tokio::time::timeout(SOON, written).await.expect("the log waits for the reader");
+
     end.send(()).unwrap();
     reading.join().unwrap().unwrap();
 }
@@ -404,6 +464,9 @@ async fn a_node_without_the_entries_between_its_snapshot_and_its_log_does_not_st
     let mut cluster = Cluster::start(1).await;
     cluster.register(1, "n", "a").await.unwrap();
     cluster.stop(1).await;
+
+    // Replace the node's data with a log that begins at entry 10 and a snapshot that ends at entry
+    // 4.
     let data = cluster.data_dir(1);
     for part in ["raft", "snap"] {
         std::fs::remove_dir_all(data.join(part)).unwrap();
@@ -417,6 +480,7 @@ async fn a_node_without_the_entries_between_its_snapshot_and_its_log_does_not_st
     store.build(&meta(4), &content(10)).unwrap();
     close(store);
 
+    // Both a restore from this directory and an ordinary start must notice the gap.
     let (_guard, copy) = as_killed(&data);
     let owner = DataOwner { cluster: "test".into(), node: 1 };
     let unread = read_survivor(&copy, &owner).await.map(|_| ()).unwrap_err();
@@ -454,10 +518,12 @@ async fn s6_an_error_of_its_own_disk_stops_a_node_that_sends_or_receives_a_snaps
 fn t2_a_snapshot_with_an_inconsistent_table_is_rejected() {
     let data = directory();
     let mut table = serde_json::to_value(content(3).table).unwrap();
+
     // The next fencing token would be one that an entry already has.
     table["revision"] = 1.into();
     let table = serde_json::from_value(table).unwrap();
     let inconsistent = pieces(&SnapshotContent { table, ..SnapshotContent::default() });
+
     assert!(receive(&open(data.path()), 9, &inconsistent).is_err());
 }
 

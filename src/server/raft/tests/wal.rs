@@ -25,7 +25,7 @@ use crate::raft::storage::log::store::LogStore;
 use crate::raft::storage::log::wal;
 use crate::raft::types::{LogEntry, LogId, Proposal, Vote};
 
-/// The content of a log.
+/// The vote and the entries of a log, which is all that the crash test compares.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Content {
     vote: Option<Vote>,
@@ -34,13 +34,14 @@ struct Content {
 
 /// A log directory as a crash would leave it, during the step from one content to the next.
 struct Crashed {
+    /// The kind of crash, for the failure message.
     what: String,
     directory: TempDir,
     before: Content,
     after: Content,
 }
 
-/// The current step, and what a crash at each of its syncs would leave.
+/// The current step, and what a crash at each sync so far would have left.
 #[derive(Default)]
 struct Crashes {
     before: Content,
@@ -55,14 +56,15 @@ impl Crashes {
     }
 }
 
-/// Records what a kill and a power failure would leave at each sync.
+/// A barrier that records what a kill and a power failure would leave at each sync.
 struct Crashing {
     path: PathBuf,
-    /// Both files as of their last sync.
+    /// The contents of the [`FILES`] as of their last sync.
     durable: [Vec<u8>; 2],
     crashes: Arc<Mutex<Crashes>>,
 }
 
+/// The files that a crash can tear: sled's file and the WAL.
 const FILES: [&str; 2] = ["db", "journal"];
 
 impl Crashing {
@@ -96,6 +98,7 @@ impl Crashing {
         for (name, content) in FILES.into_iter().zip(files) {
             fs::write(directory.path().join(name), content).unwrap();
         }
+
         let mut crashes = self.crashes.lock().unwrap();
         let before = crashes.before.clone();
         let after = crashes.after.clone();
@@ -112,6 +115,7 @@ impl Barrier for Crashing {
             self.record_crashes(&written);
         }
 
+        // Only the file that was synced becomes durable.
         Fdatasync.sync(file)?;
         for (at, content) in written.into_iter().enumerate() {
             if is_at(file, &self.path.join(FILES[at])) {
@@ -128,18 +132,22 @@ fn is_at(file: &dyn DiskFile, path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|named| named.ino() == open.ino())
 }
 
-/// Returns the file with the first half of the changes, and nothing after that.
+/// Returns a file whose change from `old` to `new` was interrupted halfway through the changed
+/// range.
 fn half_written(old: &[u8], new: &[u8]) -> Vec<u8> {
     let mut torn = old.to_vec();
     torn.resize(old.len().max(new.len()), 0);
+
     let changed = |at: &usize| torn[*at] != new[*at];
     let Some(first) = (0..new.len()).find(changed) else { return torn };
     let last = (0..new.len()).rfind(changed).unwrap_or(first);
+
     let half = first + (last - first) / 2;
     torn[first..half].copy_from_slice(&new[first..half]);
     torn
 }
 
+/// Returns an entry whose content has `len` bytes.
 fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
     let proposal = Proposal::from_bytes(vec![index as u8; len].into());
     LogEntry::new(LogId::new_term_index(term, index), EntryPayload::Normal(proposal))
@@ -159,7 +167,7 @@ fn is_between(before: &Content, found: &Content, after: &Content) -> bool {
     has_either_vote && found.entries.len() >= untouched && is_prefix_of_either
 }
 
-/// Counts the syncs of sled's file.
+/// A barrier that counts the syncs of sled's file, and not those of the WAL.
 struct CountingSled {
     path: PathBuf,
     syncs: Arc<AtomicU64>,
@@ -180,6 +188,8 @@ async fn entries_of_a_busy_log_reach_sled_within_seconds() {
     let synced = Arc::<AtomicU64>::default();
     let barrier = CountingSled { path: data.path().to_owned(), syncs: synced.clone() };
     let mut store = open_with(data.path(), false, barrier).unwrap();
+
+    // Append slowly and steadily, until sled's file is synced.
     let before = synced.load(Ordering::SeqCst);
     let began = Instant::now();
     for index in 0.. {
@@ -187,11 +197,13 @@ async fn entries_of_a_busy_log_reach_sled_within_seconds() {
         if synced.load(Ordering::SeqCst) > before {
             break;
         }
+
         assert!(began.elapsed() < Duration::from_secs(10), "it is all in the journal");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
+/// One operation of the crash test.
 enum Step {
     Vote(u64),
     Append(Vec<LogEntry>),
@@ -199,6 +211,7 @@ enum Step {
 }
 
 impl Step {
+    /// Applies this step to the expected content.
     fn change(&self, content: &mut Content) {
         match self {
             Step::Vote(term) => content.vote = Some(Vote::new(*term, 1)),
@@ -207,6 +220,7 @@ impl Step {
         }
     }
 
+    /// Applies this step to the real log, and waits for its acknowledgement.
     async fn carry_out(self, store: &mut LogStore) {
         match self {
             Step::Vote(term) => store.save_vote(&Vote::new(term, 1)).await.unwrap(),
@@ -226,6 +240,8 @@ async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
     let durable = [Vec::new(), Vec::new()];
     let barrier = Crashing { path: data.path().to_owned(), durable, crashes: crashes.clone() };
     let mut store = open_with(data.path(), false, barrier).unwrap();
+
+    // At each sync of each step, the barrier records what a crash would leave.
     let mut content = Content::default();
     let too_long = wal::LEN + 1;
     for step in [
@@ -240,18 +256,24 @@ async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
         Step::Append(vec![long_entry(3, 6, wal::LEN - 2_000)]),
         Step::Append(entries(3, 7..20)),
         Step::Append(entries(3, 20..22)),
+        // The long entry does not fit in the WAL, and has to go to sled directly.
         Step::Append(vec![long_entry(3, 22, too_long), entry(3, 23)]),
         Step::Append(entries(3, 24..26)),
     ] {
         step.change(&mut content);
+
         crashes.lock().unwrap().begin_step(&content);
         step.carry_out(&mut store.0).await;
     }
+
+    // A crash while the log closes must lose nothing.
     crashes.lock().unwrap().begin_step(&content);
     close(store);
 
+    // Each of the 12 steps syncs, and a sync can be interrupted in at least two ways.
     let crashes = std::mem::take(&mut crashes.lock().unwrap().found);
     assert!(crashes.len() > 2 * 12, "{} crashes", crashes.len());
+
     for Crashed { what, directory, before, after } in crashes {
         let mut again = open_with(directory.path(), true, Fdatasync)
             .unwrap_or_else(|e| panic!("after {what}: {e}"));
@@ -272,8 +294,10 @@ async fn truncated_entries_do_not_reappear_after_their_replacements() {
     for index in 0..10 {
         store.blocking_append([entry(1, index)]).await.unwrap();
     }
+
     store.truncate_after(Some(LogId::new_term_index(1, 4))).await.unwrap();
     store.blocking_append([entry(2, 5)]).await.unwrap();
+
     let (_guard, killed) = as_killed(data.path());
     let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
     assert_eq!(all(&mut again).await, [entries(1, 0..5), entries(2, 5..6)].concat());
@@ -284,12 +308,15 @@ async fn entries_after_a_purge_survive_an_immediate_kill() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     store.blocking_append(entries(1, 0..10)).await.unwrap();
+
+    // The purge need not survive the kill, but the entries after it must.
     store.purge(LogId::new_term_index(1, 6)).await.unwrap();
     store.blocking_append(entries(1, 10..12)).await.unwrap();
     let (_guard, killed) = as_killed(data.path());
     let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
     assert!(all(&mut again).await.ends_with(&entries(1, 7..12)));
 
+    // A purge beyond the end of the log must survive, or the log would have a hole.
     store.purge(LogId::new_term_index(2, 99)).await.unwrap();
     store.blocking_append(entries(2, 100..102)).await.unwrap();
     store.blocking_append(entries(2, 102..104)).await.unwrap();
@@ -307,9 +334,12 @@ async fn a_damaged_or_missing_wal_is_rejected_and_left_unchanged() {
     for index in 0..3 {
         store.blocking_append([entry(1, index)]).await.unwrap();
     }
+
     let (_guard, killed) = as_killed(data.path());
     let wal = killed.join("journal");
     let whole = fs::read(&wal).unwrap();
+
+    // Flip a bit in the first record's header, and at four places up to the last byte written.
     let len = whole.iter().rposition(|byte| *byte != 0).unwrap();
     for at in [3, 30, len / 2, len - 100, len] {
         let mut flipped = whole.clone();
@@ -318,9 +348,11 @@ async fn a_damaged_or_missing_wal_is_rejected_and_left_unchanged() {
         rejection(open_with(&killed, true, Fdatasync));
         assert!(fs::read(&wal).unwrap() == flipped, "the journal was changed");
     }
+
     fs::remove_file(&wal).unwrap();
     rejection(open_with(&killed, true, Fdatasync));
-    // The file is left unchanged, so that it can be repaired.
+
+    // The failed attempts have changed nothing, so restoring the WAL repairs the log.
     fs::write(&wal, whole).unwrap();
     assert_eq!(all(&mut open_with(&killed, true, Fdatasync).unwrap().0).await, entries(1, 0..3));
 }
@@ -335,9 +367,11 @@ async fn a_log_with_another_format_or_without_a_wal_generation_is_rejected() {
     {
         let data = directory();
         close(open(data.path()).unwrap());
+
         let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
         change(&disk).and_then(|()| disk.commit()).unwrap();
         drop(disk);
+
         let line = rejection(open_with(data.path(), true, Fdatasync));
         assert!(line.contains(reason), "{line}");
     }

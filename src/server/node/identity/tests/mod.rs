@@ -4,19 +4,22 @@ use std::fs;
 
 use super::*;
 
+/// Returns a member with this name and disk id.
 fn member(name: &str, disk: u64) -> ClusterMember {
     ClusterMember { name: name.to_owned(), disk, ..ClusterMember::new(format!("{name}:1")) }
 }
 
+/// Opens or creates the identity in this directory, as a node with this name does at its start.
 fn open_as(dir: &Path, name: &str) -> Result<StoredIdentity, IdentityError> {
     open(&Env::system(), dir, name, None, Versions::default())
 }
 
+/// Returns the store of node `a`, as read from this directory.
 fn reopen(dir: &Path) -> IdentityStore {
     IdentityStore::new(&Env::system(), dir, open_as(dir, "a").unwrap(), Vec::new())
 }
 
-/// Returns the store of node `a`, in a cluster with `b`.
+/// Returns the store of node `a` (id 1), in a cluster with `b` (id 2, disk 77).
 fn bootstrapped(dir: &Path) -> IdentityStore {
     let store = reopen(dir);
     let members = [(1, member("a", store.current().disk)), (2, member("b", 77))].into();
@@ -26,6 +29,7 @@ fn bootstrapped(dir: &Path) -> IdentityStore {
     store
 }
 
+/// Returns the store's members, with this one added or replaced.
 fn members_with(
     store: &IdentityStore,
     id: NodeId,
@@ -34,6 +38,7 @@ fn members_with(
     store.current().members.into_iter().chain([(id, member)]).collect()
 }
 
+/// Returns the store's decision about a peer that presents this id, name and disk id.
 fn admission(
     store: &IdentityStore,
     id: NodeId,
@@ -49,6 +54,8 @@ fn a_known_id_with_another_disk_or_name_is_rejected_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     for store in [bootstrapped(dir.path()), reopen(dir.path())] {
         assert_eq!(admission(&store, 2, "b", 77, Purpose::Election), Admission::Member);
+
+        // The peer has another disk, another name, or no id.
         for (id, name, disk) in [(2, "b", 78), (2, "c", 77), (NO_ID, "b", 77)] {
             assert!(matches!(
                 admission(&store, id, name, disk, Purpose::Election),
@@ -63,7 +70,9 @@ fn of_two_copies_that_start_together_only_one_is_admitted() {
     let dir = tempfile::tempdir().unwrap();
     let store = bootstrapped(dir.path());
     assert!(store.note_start(2, None, 10));
-    // Both were asked for start 10, over two connections each.
+
+    // Two copies of node 2's directory both continue from start 10, as starts 11 and 12. Each opens
+    // two connections, and the copy that comes first wins on both.
     assert_eq!(
         [11, 12, 11, 12].map(|start| store.note_start(2, Some(10), start)),
         [true, false, true, false]
@@ -75,6 +84,7 @@ fn of_two_copies_that_start_together_only_one_is_admitted() {
 fn a_hanging_write_does_not_block_handshakes() {
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(bootstrapped(dir.path()));
+
     // Hold the lock, as a hanging write would.
     let writing = store.writing.try_lock().unwrap();
     let hanging = store.clone();
@@ -83,9 +93,12 @@ fn a_hanging_write_does_not_block_handshakes() {
     while !store.current().members.contains_key(&3) {
         std::thread::yield_now();
     }
+
+    // The update is visible but not written yet, and both steps of a handshake still work.
     assert_eq!(admission(&store, 3, "c", 88, Purpose::Election), Admission::Member);
     assert!(store.note_start(2, None, 10));
     assert!(!writer.is_finished());
+
     drop(writing);
     writer.join().unwrap();
 }
@@ -94,9 +107,12 @@ fn a_hanging_write_does_not_block_handshakes() {
 fn an_unknown_node_does_not_block_an_id() {
     let dir = tempfile::tempdir().unwrap();
     let store = bootstrapped(dir.path());
+
     // This node may have been away while node 4 was added.
     assert_eq!(admission(&store, 4, "d", 66, Purpose::Election), Admission::Guest);
     assert_eq!(admission(&store, 4, "d", 66, Purpose::Forward), Admission::Later);
+
+    // The real node 4 has another disk than the guest, and is admitted nevertheless.
     store.update(members_with(&store, 4, member("d", 77)), &BTreeSet::new());
     assert_eq!(admission(&store, 4, "d", 77, Purpose::Forward), Admission::Member);
 }
@@ -106,9 +122,14 @@ fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = bootstrapped(dir.path());
     let first = store.current().members;
+
+    // After a restart, the log is applied again, and so an older membership follows a newer one. It
+    // must not undo the removal of node 3.
     store.update(first.clone(), &[3].into());
     store.update(first.clone(), &BTreeSet::new());
     assert_eq!(reopen(dir.path()).current().removed, [3].into());
+
+    // Nor may it undo an upgrade to a version that this release does not support.
     let version = crate::net::identity::PROTOCOL_VERSION + 1;
     store.update(
         members_with(&store, 2, ClusterMember { version, ..member("b", 77) }),
@@ -119,6 +140,8 @@ fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
         open_as(dir.path(), "a"),
         Err(IdentityError::AnotherVersion { version: found, .. }) if found == version
     ));
+
+    // The node's own removal is reported before its version.
     store.set_removed();
     assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Removed { node: 1, .. })));
 }
@@ -134,6 +157,7 @@ fn s6_an_identity_is_not_created_because_it_is_unreadable_or_was_deleted_under_a
     store.update(members_with(&store, 3, member("c", 88)), &BTreeSet::new());
     assert!(!path.exists());
 
+    // A link to itself cannot be read, which must not be mistaken for a missing file.
     std::os::unix::fs::symlink(&path, &path).unwrap();
     assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Unusable { .. })));
 }
@@ -152,17 +176,23 @@ fn a_directory_of_another_node_cluster_or_release_is_rejected_and_left_unchanged
     bootstrapped(dir.path());
     let path = dir.path().join(FILE);
     let before = fs::read(&path).unwrap();
+
     assert!(matches!(open_as(dir.path(), "b"), Err(IdentityError::AnotherNode { .. })));
     let red = open(&Env::system(), dir.path(), "a", Some("red"), Versions::default());
     assert!(matches!(red, Err(IdentityError::AnotherCluster { .. })));
     assert_eq!(fs::read(&path).unwrap(), before);
+
+    // Another format is recognised even if its other fields are unknown.
     fs::write(&path, br#"{"format": 9, "whatever": 1}"#).unwrap();
     assert!(matches!(
         open_as(dir.path(), "a"),
         Err(IdentityError::AnotherFormat { theirs: 9, .. })
     ));
+
     fs::write(&path, b"{").unwrap();
     assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Damaged { .. })));
+
+    // A log without an identity is not a new directory.
     fs::remove_file(&path).unwrap();
     fs::create_dir(dir.path().join("raft")).unwrap();
     assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Missing { .. })));

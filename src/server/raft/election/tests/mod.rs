@@ -1,4 +1,5 @@
-//! Tests of the state machine.
+//! Elections: golden scripts for the state machine ([`script`]), and the choice of a better leader
+//! ([`ranking`]).
 
 mod ranking;
 mod script;

@@ -19,8 +19,11 @@ use crate::raft::election::ranking::{Advantage, BetterLeader};
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
+/// The node under test. It has peers with both lower and higher ids, which matters for ties.
 const NODE: NodeId = 3;
+/// The value of every random draw, so that each timeout is in the middle of its range.
 const JITTER: f64 = 0.5;
+/// The index at which this node's log ends.
 const LAST_INDEX: u64 = 10;
 
 fn run(name: &str) {
@@ -43,13 +46,14 @@ fn c15_a_leader_sends_heartbeats_and_resigns_with_a_bad_disk_or_bad_links() {
     run("leading.txt");
 }
 
-/// All times are in milliseconds.
+/// A line of a script. All times are in milliseconds.
 #[derive(goldenscript::Command)]
 enum ScriptCommand {
     /// Starts a new node at time 0.
     Start,
     /// Makes this node the only voter.
     Alone,
+    /// Passes time, with every tick that the machine asks for.
     Wait(u64),
     /// Receives a heartbeat from a leader.
     Hear {
@@ -89,10 +93,14 @@ enum ScriptCommand {
     Outdone(String),
 }
 
+/// The machine under test, and the simulated node around it.
 struct Script {
     machine: ElectionMachine,
+    /// What the machine sees of its node, including the simulated time.
     view: ElectionView,
+    /// The instant that the output calls time 0.
     started: Instant,
+    /// When the machine wants its next tick.
     next_tick: Instant,
     /// The effects of the current command, with their times.
     effects: Vec<(ElectionEffect, u128)>,
@@ -103,6 +111,8 @@ impl Runner for Script {
 
     fn run(&mut self, line: &Line, _: &Context) -> Result<String, Box<dyn Error>> {
         let mut results = Vec::from_iter(self.execute(ScriptCommand::try_from(line)?));
+
+        // An effect that repeats is printed once, with its times. A long list loses its middle.
         for repeats in std::mem::take(&mut self.effects).chunk_by(|a, b| a.0 == b.0) {
             let mut times = repeats.iter().map(|(_, time)| time.to_string()).collect::<Vec<_>>();
             if times.len() > 5 {
@@ -110,6 +120,7 @@ impl Runner for Script {
             }
             results.push(format!("{:?} at {}", repeats[0].0, times.join(", ")));
         }
+
         Ok(if results.is_empty() {
             line.to_string()
         } else {
@@ -119,6 +130,7 @@ impl Runner for Script {
 }
 
 impl Script {
+    /// Returns a node that has voted for node 1 in term 1, and has not heard a leader yet.
     fn new() -> Self {
         let now = Instant::now();
         let view = ElectionView {
@@ -132,10 +144,12 @@ impl Script {
             disk_stall: Duration::ZERO,
             leading: None,
         };
+
         let machine = ElectionMachine::new(NODE, Timing::default(), &view, JITTER);
         Self { machine, view, started: now, next_tick: now, effects: Vec::new() }
     }
 
+    /// Runs one command, and returns its own output, if any. Effects are collected in `effects`.
     fn execute(&mut self, command: ScriptCommand) -> Option<String> {
         match command {
             ScriptCommand::Start => *self = Self::new(),
@@ -214,23 +228,28 @@ impl Script {
         }
     }
 
+    /// Advances the clock from tick to tick. No leader is heard meanwhile.
     fn wait(&mut self, time: Duration) {
         let end = self.view.now + time;
         while self.view.now < end {
             let next = self.next_tick.min(end);
             self.view.leader_silence += next - self.view.now;
             self.view.now = next;
+
             if next == self.next_tick {
                 self.step(ElectionInput::Tick);
             }
         }
     }
 
+    /// Passes an input to the machine, records the effects, and schedules the next tick.
     fn step(&mut self, input: ElectionInput) {
         let time = (self.view.now - self.started).as_millis();
         let effects = self.machine.step(input, &self.view, || JITTER);
         self.effects.extend(effects.into_iter().map(|effect| (effect, time)));
 
+        // A tick that is not in the future would make the driver spin. No pause may exceed a
+        // heartbeat.
         self.next_tick = self.machine.next_tick(&self.view);
         assert!(self.next_tick > self.view.now);
         assert!(self.next_tick <= self.view.now + Timing::default().heartbeat);

@@ -15,11 +15,14 @@ use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::leases::{ENDED_KEPT_MAX, RELEASES_PER_EVENT_MAX};
 use crate::raft::table::{Events, LeaseEvent, Table};
 
+/// Generates one action. The keys, leases, tokens and revisions come from small sets, so that
+/// actions often collide.
 fn action() -> impl Strategy<Value = Action> {
     let key = || prop_oneof![Just("a"), Just("b"), Just("c")];
     let meta = || prop_oneof![Just("{}"), Just(r#"{"m":1}"#)];
     let lease = || option::weighted(0.4, prop_oneof![Just("l"), Just("m")]);
     let token = || (0..40_u64).prop_map(Token::Cp);
+
     let condition = prop_oneof![
         4 => Just(Condition::Free),
         1 => Just(Condition::Takeover),
@@ -28,6 +31,7 @@ fn action() -> impl Strategy<Value = Action> {
         1 => Just(Condition::Present),
         1 => Just(Condition::Absent),
     ];
+
     prop_oneof![
         3 => (key(), key(), meta(), lease(), condition).prop_map(
             |(name, owner, meta, lease, condition)| Action::Register {
@@ -59,8 +63,8 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Generates one log command. Leases have no chosen id: each is named by a revision at which a
-/// lease may have begun.
+/// Generates one log command. `Expire` and `Release` name a lease by its number, which is the
+/// revision at which it began, so they guess among the first revisions.
 fn log_command() -> impl Strategy<Value = LogCommand> {
     let number = || vec(1..40_u64, 1..3);
     let command = || {
@@ -70,6 +74,7 @@ fn log_command() -> impl Strategy<Value = LogCommand> {
             at: UnixMillis(at),
         })
     };
+
     prop_oneof![
         8 => command().prop_map(LogCommand::Command),
         1 => vec(command(), 0..4).prop_map(LogCommand::Batch),
@@ -81,11 +86,13 @@ fn log_command() -> impl Strategy<Value = LogCommand> {
     ]
 }
 
+/// Generates a history of commands from three nodes.
 fn commands() -> impl Strategy<Value = Vec<Command>> {
     let command = (action(), 1..4_u64, 0..1_000_u64);
     vec(command.prop_map(|(action, node, at)| Command { action, node, at: UnixMillis(at) }), 0..60)
 }
 
+/// Returns whether a command with this outcome must have changed the table `before`.
 fn is_change(outcome: &Outcome, before: &Table, command: &Command) -> bool {
     match outcome {
         Outcome::Granted { .. }
@@ -118,6 +125,7 @@ proptest! {
         for command in &commands {
             let before = table.clone();
             let outcome = table.apply(command, &mut Events::default());
+
             if is_change(&outcome, &before, command) {
                 prop_assert_eq!(table.revision(), before.revision() + 1);
             } else {
@@ -145,6 +153,7 @@ proptest! {
         let mut table = Table::default();
         for command in &commands {
             let outcome = table.apply(command, &mut Events::default());
+
             let found = match &command.action {
                 Action::Register { name, .. } | Action::Unregister { name, .. } => table.name(name),
                 Action::Join { group, member, .. } | Action::Leave { group, member, .. } => {
@@ -152,6 +161,7 @@ proptest! {
                 }
                 Action::CreateLease { .. } | Action::RevokeLease { .. } => None,
             };
+
             match outcome {
                 Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
                     prop_assert_eq!(found, Some(entry))
@@ -174,14 +184,19 @@ proptest! {
         for command in &commands {
             table.apply(command, &mut Events::default());
         }
+
         let last = Command { action: last, node: 1, at: UnixMillis(7) };
         let first = table.apply(&last, &mut Events::default());
         let between = table.clone();
+
         if !last.action.retry_is_safe() {
             return Ok(());
         }
+
         let second = table.apply(&last, &mut Events::default());
         prop_assert_eq!(&table, &between);
+
+        // The retry reports the state that the first attempt has left.
         match (first, second) {
             (
                 Outcome::Granted { entry: first, .. } | Outcome::Held { entry: first },
@@ -206,7 +221,9 @@ proptest! {
     ) {
         let mut one = Table::default();
         let mut other = Table::default();
+
         for (at, log_command) in steps.iter().enumerate() {
+            // One replica restarts from a snapshot at a random point.
             if at == split {
                 other = through_snapshot(other);
                 prop_assert_eq!(&other, &one);
@@ -217,6 +234,8 @@ proptest! {
             );
         }
         prop_assert_eq!(&one, &other);
+
+        // The log commands themselves survive their encoding too.
         let bytes = postcard::to_allocvec(&steps).unwrap();
         prop_assert_eq!(postcard::from_bytes::<Vec<LogCommand>>(&bytes).unwrap(), steps);
     }
@@ -227,10 +246,12 @@ proptest! {
         for command in &commands {
             table.apply(command, &mut Events::default());
         }
+
         let whole = Query::Names { page: Page::default() };
         let QueryResult::Entries { entries: whole, next: None } = table.query(&whole) else {
             panic!("one page holds all")
         };
+
         let mut pieces = Vec::new();
         let mut after = None;
         loop {
@@ -240,12 +261,14 @@ proptest! {
                 panic!("names are entries")
             };
             prop_assert!(entries.len() <= limit);
+
             pieces.extend(entries);
             after = next;
             if after.is_none() {
                 break;
             }
         }
+
         prop_assert_eq!(pieces, whole);
     }
 
@@ -256,11 +279,13 @@ proptest! {
             let before = table.clone();
             let mut events = Events::default();
             table.apply_log_command(log_command, &mut events);
+
             let counted =
                 events.change_sets.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
             let made =
                 (before.revision() + 1..=table.revision()).map(Revision::Cp).collect::<Vec<_>>();
             prop_assert_eq!(counted, made);
+
             if events.change_sets.is_empty() {
                 prop_assert_eq!(entries(&table), entries(&before));
             }
@@ -276,6 +301,8 @@ proptest! {
         for log_command in &steps {
             let mut events = Events::default();
             table.apply_log_command(log_command, &mut events);
+
+            // The events alone tell which leases live. The leader's timers rely on that.
             for event in &events.leases {
                 match event {
                     LeaseEvent::Began { number, .. } => prop_assert!(live.insert(*number)),
@@ -286,6 +313,8 @@ proptest! {
                 table.leases().map(|facts| facts.number).collect::<BTreeSet<_>>(),
                 live.clone()
             );
+
+            // Each lease lists the entries that name it.
             let all = entries(&table);
             let mut bound = 0;
             for lease in ["l", "m"].map(|id| id.parse::<LeaseId>().unwrap()) {
@@ -295,6 +324,7 @@ proptest! {
                     .cloned()
                     .collect::<Vec<_>>();
                 bound += named.len();
+
                 match table.query(&Query::Lease {
                     lease: lease.clone(),
                     page: Page { limit: 1_000, ..Page::default() },
@@ -310,6 +340,8 @@ proptest! {
                     other => prop_assert!(false, "{:?}", other),
                 }
             }
+
+            // No entry names any other lease.
             prop_assert_eq!(bound, all.iter().filter(|entry| entry.lease.is_some()).count());
             prop_assert_eq!(table.check(), Ok(()));
         }
@@ -325,6 +357,7 @@ fn through_snapshot(table: Table) -> Table {
     };
     snapshot_format::encode(&SnapshotContent { table, ..SnapshotContent::default() }, &mut take)
         .unwrap();
+
     snapshot_format::decode::<bytes::Bytes>(pieces.into_iter()).unwrap().table
 }
 
@@ -335,6 +368,7 @@ fn entries(table: &Table) -> Vec<quorate_api::Entry> {
         QueryResult::Entries { entries, .. } => entries,
         other => panic!("{other:?}"),
     };
+
     let mut all = listed(Query::Names { page: page() });
     for group in ["a", "b", "c"] {
         all.extend(listed(Query::Members {
@@ -346,6 +380,7 @@ fn entries(table: &Table) -> Vec<quorate_api::Entry> {
     all
 }
 
+/// Applies one action, and returns its outcome and its events.
 fn apply(table: &mut Table, action: Action) -> (Outcome, Events) {
     let mut events = Events::default();
     let outcome = table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut events);
@@ -356,6 +391,7 @@ fn create(lease: &str) -> Action {
     Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms: 1_000, credential: None }
 }
 
+/// Returns the action with which this member joins the group "g" under a lease.
 fn join(member: usize, lease: &str) -> Action {
     let group = "g".parse().unwrap();
     let member = format!("m{member:06}").parse().unwrap();
@@ -369,9 +405,13 @@ fn one_step_can_release_a_large_lease_in_several_revisions() {
     for member in 0..2 * RELEASES_PER_EVENT_MAX + 1 {
         apply(&mut table, join(member, "l"));
     }
+
+    // The lease was created at revision 1, which is its number.
     let before = table.revision();
     let mut events = Events::default();
     table.apply_log_command(&LogCommand::Expire { leases: vec![1] }, &mut events);
+
+    // The first change set also has the expiry of the lease itself.
     assert_eq!(table.revision(), before + 3);
     let lengths = events.change_sets.iter().map(|event| event.changes.len()).collect::<Vec<_>>();
     assert_eq!(lengths, [RELEASES_PER_EVENT_MAX + 1, RELEASES_PER_EVENT_MAX, 1]);
@@ -384,6 +424,8 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     let mut table = Table::default();
     apply(&mut table, create("l"));
     (0..10).for_each(|member| drop(apply(&mut table, join(member, "l"))));
+
+    // The first step ends the lease and releases four of its ten entries, which makes five changes.
     let release = LogCommand::Release { lease: 1, entries_max: 4 };
     let mut events = Events::default();
     table.apply_log_command(&release, &mut events);
@@ -391,6 +433,8 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
         (events.leases.clone(), events.change_sets[0].changes.len()),
         (vec![LeaseEvent::Ended { number: 1 }], 5)
     );
+
+    // The other six entries are still stored, but no query shows them.
     let members = |table: &Table| {
         let page = Page { limit: 1_000, ..Page::default() };
         match table.query(&Query::Members { group: "g".parse().unwrap(), page, node: None }) {
@@ -410,6 +454,9 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
         matches!(events.change_sets[0].changes[..], [Change::Left { .. }, Change::Joined { .. }]),
         "{events:?}"
     );
+
+    // The release continues after a restart. Five old entries are left, because the new grant has
+    // replaced one, and the new entry stays.
     let mut table = through_snapshot(table);
     for left in [4, 1] {
         assert_eq!(table.ending().first(), Some(1));
@@ -417,6 +464,7 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
         table.apply_log_command(&release, &mut events);
         assert_eq!(events.change_sets[0].changes.len(), left);
     }
+
     assert!(table.ending().is_empty());
     assert_eq!(members(&table), 1);
     assert_eq!(table.check(), Ok(()));
@@ -424,12 +472,14 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
 
 #[test]
 fn a_lease_that_ended_long_ago_is_forgotten() {
+    // End one lease more than the table remembers.
     let mut table = Table::default();
     for at in 0..=ENDED_KEPT_MAX {
         let lease = format!("lease-{at}");
         apply(&mut table, create(&lease));
         apply(&mut table, Action::RevokeLease { lease: lease.parse().unwrap(), by: None });
     }
+
     let rejected = |at: usize, table: &Table| {
         table.renewable(&format!("lease-{at}").parse().unwrap(), None).unwrap_err()
     };

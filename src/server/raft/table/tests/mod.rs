@@ -10,6 +10,7 @@ use test_kit::root;
 
 use crate::raft::table::{Events, Table};
 
+/// Runs a golden script on an empty table.
 fn run(script: &str) {
     let path = root().join("tests/data/scripts/table").join(script);
     goldenscript::run(&mut Script::default(), path).unwrap();
@@ -47,6 +48,7 @@ fn a_list_comes_in_pages_in_byte_order() {
 
 #[test]
 fn one_page_reads_only_a_part_of_a_large_group() {
+    // Of 25,000 members, only one in 10,000 has joined through node 2.
     let mut table = Table::default();
     let group = "g".parse::<Group>().unwrap();
     for at in 0..25_000_u64 {
@@ -56,6 +58,7 @@ fn one_page_reads_only_a_part_of_a_large_group() {
         let node = if at % 10_000 == 1 { 2 } else { 1 };
         table.apply(&Command { action, node, at: UnixMillis(0) }, &mut Events::default());
     }
+
     let mut pages = Vec::new();
     let mut page = Page::default();
     loop {
@@ -69,6 +72,9 @@ fn one_page_reads_only_a_part_of_a_large_group() {
             None => break,
         }
     }
+
+    // All three matches would fit on one page, but a page ends after it has examined a limited
+    // number of members.
     assert_eq!(pages, [1, 1, 1]);
 }
 

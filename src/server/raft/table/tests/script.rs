@@ -13,6 +13,7 @@ use quorate_api::{
 use crate::raft::log_command::LogCommand;
 use crate::raft::table::{Events, Table};
 
+/// A line of a script. Most are the action or query of the same name.
 #[derive(goldenscript::Command)]
 enum ScriptCommand {
     /// register NAME OWNER [meta=JSON] [lease=ID] [token=T] [unchanged=R] [takeover=true]
@@ -115,7 +116,7 @@ enum ScriptCommand {
         #[arg(key)]
         by: Option<String>,
     },
-    /// The log commands that a leader adds.
+    /// expire LEASE...: applies the log command with which a leader expires leases.
     Expire(Vec<String>),
     /// Shows the changes since the last `events`.
     Events,
@@ -123,10 +124,13 @@ enum ScriptCommand {
     At(NodeId),
 }
 
+/// The state of a running script.
 #[derive(Default)]
 pub struct Script {
     table: Table,
+    /// The node that takes the commands. It is 0 until the first `at`, and 0 is not printed.
     node: NodeId,
+    /// The events so far. The command `events` takes the change sets out.
     events: Events,
 }
 
@@ -140,6 +144,7 @@ impl Runner for Script {
 }
 
 impl Script {
+    /// Runs one command, and returns the text of its result.
     fn execute(&mut self, command: ScriptCommand) -> Result<String, Box<dyn Error>> {
         Ok(match command {
             ScriptCommand::Register {
@@ -153,6 +158,7 @@ impl Script {
                 present,
                 absent,
             } => {
+                // If a line has several conditions, the first one in this order counts.
                 let condition = match (token, unchanged, takeover, present, absent) {
                     (Some(token), ..) => Condition::Token(Token::Cp(token)),
                     (_, Some(revision), ..) => Condition::Unchanged(Revision::Cp(revision)),
@@ -161,6 +167,7 @@ impl Script {
                     (_, _, _, _, true) => Condition::Absent,
                     (None, None, false, false, false) => Condition::Free,
                 };
+
                 let lease = lease.map(|id| id.parse()).transpose()?;
                 let name = name.parse()?;
                 let owner = owner.parse()?;
@@ -234,12 +241,14 @@ impl Script {
         })
     }
 
+    /// Applies an action, and describes its outcome. A new revision follows in brackets.
     fn apply(&mut self, action: Action) -> String {
         let before = self.table.revision();
         let outcome = self
             .table
             .apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
         let after = self.table.revision();
+
         let new_revision = if before == after { String::new() } else { format!(" [{after}]") };
         outcome_text(&outcome) + &new_revision
     }
@@ -262,6 +271,7 @@ impl Script {
         Ok(format!("lease {} may be renewed, {} ms left{held}", facts.number, facts.ttl_ms))
     }
 
+    /// Applies a log command that has no outcomes, and shows the revision after it.
     fn log_command(&mut self, log_command: LogCommand) -> String {
         assert_eq!(self.table.apply_log_command(&log_command, &mut self.events), []);
         format!("done [{}]", self.table.revision())
@@ -276,6 +286,7 @@ impl Script {
         ids.iter().map(number).collect()
     }
 
+    /// Runs a query, and describes its result.
     fn query(&self, query: Query) -> String {
         match self.table.query(&query) {
             QueryResult::Entry(entry) => entry_text(&entry),
@@ -318,6 +329,7 @@ fn page(prefix: Option<String>, after: Option<String>, limit: Option<usize>) -> 
     Page { prefix: prefix.unwrap_or_default(), after, limit: limit.unwrap_or(PAGE_LIMIT_DEFAULT) }
 }
 
+/// Formats one page of a list, with the cursor of the next page if there is one.
 fn list_text(items: String, next: Option<String>) -> String {
     let items = if items.is_empty() { "nothing".to_owned() } else { items };
     match next {
@@ -326,6 +338,7 @@ fn list_text(items: String, next: Option<String>) -> String {
     }
 }
 
+/// Formats an entry of a list, in which an owner needs its name beside it.
 fn item_text(entry: &Entry) -> String {
     match &entry.holder {
         Holder::Owner(name, _) => format!("{name}: {}", entry_text(entry)),
@@ -333,8 +346,10 @@ fn item_text(entry: &Entry) -> String {
     }
 }
 
+/// Formats an entry's holder and fencing token, and the other fields only where they say more.
 fn entry_text(entry: &Entry) -> String {
     let mut text = format!("{} (token {}", entry.holder_text(), entry.token);
+
     if entry.token.to_string() != entry.revision.to_string() {
         write!(text, ", changed at {}", entry.revision).unwrap();
     }
@@ -344,9 +359,11 @@ fn entry_text(entry: &Entry) -> String {
     if entry.meta != Meta::empty() {
         write!(text, ", {}", entry.meta.as_str()).unwrap();
     }
+
     text + ")"
 }
 
+/// Formats only who holds what, such as "billing of a" or "m in workers".
 fn key_text(entry: &Entry) -> String {
     match &entry.holder {
         Holder::Owner(name, owner) => format!("{name} of {owner}"),
@@ -354,6 +371,7 @@ fn key_text(entry: &Entry) -> String {
     }
 }
 
+/// Formats a revision and its changes.
 fn event_text(event: &ChangeSet) -> String {
     let changes = event.changes.iter().map(change_text).collect::<Vec<_>>().join(", ");
     let changes = if changes.is_empty() { "no entry".to_owned() } else { changes };
@@ -364,6 +382,7 @@ fn change_text(change: &Change) -> String {
     let from = |previous: &Option<Box<Entry>>| {
         previous.as_ref().map_or(String::new(), |entry| format!(" after {}", entry.holder_text()))
     };
+
     match change {
         Change::Registered { entry, previous, .. } => {
             format!("registered {}{}", key_text(entry), from(previous))
@@ -396,6 +415,7 @@ fn rejection_text(rejection: &Rejection) -> String {
         Some(entry) => format!("now it is {}", entry_text(entry)),
         None => "nobody has it now".to_owned(),
     };
+
     match rejection {
         Rejection::NameTaken { current } => format!("refused: taken by {}", entry_text(current)),
         Rejection::NotFound => "refused: not found".to_owned(),
