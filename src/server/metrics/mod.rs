@@ -4,11 +4,13 @@
 //! a [`Meter`] as it happens.
 //!
 //! - [`exposition`]: the list of all metrics
+//! - `page`: how a metric is written
 //! - [`histogram`]: durations, counted without a lock
 //! - [`requests`]: HTTP requests by route and response
 
 pub mod exposition;
 pub mod histogram;
+mod page;
 pub mod requests;
 
 use std::collections::BTreeMap;
