@@ -25,8 +25,8 @@ pub struct Histogram {
 impl Histogram {
     pub fn record(&self, time: Duration) {
         let micros = time.as_micros() as u64;
-        let at = BOUNDS.partition_point(|bound| *bound < micros);
-        self.buckets[at].fetch_add(1, Ordering::Relaxed);
+        let bucket = BOUNDS.partition_point(|bound| *bound < micros);
+        self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
         self.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
 

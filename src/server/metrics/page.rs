@@ -8,18 +8,101 @@ use prometheus_client::metrics::exemplar::Exemplar;
 
 use super::histogram::Histogram;
 
-/// The labels of a metric without labels.
-pub(super) const NONE: [(&str, &str); 0] = [];
+/// The labels of a series that has none.
+const NO_LABELS: [(&str, &str); 0] = [];
 
-/// Writes one metric after the other.
+/// A response to `/metrics`, to which one metric is written after the other.
 pub(super) struct Page<'p>(pub DescriptorEncoder<'p>);
 
-/// A value of a gauge or a counter.
+impl<'p> Page<'p> {
+    /// Begins a metric. It is written when it gets its values.
+    pub fn metric<'m>(&'m mut self, name: &'m str, help: &'m str) -> Metric<'m, 'p> {
+        Metric { page: self, name, help }
+    }
+}
+
+/// A metric that still needs its type and its values.
+///
+/// A method in the singular writes one series without labels. A method in the plural writes one
+/// series for each pair of labels and a value.
+#[must_use]
+pub(super) struct Metric<'m, 'p> {
+    page: &'m mut Page<'p>,
+    name: &'m str,
+    help: &'m str,
+}
+
+impl Metric<'_, '_> {
+    pub fn gauge(self, value: impl Value) -> fmt::Result {
+        self.gauges([(NO_LABELS, value)])
+    }
+
+    /// Writes a gauge that has its help text in any case, but a series only if there is a value.
+    pub fn optional_gauge(self, value: Option<impl Value>) -> fmt::Result {
+        self.gauges(value.map(|value| (NO_LABELS, value)))
+    }
+
+    /// Writes a Unix timestamp. Zero means that the event has not happened yet, and is omitted.
+    pub fn timestamp(self, seconds: i64) -> fmt::Result {
+        self.optional_gauge((seconds > 0).then_some(seconds))
+    }
+
+    pub fn gauges<L: EncodeLabelSet, V: Value>(
+        self,
+        series: impl IntoIterator<Item = (L, V)>,
+    ) -> fmt::Result {
+        self.write(MetricType::Gauge, series, |mut encoder, value| {
+            encoder.encode_gauge(&value.number())
+        })
+    }
+
+    pub fn counter(self, count: impl Value) -> fmt::Result {
+        self.counters([(NO_LABELS, count)])
+    }
+
+    /// Writes counters. The encoder appends `_total` to their name.
+    pub fn counters<L: EncodeLabelSet, V: Value>(
+        self,
+        series: impl IntoIterator<Item = (L, V)>,
+    ) -> fmt::Result {
+        self.write(MetricType::Counter, series, |mut encoder, value| {
+            encoder.encode_counter(&value.number(), None::<&Exemplar<[(&str, &str); 0], f64>>)
+        })
+    }
+
+    pub fn histogram(self, histogram: &Histogram) -> fmt::Result {
+        self.histograms([(NO_LABELS, histogram)])
+    }
+
+    pub fn histograms<'h, L: EncodeLabelSet>(
+        self,
+        series: impl IntoIterator<Item = (L, &'h Histogram)>,
+    ) -> fmt::Result {
+        self.write(MetricType::Histogram, series, |encoder, histogram| histogram.encode(encoder))
+    }
+
+    /// Writes the name, the help text and the type, and then each series.
+    fn write<L: EncodeLabelSet, V>(
+        self,
+        kind: MetricType,
+        series: impl IntoIterator<Item = (L, V)>,
+        write_value: impl Fn(MetricEncoder, V) -> fmt::Result,
+    ) -> fmt::Result {
+        let Page(descriptors) = self.page;
+        let mut encoder = descriptors.encode_descriptor(self.name, self.help, None, kind)?;
+        for (labels, value) in series {
+            write_value(encoder.encode_family(&labels)?, value)?;
+        }
+        Ok(())
+    }
+}
+
+/// A value of a gauge or a counter. In Prometheus, every such value is a float.
 pub(super) trait Value {
     fn number(self) -> f64;
 }
 
-macro_rules! values {
+macro_rules! impl_value {
     ($($type:ty),*) => {$(
         impl Value for $type {
             fn number(self) -> f64 {
@@ -29,73 +112,10 @@ macro_rules! values {
     )*};
 }
 
-values!(i32, i64, u64, usize, f64);
+impl_value!(i32, i64, u64, usize, f64);
 
 impl Value for bool {
     fn number(self) -> f64 {
         f64::from(u8::from(self))
-    }
-}
-
-impl Page<'_> {
-    pub fn gauge(&mut self, name: &str, help: &str, value: impl Value) -> fmt::Result {
-        self.gauges(name, help, [(NONE, value)])
-    }
-
-    /// Writes a Unix timestamp. Zero means that the event has not happened yet, and is omitted.
-    pub fn timestamp(&mut self, name: &str, help: &str, seconds: i64) -> fmt::Result {
-        self.gauges(name, help, (seconds > 0).then_some((NONE, seconds)))
-    }
-
-    pub fn gauges<L: EncodeLabelSet, V: Value>(
-        &mut self,
-        name: &str,
-        help: &str,
-        values: impl IntoIterator<Item = (L, V)>,
-    ) -> fmt::Result {
-        self.metric(name, help, MetricType::Gauge, values, |mut encoder, value| {
-            encoder.encode_gauge(&value.number())
-        })
-    }
-
-    pub fn counter(&mut self, name: &str, help: &str, count: u64) -> fmt::Result {
-        self.counters(name, help, [(NONE, count)])
-    }
-
-    /// Writes counters; the name gets `_total`.
-    pub fn counters<L: EncodeLabelSet, V: Value>(
-        &mut self,
-        name: &str,
-        help: &str,
-        values: impl IntoIterator<Item = (L, V)>,
-    ) -> fmt::Result {
-        self.metric(name, help, MetricType::Counter, values, |mut encoder, value| {
-            encoder.encode_counter(&value.number(), None::<&Exemplar<[(&str, &str); 0], f64>>)
-        })
-    }
-
-    pub fn histograms<'h, L: EncodeLabelSet>(
-        &mut self,
-        name: &str,
-        help: &str,
-        values: impl IntoIterator<Item = (L, &'h Histogram)>,
-    ) -> fmt::Result {
-        self.metric(name, help, MetricType::Histogram, values, |encoder, histogram| {
-            histogram.encode(encoder)
-        })
-    }
-
-    fn metric<L: EncodeLabelSet, V>(
-        &mut self,
-        name: &str,
-        help: &str,
-        kind: MetricType,
-        values: impl IntoIterator<Item = (L, V)>,
-        write: impl Fn(MetricEncoder, V) -> fmt::Result,
-    ) -> fmt::Result {
-        let mut encoder = self.0.encode_descriptor(name, help, None, kind)?;
-        values
-            .into_iter()
-            .try_for_each(|(labels, value)| write(encoder.encode_family(&labels)?, value))
     }
 }

@@ -7,21 +7,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_api::{CODE_TABLE, Code, CodeRow, REDIRECT_STATUS};
 
-/// The last one is for all other methods.
+/// The labels of methods. The last one is for all methods that are not listed.
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "other"];
+const OTHER_METHOD: usize = METHODS.len() - 1;
 /// The statuses of successful responses.
 const SUCCESSES: [u16; 3] = [200, 201, 204];
+/// The number of statuses that one error code can have. See [`statuses`].
+const STATUSES_PER_CODE: usize = 3;
 /// The label of requests without a route.
 const NO_ROUTE: &str = "none";
 
-/// Counts of completed requests.
+/// The counts of completed requests.
+///
+/// Every request is counted, so a counter is found by its position, without a lock or a hash.
 #[derive(Debug)]
 pub struct RequestCounts {
-    /// The first is for requests without a route.
-    counts: Vec<(String, [OnceLock<Responses>; METHODS.len()])>,
+    /// The first element is for requests without a route.
+    routes: Vec<RouteCounts>,
 }
 
-/// Counters of one route and method: [`SUCCESSES`], then three for each row of the table.
+#[derive(Debug)]
+struct RouteCounts {
+    route: String,
+    /// The counters of each of the [`METHODS`]. They are allocated by the first such request,
+    /// because most routes have only one or two methods.
+    by_method: [OnceLock<Responses>; METHODS.len()],
+}
+
+/// The counters of one route and method, in the order of [`response_labels`].
 type Responses = Box<[AtomicU64]>;
 
 /// The number of requests with the same labels.
@@ -38,60 +51,69 @@ pub struct RequestCount<'r> {
 impl RequestCounts {
     /// Prepares counters for these routes.
     pub fn new(routes: impl IntoIterator<Item = String>) -> Self {
-        let routes = [NO_ROUTE.to_owned()].into_iter().chain(routes);
-        Self { counts: routes.map(|route| (route, Default::default())).collect() }
+        let routes = [NO_ROUTE.to_owned()]
+            .into_iter()
+            .chain(routes)
+            .map(|route| RouteCounts { route, by_method: Default::default() })
+            .collect();
+        Self { routes }
     }
 
     /// Counts a response. `route` is its index among those given to [`RequestCounts::new`], and
     /// `code` that of an error.
     pub fn count(&self, route: Option<usize>, method: &str, status: u16, code: Option<Code>) {
-        let len = SUCCESSES.len() + 3 * CODE_TABLE.len();
-        let (_, methods) = &self.counts[route.map_or(0, |route| route + 1)];
-        let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
-        let responses =
-            methods[method].get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect());
-        let among =
-            |statuses: [u16; 3]| statuses.iter().position(|known| *known == status).unwrap_or(0);
-        let at = match code {
-            None => among(SUCCESSES),
-            Some(code) => SUCCESSES.len() + 3 * code as usize + among(statuses(code.row())),
-        };
-        responses[at].fetch_add(1, Ordering::Relaxed);
+        let route = &self.routes[route.map_or(0, |route| route + 1)];
+        let method = METHODS.iter().position(|known| *known == method).unwrap_or(OTHER_METHOD);
+        let responses = route.by_method[method].get_or_init(new_responses);
+        responses[response_index(status, code)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns all counts that are not zero.
     pub fn all(&self) -> impl Iterator<Item = RequestCount<'_>> {
-        let successes = SUCCESSES.into_iter().map(|status| (status, ""));
-        let labels = successes.chain(
-            CODE_TABLE.iter().flat_map(|row| statuses(row).map(|status| (status, row.text))),
-        );
-        let labels = labels.collect::<Vec<_>>();
-        self.counts
-            .iter()
-            .flat_map(|(route, methods)| {
-                METHODS.into_iter().zip(methods).map(move |both| (route, both))
-            })
-            .flat_map(move |(route, (method, responses))| {
-                let counted = responses
-                    .get()
-                    .into_iter()
-                    .flatten()
-                    .map(|count| count.load(Ordering::Relaxed));
-                let counted = labels.iter().copied().zip(counted).filter(|(_, count)| *count > 0);
-                let count = |((status, code), count)| RequestCount {
-                    route: route.as_str(),
-                    method,
-                    status,
-                    code,
-                    count,
-                };
-                counted.map(count).collect::<Vec<_>>()
-            })
+        let mut counts = Vec::new();
+        for RouteCounts { route, by_method } in &self.routes {
+            for (method, responses) in METHODS.into_iter().zip(by_method) {
+                let Some(responses) = responses.get() else { continue };
+
+                for ((status, code), counter) in response_labels().zip(responses) {
+                    let count = counter.load(Ordering::Relaxed);
+                    if count > 0 {
+                        counts.push(RequestCount { route, method, status, code, count });
+                    }
+                }
+            }
+        }
+        counts.into_iter()
     }
 }
 
+fn new_responses() -> Responses {
+    let len = SUCCESSES.len() + STATUSES_PER_CODE * CODE_TABLE.len();
+    (0..len).map(|_| AtomicU64::new(0)).collect()
+}
+
+/// Returns the status and the error code of each counter: first the successes, and then the
+/// statuses of each error code.
+fn response_labels() -> impl Iterator<Item = (u16, &'static str)> {
+    let successes = SUCCESSES.into_iter().map(|status| (status, ""));
+    let errors = CODE_TABLE.iter().flat_map(|row| statuses(row).map(|status| (status, row.text)));
+    successes.chain(errors)
+}
+
+/// Returns the position of a response in [`response_labels`]. An unexpected status is counted as
+/// 200, or as the usual status of its error code.
+fn response_index(status: u16, code: Option<Code>) -> usize {
+    let Some(code) = code else {
+        return SUCCESSES.iter().position(|known| *known == status).unwrap_or(0);
+    };
+
+    let first = SUCCESSES.len() + STATUSES_PER_CODE * code as usize;
+    let offset = statuses(code.row()).iter().position(|known| *known == status).unwrap_or(0);
+    first + offset
+}
+
 /// Returns the three possible statuses of an error: not applied, unknown outcome, and redirect.
-fn statuses(row: &CodeRow) -> [u16; 3] {
+fn statuses(row: &CodeRow) -> [u16; STATUSES_PER_CODE] {
     [row.status, row.unknown.unwrap_or(row.status), REDIRECT_STATUS]
 }
 
