@@ -36,7 +36,10 @@ pub trait Disk: Send + Sync + 'static {
     /// Identifies the file or directory at a path. By default all files have the same id, which is
     /// enough for a disk that no other program changes.
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
-        self.len(path).map(|_| FileId::default()).ok_or_else(|| io::ErrorKind::NotFound.into())
+        match self.len(path) {
+            Some(_) => Ok(FileId::default()),
+            None => Err(io::ErrorKind::NotFound.into()),
+        }
     }
 
     /// Returns whether a file or directory exists. Only "not found" means that it does not.
@@ -50,13 +53,21 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Replaces a file atomically, even if the power fails. The new content is durable on return.
     fn replace(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        let new = path.with_extension("new");
-        self.remove(&new)?;
-        let file = self.open(&new)?;
+        // A crash may have left a temporary file, and `open` would not truncate it.
+        let temporary = path.with_extension("new");
+        self.remove(&temporary)?;
+
+        // The content must be durable before it gets the name, or a power failure could leave an
+        // incomplete file in place of the old one.
+        let file = self.open(&temporary)?;
         file.write_at(content, 0)?;
         file.sync()?;
-        self.rename(&new, path)?;
-        path.parent().map_or(Ok(()), |directory| self.sync_directory(directory))
+
+        self.rename(&temporary, path)?;
+        if let Some(directory) = path.parent() {
+            self.sync_directory(directory)?;
+        }
+        Ok(())
     }
 }
 
@@ -126,8 +137,11 @@ pub fn is_damage(error: &io::Error) -> bool {
 /// Returns advice for an error of the operating system in a data directory. It never suggests an
 /// empty or another directory, because the node would lose data that may be intact.
 pub fn advice(error: &io::Error) -> &'static str {
+    if is_disk_full(error) {
+        return "make room on that disk, or move the directory to a larger one";
+    }
+
     match error.kind() {
-        _ if is_disk_full(error) => "make room on that disk, or move the directory to a larger one",
         io::ErrorKind::PermissionDenied => {
             "check the path, and give the user that runs quorate access to the directory and all \
              its files, for example with `chown -R`"

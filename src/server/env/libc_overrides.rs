@@ -25,6 +25,7 @@
 use std::collections::BTreeSet;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_uint};
 use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -57,16 +58,26 @@ unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     if unsafe { libc::renameat(libc::AT_FDCWD, from, libc::AT_FDCWD, to) } < 0 {
         return -1;
     }
-    // SAFETY: as above.
+
+    // Every rename of the program comes through here, and only those of sled's index need a sync.
+    // SAFETY: the caller guarantees that `from` is a C string.
     let from = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(from) }.to_bytes()));
     if !is_unfinished_index(from) {
         return 0;
     }
+
     let synced = File::open(from.with_file_name(".")).and_then(|directory| directory.sync_all());
-    let Err(error) = synced else { return 0 };
+    if let Err(error) = synced {
+        set_errno(&error);
+        return -1;
+    }
+    0
+}
+
+/// Reports an error to the caller of a C function.
+fn set_errno(error: &io::Error) {
     // SAFETY: the pointer is to the `errno` of this thread.
     unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };
-    -1
 }
 
 /// The directories in which writes wait for free space. All other writes fail as usual.
@@ -85,7 +96,7 @@ mod glibc {
     use std::time::Duration;
     use std::{fs, io, thread};
 
-    use super::DIRECTORIES;
+    use super::{DIRECTORIES, set_errno};
     use crate::env::disk::is_disk_full;
 
     const RETRY_PERIOD: Duration = Duration::from_millis(100);
@@ -109,25 +120,37 @@ mod glibc {
             if written >= 0 {
                 return written as isize;
             }
+
             let error = io::Error::last_os_error();
             // SAFETY: only a write to an open descriptor reports a full disk, and the caller keeps
             // it open.
-            if !is_disk_full(&error) || !waits(unsafe { BorrowedFd::borrow_raw(file) }) {
-                // SAFETY: the pointer is to the `errno` of this thread.
-                unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };
+            let should_wait =
+                is_disk_full(&error) && waits_when_full(unsafe { BorrowedFd::borrow_raw(file) });
+            if !should_wait {
+                // The search for the file's directory may have overwritten `errno`.
+                set_errno(&error);
                 return -1;
             }
+
             thread::sleep(RETRY_PERIOD);
         }
     }
 
-    /// Returns whether an open file is in one of the directories.
-    fn waits(file: BorrowedFd) -> bool {
+    /// Returns whether an open file is in one of the [`DIRECTORIES`].
+    fn waits_when_full(file: BorrowedFd) -> bool {
         let Ok(file) = rustix::fs::fstat(file) else { return false };
         let directories = DIRECTORIES.lock().expect("no panic while held").clone();
-        let entries =
-            directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten();
-        let mut files = entries.filter_map(|entry| fs::metadata(entry.ok()?.path()).ok());
-        files.any(|found| (found.dev(), found.ino()) == (file.st_dev, file.st_ino))
+
+        // A descriptor has no path, so the file is recognized by its device and inode.
+        for directory in &directories {
+            let Ok(entries) = fs::read_dir(directory) else { continue };
+            for entry in entries.flatten() {
+                let Ok(found) = fs::metadata(entry.path()) else { continue };
+                if (found.dev(), found.ino()) == (file.st_dev, file.st_ino) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 }

@@ -89,8 +89,10 @@ impl Env {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        let (done, result) = oneshot::channel();
-        self.threads.spawn_blocking(Box::new(move || drop(done.send(work()))));
+        // The work starts here, and not when the future is first polled.
+        let (sender, result) = oneshot::channel();
+        self.threads.spawn_blocking(Box::new(move || drop(sender.send(work()))));
+
         async {
             result.await.map_err(|_| io::Error::other("a background task stopped without a result"))
         }

@@ -84,17 +84,25 @@ impl ClientListener for TcpListener {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<Box<dyn ClientStream>>> {
         TcpListener::poll_accept(self, context).map_ok(|(stream, _)| {
-            // Responses are written whole, so Nagle's algorithm would only delay them.
-            let _ = stream.set_nodelay(true);
-            // Otherwise the kernel would buffer megabytes for a client that does not read, and
-            // charge them to this node's cgroup.
-            #[cfg(target_os = "linux")]
-            let _ = SockRef::from(&stream).set_tcp_notsent_lowat(16 * 1024);
-            #[cfg(target_os = "linux")]
-            let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(CLIENT_TIMEOUT));
+            tune_client_connection(&stream);
             Box::new(stream) as Box<dyn ClientStream>
         })
     }
+}
+
+/// Sets the socket options for a client. The connection also works without them, so errors are
+/// ignored.
+fn tune_client_connection(stream: &TcpStream) {
+    // Responses are written whole, so Nagle's algorithm would only delay them.
+    let _ = stream.set_nodelay(true);
+
+    // Without this limit, the kernel would buffer megabytes for a client that does not read, and
+    // charge them to this node's cgroup.
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(stream).set_tcp_notsent_lowat(16 * 1024);
+
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(stream).set_tcp_user_timeout(Some(CLIENT_TIMEOUT));
 }
 
 impl From<TcpListener> for Box<dyn ClientListener> {
@@ -181,13 +189,18 @@ impl Transport for SystemTransport {
         let mut addresses = to.to_vec();
         let mut attempts = JoinSet::new();
         loop {
+            // Attempts pile up during a partition, and each one holds a descriptor.
             if attempts.len() == CONNECT_ATTEMPTS_MAX {
                 attempts.shutdown().await;
             }
-            let to = addresses.clone();
+
             // The first address may be unresponsive, so the next attempt begins with another one.
+            let candidates = addresses.clone();
             addresses.rotate_left(1);
-            attempts.spawn(async move { TcpStream::connect(&to[..]).await });
+            attempts.spawn(async move { TcpStream::connect(&candidates[..]).await });
+
+            // The first attempt that completes decides, even if it has failed. Returning drops the
+            // set, which cancels the other attempts.
             if let Ok(Some(connected)) = timeout(NEXT_ATTEMPT_AFTER, attempts.join_next()).await {
                 let stream = connected.map_err(io::Error::other)??;
                 return Ok((stream.peer_addr()?, split(stream)?));
@@ -206,10 +219,11 @@ fn bound_socket(at: SocketAddr) -> io::Result<TcpSocket> {
 
 fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     stream.set_nodelay(true)?;
+
+    // Notice a silent peer both while the connection is idle and while data is in flight.
     let socket = SockRef::from(&stream);
-    socket.set_tcp_keepalive(
-        &TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_PERIOD),
-    )?;
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_PERIOD);
+    socket.set_tcp_keepalive(&keepalive)?;
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
     // Pings are too sparse to trigger fast retransmit, and three rounds of exponential backoff

@@ -50,31 +50,49 @@ struct SledTree {
     unflushed: Cell<usize>,
 }
 
+/// Opens or creates the database in a directory, and repairs what a crash may have left there.
 pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
-    check_readable(&path.join("db")).map_err(DatabaseError::Unusable)?;
-    remove_unfinished(disk, path).map_err(DatabaseError::Unusable)?;
-    // A process that was killed may have left an index whose name is not durable yet.
-    disk.sync_directory(path).map_err(DatabaseError::Unusable)?;
-    let db = match open_unlocked(path) {
-        // The damage may be in the index, which sled can usually rebuild from the data. If it
-        // cannot, the database is empty, and the checks of the log and the snapshots notice that.
-        Err(DatabaseError::Damaged(_))
-            if remove_index(disk, path).map_err(DatabaseError::Unusable)? =>
-        {
-            open_once(path)?
-        }
-        other => other?,
-    };
+    prepare_directory(disk, path).map_err(DatabaseError::Unusable)?;
+    let db = open_or_rebuild_index(disk, path)?;
+
+    // sled may just have written its settings, and never syncs them.
     disk.open(&path.join(SETTINGS_FILE))
         .and_then(|file| file.sync())
         .map_err(DatabaseError::Unusable)?;
+
     let tree = catch_panic(|| db.open_tree("quorate"))?.map_err(to_open_error)?;
-    if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
+
+    // Blobs are not durable, and our values are too short to cause one (see `SEGMENT_LEN`).
+    let has_blobs = fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some());
+    if has_blobs {
         return Err(DatabaseError::Damaged(
             "it contains blob files, which Quorate never writes".into(),
         ));
     }
+
     Ok(Box::new(SledTree { tree, db, unflushed: Cell::new(0) }))
+}
+
+/// Makes a directory safe for sled's recovery.
+fn prepare_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    check_readable(&path.join("db"))?;
+    remove_unfinished(disk, path)?;
+
+    // A process that was killed may have left an index whose name is not durable yet.
+    disk.sync_directory(path)
+}
+
+/// Opens the database. If it seems damaged, tries once more without its index.
+fn open_or_rebuild_index(disk: &dyn Disk, path: &Path) -> Result<sled::Db, DatabaseError> {
+    let opened = open_unlocked(path);
+    if !matches!(opened, Err(DatabaseError::Damaged(_))) {
+        return opened;
+    }
+
+    // The damage may be in the index, which sled can usually rebuild from the data. If it cannot,
+    // the database is empty, and the checks of the log and the snapshots notice that.
+    let had_index = remove_index(disk, path).map_err(DatabaseError::Unusable)?;
+    if had_index { open_once(path) } else { opened }
 }
 
 impl Database for SledTree {
@@ -87,12 +105,13 @@ impl Database for SledTree {
         let tree = self.tree.clone();
         Box::new(self.tree.range(start.to_vec()..).map(move |row| {
             let (key, value) = to_row(row)?;
-            let_evict(&tree, &key).map(|()| (key, value))
+            let_evict(&tree, &key)?;
+            Ok((key, value))
         }))
     }
 
     fn keys(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>> {
-        Box::new(self.scan(start).map(|row| Ok(row?.0)))
+        Box::new(self.scan(start).map(|row| row.map(|(key, _)| key)))
     }
 
     fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>> {
@@ -107,10 +126,9 @@ impl Database for SledTree {
         self.unflushed.update(|unflushed| unflushed + weight);
 
         match value {
-            Some(value) => self.tree.insert(key, value),
-            None => self.tree.remove(key),
-        }
-        .map_err(to_io)?;
+            Some(value) => self.tree.insert(key, value).map_err(to_io)?,
+            None => self.tree.remove(key).map_err(to_io)?,
+        };
         let_evict(&self.tree, key)
     }
 
@@ -124,29 +142,34 @@ impl Database for SledTree {
 /// each page only a few times, so without extra reads the cache would grow to several times its
 /// limit.
 fn let_evict(tree: &sled::Tree, key: &[u8]) -> io::Result<()> {
-    (0..EVICTING_READS).try_for_each(|_| tree.contains_key(key).map(drop)).map_err(to_io)
+    for _ in 0..EVICTING_READS {
+        tree.contains_key(key).map_err(to_io)?;
+    }
+    Ok(())
 }
 
 fn to_row(row: sled::Result<(sled::IVec, sled::IVec)>) -> io::Result<DatabaseRow> {
     row.map(|(key, value)| (key.to_vec(), value.to_vec())).map_err(to_io)
 }
 
-fn to_io(e: sled::Error) -> io::Error {
-    match e {
-        sled::Error::Io(e) => e,
+fn to_io(error: sled::Error) -> io::Error {
+    match error {
+        sled::Error::Io(source) => source,
         other => io::Error::other(other),
     }
 }
 
 /// Reads a whole file, if it exists. sled's recovery takes a failed read for the end of its data,
 /// so the database would look damaged, and sled would overwrite the rest.
-fn check_readable(file: &Path) -> io::Result<()> {
-    match fs::File::open(file) {
-        Ok(file) => io::copy(&mut BufReader::with_capacity(SEGMENT_LEN, file), &mut io::sink()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        Err(error) => Err(error),
-    }
-    .map(drop)
+fn check_readable(path: &Path) -> io::Result<()> {
+    let file = match fs::File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    };
+
+    io::copy(&mut BufReader::with_capacity(SEGMENT_LEN, file), &mut io::sink())?;
+    Ok(())
 }
 
 /// Removes the files that a crash has left incomplete while sled was opening. sled would reject the
@@ -156,7 +179,13 @@ fn remove_unfinished(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.read(&settings).is_ok_and(|content| !are_settings_complete(&content)) {
         disk.remove(&settings)?;
     }
-    disk.list(path)?.iter().filter(|file| is_unfinished_index(file)).try_for_each(fs::remove_file)
+
+    for file in disk.list(path)? {
+        if is_unfinished_index(&file) {
+            fs::remove_file(file)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether the settings have both their lines of text and their checksum. sled writes the
@@ -168,7 +197,9 @@ fn are_settings_complete(content: &[u8]) -> bool {
 /// Removes sled's index snapshots, and returns whether there were any.
 pub fn remove_index(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     let index = disk.list(path)?.into_iter().filter(|file| is_index(file)).collect::<Vec<_>>();
-    index.iter().try_for_each(|file| disk.remove(file))?;
+    for file in &index {
+        disk.remove(file)?;
+    }
     Ok(!index.is_empty())
 }
 
@@ -207,7 +238,7 @@ fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
 
 fn to_open_error(error: sled::Error) -> DatabaseError {
     match error {
-        sled::Error::Io(e) if e.to_string().contains("could not acquire lock") => {
+        sled::Error::Io(source) if source.to_string().contains("could not acquire lock") => {
             DatabaseError::InUse
         }
         sled::Error::Io(source) if source.kind() != io::ErrorKind::UnexpectedEof => {
@@ -219,21 +250,29 @@ fn to_open_error(error: sled::Error) -> DatabaseError {
 
 /// Turns a panic into a one-line error, because sled panics on some kinds of corruption.
 fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DatabaseError> {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
-        let usual = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| {
-            if !CATCHES_PANIC.get() {
-                usual(panic);
-            }
-        }));
-    });
+    install_quiet_panic_hook();
+
     CATCHES_PANIC.set(true);
     let result = panics::catch(work);
     CATCHES_PANIC.set(false);
-    result.map_err(|error| {
-        DatabaseError::Damaged(format!("sled panicked: {}", error.lines().next().unwrap_or("")))
+
+    result.map_err(|message| {
+        let first_line = message.lines().next().unwrap_or("");
+        DatabaseError::Damaged(format!("sled panicked: {first_line}"))
     })
+}
+
+/// Wraps the process's panic hook, once, so that it skips the panics that [`catch_panic`] catches.
+fn install_quiet_panic_hook() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        let previous_hook = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            if !CATCHES_PANIC.get() {
+                previous_hook(panic);
+            }
+        }));
+    });
 }
 
 thread_local! {

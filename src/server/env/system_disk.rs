@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{StatVfs, statvfs};
+use rustix::fs::statvfs;
 
 use super::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileId};
 
@@ -13,37 +13,24 @@ use super::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileId};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemDisk;
 
-/// Some network file systems reject this sync, with an error that does not say so.
-fn sync_open_directory(directory: &File) -> io::Result<()> {
-    directory.sync_all().map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => {
-            io::Error::new(io::ErrorKind::Unsupported, "its file system cannot sync directories")
-        }
-        _ => error,
-    })
-}
-
 impl Disk for SystemDisk {
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         if path.is_file() {
             return Err(io::ErrorKind::NotADirectory.into());
         }
-        if let Some(parent) =
-            path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists())
+
+        // Missing parents are created one by one, so that each of their names is synced.
+        if let Some(parent) = path.parent()
+            && !parent.as_os_str().is_empty()
+            && !parent.exists()
         {
             self.create_directory(parent)?;
         }
-        fs::create_dir_all(path)?;
 
         // An existing directory is synced too, because its creator may have been killed before it
-        // got this far. A mount point, or a directory whose parent we may not read, is not ours.
-        match File::open(path.join("..")) {
-            Ok(parent) if parent.metadata()?.dev() == fs::metadata(path)?.dev() => {
-                sync_open_directory(&parent)
-            }
-            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
-            _ => Ok(()),
-        }
+        // got this far.
+        fs::create_dir_all(path)?;
+        sync_name_of(path)
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -55,9 +42,9 @@ impl Disk for SystemDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(
-            File::options().read(true).write(true).create(true).truncate(false).open(path)?,
-        ))
+        let file =
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        Ok(Box::new(file))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -81,15 +68,17 @@ impl Disk for SystemDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path).or_else(|error| {
-            if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
-        })
+        match fs::remove_file(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
     }
 
     fn space(&self, directory: &Path) -> DiskSpace {
-        let bytes = |disk: StatVfs| (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-        let (free, total) = statvfs(directory).map(bytes).unwrap_or_default();
-        DiskSpace { free, total }
+        let Ok(disk) = statvfs(directory) else { return DiskSpace::default() };
+
+        // `f_bavail` omits the blocks that only root may use.
+        DiskSpace { free: disk.f_bavail * disk.f_frsize, total: disk.f_blocks * disk.f_frsize }
     }
 
     fn wait_when_full(&self, directory: &Path) {
@@ -102,6 +91,35 @@ impl Disk for SystemDisk {
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
         super::sled::open(self, directory)
     }
+}
+
+/// Makes the name of a directory durable, by syncing its parent.
+fn sync_name_of(directory: &Path) -> io::Result<()> {
+    // A parent that we may not read cannot be synced, and is not ours to take care of.
+    let parent = match File::open(directory.join("..")) {
+        Ok(parent) => parent,
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+        Err(error) => return Err(error),
+    };
+
+    // Neither is the parent of a mount point, which is on another file system.
+    let is_mount_point = parent.metadata()?.dev() != fs::metadata(directory)?.dev();
+    if is_mount_point {
+        return Ok(());
+    }
+
+    sync_open_directory(&parent)
+}
+
+/// Syncs a directory. Some network file systems cannot do that, and their obscure error is replaced
+/// by one that says so.
+fn sync_open_directory(directory: &File) -> io::Result<()> {
+    directory.sync_all().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => {
+            io::Error::new(io::ErrorKind::Unsupported, "its file system cannot sync directories")
+        }
+        _ => error,
+    })
 }
 
 impl DiskFile for File {

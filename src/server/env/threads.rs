@@ -39,17 +39,28 @@ impl Threads for SystemThreads {
         thread_local! {
             static WAKER: Waker = Arc::new(Unpark(thread::current())).into();
         }
+
+        // A timeout that overflows the clock is the same as none.
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+
+        // A wakeup between the poll and the park is not lost, because the park then returns
+        // immediately.
         while WAKER.with(|waker| poll(&mut Context::from_waker(waker))).is_pending() {
-            match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
-                None => thread::park(),
-                Some(Duration::ZERO) => return,
-                Some(left) => thread::park_timeout(left),
+            let Some(deadline) = deadline else {
+                thread::park();
+                continue;
+            };
+
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left.is_zero() {
+                return;
             }
+            thread::park_timeout(time_left);
         }
     }
 }
 
+/// A waker that unparks a thread.
 struct Unpark(Thread);
 
 impl Wake for Unpark {

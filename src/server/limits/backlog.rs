@@ -50,16 +50,21 @@ impl Backlog {
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn reserved(&self) -> (usize, usize) {
         let all = BACKLOG_BYTES_MAX - self.all.available_permits();
-        (all, LARGE_BYTES_MAX - self.large.available_permits())
+        let large = LARGE_BYTES_MAX - self.large.available_permits();
+        (all, large)
     }
 
     /// Reserves space for a proposal, if it is available now.
     pub fn try_reserve(&self, bytes: usize, is_large: bool) -> Option<BacklogPermit> {
-        let take = |part: &Arc<Semaphore>, size: usize| {
-            part.clone().try_acquire_many_owned(bytes.min(size) as u32).ok()
+        let large = if is_large {
+            Some(try_acquire(&self.large, bytes.min(LARGE_BYTES_MAX))?)
+        } else {
+            None
         };
-        let large = if is_large { Some(take(&self.large, LARGE_BYTES_MAX)?) } else { None };
-        Some(BacklogPermit { _all: take(&self.all, BACKLOG_BYTES_MAX)?, _large: large })
+
+        // If this fails, the space in `large` is released again.
+        let all = try_acquire(&self.all, bytes.min(BACKLOG_BYTES_MAX))?;
+        Some(BacklogPermit { _all: all, _large: large })
     }
 
     /// Waits until there is space for a proposal. Large proposals are served in order of arrival,
@@ -73,6 +78,10 @@ impl Backlog {
         let all = acquire(&self.all, bytes.min(BACKLOG_BYTES_MAX)).await;
         BacklogPermit { _all: all, _large: large }
     }
+}
+
+fn try_acquire(part: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    part.clone().try_acquire_many_owned(bytes as u32).ok()
 }
 
 async fn acquire(part: &Arc<Semaphore>, bytes: usize) -> OwnedSemaphorePermit {

@@ -96,7 +96,9 @@ impl Budget {
 
     /// Sets the budgets that the other members report.
     pub fn set_members(&self, budgets: impl Iterator<Item = usize>) {
-        self.smallest.store(budgets.fold(self.own, usize::min).max(BUDGET_MIN), Ordering::Relaxed);
+        // A peer could report any number. The minimum keeps `part` from underflowing.
+        let smallest = budgets.fold(self.own, usize::min).max(BUDGET_MIN);
+        self.smallest.store(smallest, Ordering::Relaxed);
     }
 
     /// Returns the budget that a new member needs for tables of this size, if `offered` is too
@@ -105,9 +107,16 @@ impl Budget {
     pub fn needed_instead_of(&self, offered: usize, table_bytes: usize) -> Option<usize> {
         let offered = offered.max(BUDGET_MIN);
         let smallest = self.smallest.load(Ordering::Relaxed);
+        let lowers_limit = offered < smallest;
         let holds_tables = table_bytes as u64 <= without_reserve(part(offered) as u64);
-        let needed = RESERVED + PARTS * (table_bytes.div_ceil(4) * 5);
-        (offered < smallest && !holds_tables).then_some(needed.min(smallest))
+        if !lowers_limit || holds_tables {
+            return None;
+        }
+
+        // The data has to fit below the reserve, which is the last fifth of a table.
+        let table_share = table_bytes.div_ceil(4) * 5;
+        let needed = RESERVED + PARTS * table_share;
+        Some(needed.min(smallest))
     }
 
     /// Lowers the share of the tables, so that a simulation can fill them quickly.
@@ -117,7 +126,8 @@ impl Budget {
 
     /// Returns the room for the live entries and leases of each registry (protocol M2).
     pub fn table(&self) -> usize {
-        part(self.smallest.load(Ordering::Relaxed)).min(self.table_max.load(Ordering::Relaxed))
+        let smallest = self.smallest.load(Ordering::Relaxed);
+        part(smallest).min(self.table_max.load(Ordering::Relaxed))
     }
 
     /// Returns the limit for a registry's events, and for the operations and the conflict records
@@ -149,7 +159,9 @@ impl Budget {
     }
 }
 
+/// Returns the size of one of the [`PARTS`] of a budget.
 fn part(budget: usize) -> usize {
+    debug_assert!(budget >= BUDGET_MIN, "budget {budget} below the minimum {BUDGET_MIN}");
     (budget - RESERVED) / PARTS
 }
 

@@ -52,13 +52,15 @@ struct Tables {
 
 impl Tables {
     fn unauthenticated_bytes_max(&self) -> usize {
-        UNAUTHENTICATED_BYTES + self.limits.bytes.saturating_sub(self.admitted.weight())
+        let borrowed = self.limits.bytes.saturating_sub(self.admitted.weight());
+        UNAUTHENTICATED_BYTES + borrowed
     }
 
     fn has_room_to_accept(&self) -> bool {
-        let waiting = self.unauthenticated.len();
-        waiting + self.admitted.len() < self.limits.admitted + self.limits.spare
-            && waiting < connections_in(self.unauthenticated_bytes_max())
+        let unauthenticated = self.unauthenticated.len();
+        let open = unauthenticated + self.admitted.len();
+        open < self.limits.admitted + self.limits.spare
+            && unauthenticated < connections_in(self.unauthenticated_bytes_max())
     }
 
     fn is_nearly_full(&self) -> bool {
@@ -68,9 +70,21 @@ impl Tables {
     /// Returns whether more buffers for a client would soon evict its own connections, or those of
     /// its equals. A rejection is better then, because the transfers that have begun can finish.
     fn would_evict_itself(&self, tenant: &Tenant, address: Option<IpAddr>) -> bool {
-        self.is_nearly_full()
-            && self.admitted.victim_for(tenant, 0).is_none()
-            && !self.admitted.is_crowded_out(tenant, address)
+        if !self.is_nearly_full() {
+            return false;
+        }
+
+        // A larger tenant would lose its connections first.
+        if self.has_larger_tenant_than(tenant) {
+            return false;
+        }
+
+        // So would another address of this tenant that holds most of the tenant's memory.
+        !self.admitted.is_crowded_out(tenant, address)
+    }
+
+    fn has_larger_tenant_than(&self, tenant: &Tenant) -> bool {
+        self.admitted.victim_for(tenant, 0).is_some()
     }
 
     fn table_of(&mut self, place: &Place) -> &mut TenantTable {
@@ -91,12 +105,11 @@ fn victim_for(
 
 impl OpenConnections {
     pub fn new(meter: Meter) -> Arc<Self> {
-        let epoch = Instant::now();
         Arc::new(Self {
             tables: Mutex::default(),
             closing: AtomicUsize::new(0),
             room: Notify::new(),
-            epoch,
+            epoch: Instant::now(),
             meter,
         })
     }
@@ -117,10 +130,14 @@ impl OpenConnections {
             while self.awaits_evictions() {
                 yield_now().await;
             }
-            match self.try_accept(from) {
+
+            let grace_left = match self.try_accept(from) {
                 Ok(ticket) => return ticket,
-                Err(wait) => drop(timeout(wait, self.room.notified()).await),
-            }
+                Err(grace_left) => grace_left,
+            };
+
+            // Room may appear sooner, when a connection closes or authenticates.
+            let _ = timeout(grace_left, self.room.notified()).await;
         }
     }
 
@@ -180,10 +197,18 @@ impl OpenConnections {
     /// The threshold is above that of [`Self::is_nearly_full`], from which grown connections are
     /// closed after their responses. Idle connections therefore do not use up the room.
     pub fn has_room_to_grow(&self, tenant: &Tenant) -> bool {
-        let Tables { admitted, limits, .. } = &*self.tables();
-        admitted.weight() <= limits.bytes / 16 * 15
-            || admitted.victim_for(tenant, 0).is_some()
-            || admitted.victim().is_some_and(|victim| admitted.is_expendable(victim))
+        let tables = self.tables();
+        if tables.admitted.weight() <= tables.limits.bytes / 16 * 15 {
+            return true;
+        }
+
+        // A larger tenant would lose its connections first.
+        if tables.has_larger_tenant_than(tenant) {
+            return true;
+        }
+
+        // Evicting a stalled stream does little harm, because the stream can resume.
+        tables.admitted.victim().is_some_and(|victim| tables.admitted.is_expendable(victim))
     }
 
     /// Remembers a client that got 429, for the log.
@@ -194,35 +219,44 @@ impl OpenConnections {
     /// Describes the largest tenant of each table, for the log.
     pub fn describe_largest(&self) -> String {
         let mut tables = self.tables();
-        let rejected =
-            tables.last_rejected.take().map(|tenant| format!("{tenant} was rejected last"));
-        let kinds = [
+        let mut clauses = Vec::new();
+
+        for (table, kind) in [
             (&tables.admitted, "connections"),
             (&tables.streams, "streams"),
             (&tables.unauthenticated, "unauthenticated connections"),
-        ];
-        let largest = kinds.into_iter().filter_map(|(table, kind)| {
-            let (tenant, count, _) = table.holders().max_by_key(|(_, _, weight)| *weight)?;
-            Some(format!("{tenant} holds {count} of {} {kind}", table.len()))
-        });
-        largest.chain(rejected).collect::<Vec<_>>().join(", ")
+        ] {
+            let largest = table.holders().max_by_key(|(_, _, weight)| *weight);
+            if let Some((tenant, count, _)) = largest {
+                clauses.push(format!("{tenant} holds {count} of {} {kind}", table.len()));
+            }
+        }
+
+        // Each rejection is reported only once.
+        if let Some(tenant) = tables.last_rejected.take() {
+            clauses.push(format!("{tenant} was rejected last"));
+        }
+        clauses.join(", ")
     }
 
-    /// Returns the usage of each credential that holds anything, ordered by name.
+    /// Returns the usage of each credential that holds anything, ordered by name. All clients
+    /// without a credential share one row.
     pub fn usage(&self) -> Vec<ConnectionUsage> {
         let tables = self.tables();
-        let mut all = BTreeMap::<_, ConnectionUsage>::new();
-        for (tenant, count, bytes) in
-            tables.admitted.holders().chain(tables.unauthenticated.holders())
-        {
-            let usage = all.entry(tenant.credential()).or_default();
+        let mut by_credential = BTreeMap::<_, ConnectionUsage>::new();
+
+        let connections = tables.admitted.holders().chain(tables.unauthenticated.holders());
+        for (tenant, count, bytes) in connections {
+            let usage = by_credential.entry(tenant.credential()).or_default();
             usage.connections += count as u64;
             usage.bytes += bytes as u64;
         }
         for (tenant, count, _) in tables.streams.holders() {
-            all.entry(tenant.credential()).or_default().streams += count as u64;
+            by_credential.entry(tenant.credential()).or_default().streams += count as u64;
         }
-        all.into_iter()
+
+        by_credential
+            .into_iter()
             .map(|(name, usage)| ConnectionUsage {
                 credential: name.map(ToString::to_string),
                 ..usage
@@ -237,15 +271,19 @@ impl OpenConnections {
         {
             self.evict(&mut tables.admitted, victim);
         }
+
+        // Unauthenticated connections come second, because they borrow what the others leave free.
         while tables.unauthenticated.weight() > tables.unauthenticated_bytes_max()
             && let Some(victim) = tables.unauthenticated.victim()
         {
             self.evict(&mut tables.unauthenticated, victim);
         }
-        self.meter.connections.set((tables.admitted.len() + tables.unauthenticated.len()) as i64);
-        self.meter
-            .connection_bytes
-            .set((tables.admitted.weight() + tables.unauthenticated.weight()) as i64);
+
+        let open = tables.admitted.len() + tables.unauthenticated.len();
+        let bytes = tables.admitted.weight() + tables.unauthenticated.weight();
+        debug_assert!(bytes >= open * CONNECTION_BYTES, "{open} connections in only {bytes} bytes");
+        self.meter.connections.set(open as i64);
+        self.meter.connection_bytes.set(bytes as i64);
     }
 
     fn evict(&self, table: &mut TenantTable, victim: ConnectionId) {
@@ -279,27 +317,32 @@ impl ConnectionTicket {
     /// Attributes the connection to the authenticated client of its latest request, because a proxy
     /// uses one connection for many credentials. Returns false if the client has used up its share.
     pub fn admit(&self, tenant: &Tenant) -> bool {
+        // Most requests come from the same client as the previous one, and skip the shared lock.
         let mut place = self.place();
         if place.tenant.as_ref() == Some(tenant) {
             return true;
         }
 
+        // At the limit, a newly authenticated connection replaces one of a larger tenant or
+        // address. A connection that only changes its tenant is already counted.
         let mut tables = self.all.tables();
         if place.tenant.is_none() && tables.admitted.len() >= tables.limits.admitted {
-            let Some(victim) = victim_for(&tables.admitted, tenant, self.address, place.bytes)
-            else {
+            let victim = victim_for(&tables.admitted, tenant, self.address, place.bytes);
+            let Some(victim) = victim else {
                 self.all.meter.connections_rejected.inc();
                 return false;
             };
             self.all.evict(&mut tables.admitted, victim);
         }
 
-        // Another thread may have evicted this connection a moment ago.
+        // Move the connection to its tenant, unless another thread has just evicted it.
         let Some(evicted) = tables.table_of(&place).remove(place.id) else { return false };
         place.id =
             tables.admitted.insert_from(tenant.clone(), self.address, place.bytes, 0, evicted);
         place.tenant = Some(tenant.clone());
         self.all.enforce_bytes(&mut tables);
+
+        // The listener may be waiting for this connection to leave the unauthenticated ones.
         self.all.room.notify_one();
         true
     }
@@ -341,9 +384,14 @@ impl Drop for ConnectionTicket {
     fn drop(&mut self) {
         let place = self.place();
         let mut tables = self.all.tables();
-        if tables.table_of(&place).remove(place.id).is_none() {
-            self.all.closing.fetch_sub(1, Ordering::Relaxed);
+
+        // An evicted connection has already left its table, and has counted as closing since then.
+        let was_evicted = tables.table_of(&place).remove(place.id).is_none();
+        if was_evicted {
+            let closing = self.all.closing.fetch_sub(1, Ordering::Relaxed);
+            debug_assert!(closing > 0, "{:?} is neither in its table nor closing", place.id);
         }
+
         self.all.enforce_bytes(&mut tables);
         self.all.room.notify_one();
     }

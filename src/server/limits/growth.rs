@@ -19,35 +19,9 @@ impl Growth {
     ) -> Self {
         let mut growth = Self::default();
         for action in actions {
-            let (account, bytes) = match action {
-                Action::Register { name, owner, meta, lease, .. } => entry_growth(
-                    &Holder::Owner(name.clone(), owner.clone()),
-                    meta,
-                    lease.as_ref(),
-                    by,
-                    table,
-                ),
-                Action::Join { group, member, meta, lease } => entry_growth(
-                    &Holder::Member(group.clone(), member.clone()),
-                    meta,
-                    lease.as_ref(),
-                    by,
-                    table,
-                ),
-                Action::CreateLease { lease: Some(lease), .. }
-                    if table.credential_of(lease).is_some() =>
-                {
-                    continue;
-                }
-                Action::CreateLease { lease, credential, .. } => (
-                    TableAccount::Leases(credential.clone()),
-                    T::lease_bytes(lease.as_ref(), credential.as_ref()),
-                ),
-                Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => {
-                    continue;
-                }
-            };
-            if bytes > 0 {
+            if let Some((account, bytes)) = action_growth(action, by, table)
+                && bytes > 0
+            {
                 *growth.0.entry(account).or_default() += bytes;
             }
         }
@@ -60,6 +34,16 @@ impl Growth {
         }
     }
 
+    /// Takes back a growth that was added before.
+    pub(super) fn subtract(&mut self, other: &Self) {
+        self.0.retain(|account, bytes| {
+            let released = other.of_account(account);
+            debug_assert!(released <= *bytes, "{account:?} releases {released} of {bytes} bytes");
+            *bytes -= released;
+            *bytes > 0
+        });
+    }
+
     pub(super) fn of_account(&self, account: &TableAccount) -> usize {
         self.0.get(account).copied().unwrap_or(0)
     }
@@ -69,6 +53,39 @@ impl Growth {
     }
 }
 
+/// Returns the account that a command is charged to, and the bytes that the command adds. Returns
+/// `None` for a command that cannot add anything.
+fn action_growth<T: SizedTable>(
+    action: &Action,
+    by: Option<&CredentialName>,
+    table: &T,
+) -> Option<(TableAccount, usize)> {
+    match action {
+        Action::Register { name, owner, meta, lease, .. } => {
+            let holder = Holder::Owner(name.clone(), owner.clone());
+            Some(entry_growth(&holder, meta, lease.as_ref(), by, table))
+        }
+
+        Action::Join { group, member, meta, lease } => {
+            let holder = Holder::Member(group.clone(), member.clone());
+            Some(entry_growth(&holder, meta, lease.as_ref(), by, table))
+        }
+
+        Action::CreateLease { lease, credential, .. } => {
+            // A lease that is already live has its room, so a retry works even in a full table.
+            if lease.as_ref().is_some_and(|lease| table.credential_of(lease).is_some()) {
+                return None;
+            }
+
+            let account = TableAccount::Leases(credential.clone());
+            Some((account, T::lease_bytes(lease.as_ref(), credential.as_ref())))
+        }
+
+        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => None,
+    }
+}
+
+/// Returns the account of an entry, and the bytes that writing the entry adds to that account.
 fn entry_growth<T: SizedTable>(
     holder: &Holder,
     meta: &Meta,
@@ -76,25 +93,37 @@ fn entry_growth<T: SizedTable>(
     by: Option<&CredentialName>,
     table: &T,
 ) -> (TableAccount, usize) {
-    let account_of = |lease: Option<&LeaseId>, by: Option<&CredentialName>| match lease {
-        None => TableAccount::Unleased,
-        // Prefer the client's credential, because the command that creates the lease may still be
-        // in progress.
-        Some(lease) => TableAccount::Leases(by.cloned().or_else(|| table.credential_of(lease)?)),
-    };
-    let account = account_of(lease, by);
+    let account = account_of(lease, by, table);
     let bytes = T::entry_bytes(holder, meta, lease);
-    // An entry that moves to another account counts as new there. Otherwise a tenant could move its
-    // entries to the account without leases, and use its own share repeatedly.
-    let replaced =
-        table.replaced_entry(holder).filter(|old| account_of(old.lease.as_ref(), None) == account);
-    let growth = match replaced {
-        Some(old) => {
-            bytes.saturating_sub(T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref()))
-        }
-        None => bytes + table.new_group_bytes(holder),
+
+    // An overwrite is charged only for what it adds, provided that the entry stays in its account.
+    // Otherwise a tenant could move its entries to the account without leases, and use its own
+    // share repeatedly.
+    if let Some(old) = table.replaced_entry(holder)
+        && account_of(old.lease.as_ref(), None, table) == account
+    {
+        let old_bytes = T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref());
+        return (account, bytes.saturating_sub(old_bytes));
+    }
+
+    (account, bytes + table.new_group_bytes(holder))
+}
+
+/// Returns the account of an entry that has this lease.
+fn account_of(
+    lease: Option<&LeaseId>,
+    by: Option<&CredentialName>,
+    table: &impl SizedTable,
+) -> TableAccount {
+    let Some(lease) = lease else { return TableAccount::Unleased };
+
+    // Prefer the client's credential, because the command that creates the lease may still be in
+    // progress.
+    let credential = match by {
+        Some(credential) => Some(credential.clone()),
+        None => table.credential_of(lease).flatten(),
     };
-    (account, growth)
+    TableAccount::Leases(credential)
 }
 
 #[cfg(test)]

@@ -5,10 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
-/// The amounts taken of each [`Resource`].
-#[derive(Debug, Default)]
-pub struct Usage([AtomicUsize; 3]);
-
 /// The resources of a node that are limited by amount.
 #[derive(Clone, Copy, Debug)]
 pub enum Resource {
@@ -19,13 +15,38 @@ pub enum Resource {
     ResponseBytes,
 }
 
+impl Resource {
+    const ALL: [Self; 3] = [Self::Requests, Self::BodyBytes, Self::ResponseBytes];
+}
+
+/// The amounts taken of each [`Resource`].
+#[derive(Debug, Default)]
+pub struct Usage([AtomicUsize; Resource::ALL.len()]);
+
+impl Usage {
+    fn get(&self, resource: Resource) -> usize {
+        self.0[resource as usize].load(Ordering::Relaxed)
+    }
+
+    /// Adds an amount, and returns the new total.
+    fn add(&self, resource: Resource, amount: usize) -> usize {
+        self.0[resource as usize].fetch_add(amount, Ordering::Relaxed) + amount
+    }
+
+    /// Subtracts an amount that was added before.
+    fn release(&self, resource: Resource, amount: usize) {
+        let before = self.0[resource as usize].fetch_sub(amount, Ordering::Relaxed);
+        debug_assert!(amount <= before, "released {amount} {resource:?}, but {before} were taken");
+    }
+}
+
 /// A node's limits, and the total usage of all clients.
 ///
 /// These are not semaphores, because a semaphore takes a lock on each release, and because health
 /// checks and responses to commands may exceed a limit.
 #[derive(Debug)]
 pub struct RequestLimits {
-    max: [usize; 3],
+    max: [usize; Resource::ALL.len()],
     taken: Usage,
 }
 
@@ -37,8 +58,7 @@ impl RequestLimits {
 
     /// Returns the amount taken of a resource, and its limit.
     pub fn usage(&self, resource: Resource) -> (usize, usize) {
-        let at = resource as usize;
-        (self.taken.0[at].load(Ordering::Relaxed), self.max[at])
+        (self.taken.get(resource), self.max[resource as usize])
     }
 }
 
@@ -60,19 +80,24 @@ impl Permit {
     /// running request cannot be evicted, so a tenant may use only half of what the other
     /// tenants leave free.
     pub fn take(&self, resource: Resource, amount: usize) -> bool {
-        let at = resource as usize;
-        let add = |usage: &Usage| usage.0[at].fetch_add(amount, Ordering::Relaxed) + amount;
-        add(&self.taken);
-        let max = self.limits.max[at];
-        let all = add(&self.limits.taken);
-        let own = self.tenant.as_deref().map_or(0, add);
+        // Adding before checking needs no lock: of two concurrent requests, the later one sees
+        // both amounts.
+        self.taken.add(resource, amount);
+        let max = self.limits.max[resource as usize];
+        let all = self.limits.taken.add(resource, amount);
+        let own = match &self.tenant {
+            Some(tenant) => tenant.add(resource, amount),
+            None => 0,
+        };
+
         all <= max && own <= share_of(max, all, own)
     }
 
     /// Returns whether the tenant has begun to use the last eighth of its share.
     pub fn is_share_nearly_used(&self, resource: Resource) -> bool {
         let Some(tenant) = &self.tenant else { return false };
-        let own = tenant.0[resource as usize].load(Ordering::Relaxed);
+
+        let own = tenant.get(resource);
         let (all, max) = self.limits.usage(resource);
         let share = share_of(max, all, own);
         own > share - share / 8
@@ -86,20 +111,24 @@ impl Permit {
 
 /// Returns how much a tenant may use, given the limit, the total usage and its own usage.
 fn share_of(max: usize, all: usize, own: usize) -> usize {
-    max.saturating_sub(all.saturating_sub(own)).div_ceil(2)
+    // The two usages are not read atomically, so `own` may exceed `all`. The others may be over the
+    // limit, because an amount is charged even if it does not fit.
+    let others = all.saturating_sub(own);
+    max.saturating_sub(others).div_ceil(2)
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        for (at, taken) in self.taken.0.iter_mut().enumerate() {
-            let taken = *taken.get_mut();
-            // Most requests have no body and a short response.
-            if taken > 0 {
-                for usage in
-                    [Some(&self.limits.taken), self.tenant.as_deref()].into_iter().flatten()
-                {
-                    usage.0[at].fetch_sub(taken, Ordering::Relaxed);
-                }
+        for resource in Resource::ALL {
+            // Most requests have no body and a short response, and skip those shared counters.
+            let taken = self.taken.get(resource);
+            if taken == 0 {
+                continue;
+            }
+
+            self.limits.taken.release(resource, taken);
+            if let Some(tenant) = &self.tenant {
+                tenant.release(resource, taken);
             }
         }
     }
@@ -136,7 +165,8 @@ mod tests {
         for resource in [Resource::Requests, Resource::BodyBytes, Resource::ResponseBytes] {
             let limits = RequestLimits::new(64, 64);
             let [first, second] = [(); 2].map(|()| Arc::<Usage>::default());
-            let held = [Some(&first), Some(&second), None].map(|it| exhaust(&limits, it, resource));
+            let held = [Some(&first), Some(&second), None]
+                .map(|tenant| exhaust(&limits, tenant, resource));
             assert_eq!(held.each_ref().map(Vec::len), [32, 16, 16], "{resource:?}");
 
             drop(held);

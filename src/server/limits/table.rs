@@ -42,10 +42,11 @@ impl TableLimits {
 
     /// Returns these limits, lowered to those of a disk.
     pub fn lowered_to(self, shared: usize, ceiling: usize) -> Self {
+        let guaranteed = (shared / GUARANTEED_PARTS).max(GUARANTEED_BYTES_MIN);
         Self {
             shared: self.shared.min(shared),
             ceiling: self.ceiling.min(ceiling),
-            guaranteed: self.guaranteed.min((shared / GUARANTEED_PARTS).max(GUARANTEED_BYTES_MIN)),
+            guaranteed: self.guaranteed.min(guaranteed),
         }
     }
 
@@ -64,11 +65,15 @@ impl TableLimits {
         // lowered limit. The excess must not use up the reserve.
         let unleased = (usage.unleased() + unleased_growth).min(self.unreserved());
         let leased = usage.leases.bytes() + growth - unleased_growth;
-        Some(
-            self.shared
-                .checked_sub(unleased + leased)?
-                .min(self.ceiling.checked_sub(usage.bytes + growth)?),
-        )
+        let free_shared = self.shared.checked_sub(unleased + leased)?;
+
+        // Garbage and that excess are charged to nobody, but they do count against the ceiling.
+        let free_below_ceiling = self.ceiling.checked_sub(usage.bytes + growth)?;
+        Some(free_shared.min(free_below_ceiling))
+    }
+
+    fn is_reserve_free(self, usage: &TableUsage) -> bool {
+        self.free(usage, 0, 0).is_some_and(|free| free >= self.reserve())
     }
 }
 
@@ -109,18 +114,7 @@ impl TableAdmission {
         let mut state = self.state();
         state.has_one_tenant = tenants <= 1;
         state.follow_ceiling(usage, limits);
-        if state.baseline.is_empty() || limits.free(usage, 0, 0) >= Some(limits.reserve()) {
-            let leased = usage
-                .leases
-                .iter()
-                .map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
-            state.baseline = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
-        }
-        let unobserved = mem::take(&mut state.unobserved);
-        for (account, baseline) in &mut state.baseline {
-            let lowest = usage.of(account).saturating_sub(unobserved.of_account(account));
-            *baseline = lowest.min(*baseline);
-        }
+        state.follow_baseline(usage, limits);
     }
 
     /// Reserves room for some growth, or fails with [`FailureReason::Full`]. `usage` is called
@@ -134,11 +128,15 @@ impl TableAdmission {
         let mut state = self.state();
         let usage = usage();
         state.follow_ceiling(&usage, limits);
-        if !growth.0.keys().all(|account| state.may_grow(account, &growth, &usage, limits)) {
+
+        // A batch is rejected as a whole if one of its accounts lacks room.
+        let fits = growth.0.keys().all(|account| state.may_grow(account, &growth, &usage, limits));
+        if !fits {
             return Err(FailureReason::Full);
         }
+
         state.pending.add(&growth);
-        if state.baseline.is_empty() {
+        if !state.has_observed() {
             state.unobserved.add(&growth);
         }
         Ok(Reservation { admission: self.clone(), growth })
@@ -155,14 +153,41 @@ impl TableAdmission {
 }
 
 impl AdmissionState {
-    fn follow_ceiling(&mut self, usage: &TableUsage, limits: TableLimits) {
-        let before = self.ceiling.replace(limits.ceiling);
-        self.inherited = match before.is_none_or(|before| limits.ceiling < before) {
-            true => usage.bytes,
-            false => usage.bytes.min(self.inherited),
-        };
+    fn has_observed(&self) -> bool {
+        !self.baseline.is_empty()
     }
 
+    /// Records the current ceiling, and updates `inherited`.
+    fn follow_ceiling(&mut self, usage: &TableUsage, limits: TableLimits) {
+        let previous = self.ceiling.replace(limits.ceiling);
+        if previous.is_none_or(|previous| limits.ceiling < previous) {
+            self.inherited = usage.bytes;
+        } else {
+            self.inherited = self.inherited.min(usage.bytes);
+        }
+    }
+
+    /// Updates the usage from which each account's gain is measured.
+    fn follow_baseline(&mut self, usage: &TableUsage, limits: TableLimits) {
+        // While the reserve is free, nobody has taken any of it, so all gains begin at zero again.
+        if !self.has_observed() || limits.is_reserve_free(usage) {
+            let leased = usage
+                .leases
+                .iter()
+                .map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
+            self.baseline = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
+        }
+
+        // The baseline follows an account that shrinks. Otherwise the account could grow back
+        // into the reserve without any gain being counted.
+        let unobserved = mem::take(&mut self.unobserved);
+        for (account, baseline) in &mut self.baseline {
+            let lowest = usage.of(account).saturating_sub(unobserved.of_account(account));
+            *baseline = lowest.min(*baseline);
+        }
+    }
+
+    /// Returns whether one account has room for its part of a growth, by the rules of protocol M2.
     fn may_grow(
         &self,
         account: &TableAccount,
@@ -170,40 +195,46 @@ impl AdmissionState {
         usage: &TableUsage,
         limits: TableLimits,
     ) -> bool {
+        // The commands that are in progress count as if they had been applied.
         let total_growth = self.pending.total() + growth.total();
-        let growth_of =
-            |account: &TableAccount| self.pending.of_account(account) + growth.of_account(account);
-        let free = limits.free(usage, total_growth, growth_of(&TableAccount::Unleased));
+        let held_before = usage.of(account) + self.pending.of_account(account);
+        let held_after = held_before + growth.of_account(account);
+        let baseline = self.baseline.get(account).copied().unwrap_or(0);
+        let gained = held_after.saturating_sub(baseline);
 
-        let held = usage.of(account) + growth_of(account);
-        let gained = held.saturating_sub(self.baseline.get(account).copied().unwrap_or(0));
-        let leaves_enough = free.is_some_and(|free| {
-            let taken_from_reserve = gained.min(limits.reserve().saturating_sub(free));
-            taken_from_reserve <= free
-        });
-        match account {
-            TableAccount::Unleased => {
-                leaves_enough && held - growth.of_account(account) < limits.unreserved()
-            }
-            TableAccount::Leases(_) if gained <= limits.guaranteed => {
-                // Locks must be able to pass to their next holders even if the limit has fallen
-                // below the data.
-                let ceiling = self.inherited + GUARANTEES_ABOVE_LIMIT * limits.guaranteed;
-                usage.bytes + total_growth <= ceiling.max(limits.ceiling)
-            }
-            TableAccount::Leases(_) if self.has_one_tenant => free.is_some(),
-            TableAccount::Leases(_) => leaves_enough,
+        // Leases may always grow a little. Locks must be able to pass to their next holders even
+        // if the limit has fallen below the data.
+        let is_leased = matches!(account, TableAccount::Leases(_));
+        if is_leased && gained <= limits.guaranteed {
+            let raised_ceiling = self.inherited + GUARANTEES_ABOVE_LIMIT * limits.guaranteed;
+            return usage.bytes + total_growth <= raised_ceiling.max(limits.ceiling);
         }
+
+        // Entries without a lease stop once they alone fill the table up to the reserve.
+        if !is_leased && held_before >= limits.unreserved() {
+            return false;
+        }
+
+        // All other growth has to fit into the table.
+        let unleased = &TableAccount::Unleased;
+        let unleased_growth = self.pending.of_account(unleased) + growth.of_account(unleased);
+        let Some(free) = limits.free(usage, total_growth, unleased_growth) else { return false };
+
+        // A single tenant need not leave room for anybody.
+        if is_leased && self.has_one_tenant {
+            return true;
+        }
+
+        // The account must leave as much of the reserve as it has taken. It has taken no more than
+        // it has gained, and no more than is missing from the reserve.
+        let missing_from_reserve = limits.reserve().saturating_sub(free);
+        gained.min(missing_from_reserve) <= free
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut state = self.admission.state();
-        state.pending.0.retain(|account, bytes| {
-            *bytes -= self.growth.of_account(account);
-            *bytes > 0
-        });
+        self.admission.state().pending.subtract(&self.growth);
     }
 }
 

@@ -82,13 +82,16 @@ impl TenantWindows {
     ) -> Option<WindowPermit> {
         let amount = amount.min(kind.charge_max()) as u32;
         let window = self.window(kind, tenant);
+
+        // Usually there is room, and the request needs no timer.
         if let Ok(permit) = window.clone().try_acquire_many_owned(amount) {
             return Some(permit);
         }
 
+        // The wait is boxed, so that the future of a request that does not wait stays small.
         let wait_max = deadline.saturating_duration_since(Instant::now()) / 4;
-        // Boxed, so that the future of a request that does not wait stays small.
-        Box::pin(timeout(wait_max, window.acquire_many_owned(amount))).await.ok()?.ok()
+        let acquired = Box::pin(timeout(wait_max, window.acquire_many_owned(amount))).await.ok()?;
+        acquired.ok()
     }
 
     /// Returns the number of windows in which a request has room, or waits for it.

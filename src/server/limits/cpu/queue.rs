@@ -24,7 +24,11 @@ pub enum WorkClass {
 }
 
 /// The work of one tenant in one class.
-pub type Flow = (WorkClass, Tenant);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Flow {
+    pub class: WorkClass,
+    pub tenant: Tenant,
+}
 
 /// The order within a flow: the time when a job first had to wait, and a unique number. The oldest
 /// job goes first, because otherwise all jobs would advance together, and all would finish late.
@@ -55,43 +59,63 @@ impl<W> FairQueue<W> {
         self.waiters.get(flow).into_iter().flat_map(BTreeMap::values)
     }
 
+    /// Adds a waiter, whose seniority must be unique within its flow.
     pub fn push(&mut self, flow: &Flow, seniority: Seniority, waiter: W) {
-        let (class, tenant) = flow;
+        // With its first waiter, a flow begins to compete for turns.
         if !self.waiters.contains_key(flow) {
-            self.classes.set_ready(class);
-            self.tenants_of(*class).set_ready(tenant);
+            self.classes.set_ready(&flow.class);
+            self.tenants_of(flow.class).set_ready(&flow.tenant);
         }
-        self.waiters.entry(flow.clone()).or_default().insert(seniority, waiter);
+
+        let replaced = self.waiters.entry(flow.clone()).or_default().insert(seniority, waiter);
+        debug_assert!(replaced.is_none(), "two waiters of {flow:?} have seniority {seniority:?}");
     }
 
     /// Removes the waiter whose turn is next.
     pub fn pop(&mut self) -> Option<W> {
         let class = self.classes.choose()?;
         let tenant = self.tenants_of(class).choose().expect("a ready class has a ready tenant");
-        let flow = (class, tenant);
+        let flow = Flow { class, tenant };
+
         let oldest = *self.waiters[&flow].keys().next().expect("a ready tenant has a waiter");
         self.remove(&flow, oldest)
     }
 
+    /// Removes a waiter. Returns `None` if the waiter has already left the queue.
     pub fn remove(&mut self, flow: &Flow, seniority: Seniority) -> Option<W> {
         let waiters = self.waiters.get_mut(flow)?;
         let waiter = waiters.remove(&seniority)?;
         if waiters.is_empty() {
-            self.waiters.remove(flow);
-            let (class, tenant) = flow;
-            let tenants = self.tenants_of(*class);
-            tenants.set_idle(tenant);
-            if tenants.ready.is_empty() {
-                self.classes.set_idle(class);
-            }
+            self.end_flow(flow);
         }
         Some(waiter)
     }
 
+    /// Takes a flow without waiters out of the competition, and also its class if no other tenant
+    /// waits there.
+    fn end_flow(&mut self, flow: &Flow) {
+        self.waiters.remove(flow);
+
+        let tenants = self.tenants_of(flow.class);
+        let was_ready = tenants.set_idle(&flow.tenant);
+        debug_assert!(was_ready, "{flow:?} had a waiter, but was not ready");
+        if tenants.ready.is_empty() {
+            self.classes.set_idle(&flow.class);
+        }
+
+        debug_assert_eq!(
+            self.classes.ready.is_empty(),
+            self.waiters.is_empty(),
+            "{} classes are ready for {} waiting flows",
+            self.classes.ready.len(),
+            self.waiters.len(),
+        );
+    }
+
     /// Records the time that a turn has taken.
-    pub fn charge(&mut self, (class, tenant): &Flow, time: Duration) {
-        self.classes.charge(class, time);
-        self.tenants_of(*class).charge(tenant, time);
+    pub fn charge(&mut self, flow: &Flow, time: Duration) {
+        self.classes.charge(&flow.class, time);
+        self.tenants_of(flow.class).charge(&flow.tenant, time);
     }
 
     /// Forgets idle tenants that owe no time, so that many addresses cannot grow the queue.
@@ -118,17 +142,22 @@ impl<K: Clone + Ord> FairShares<K> {
         Self { virtual_time: Duration::ZERO, used: BTreeMap::new(), ready: BTreeSet::new() }
     }
 
+    /// Lets a competitor be chosen, unless it is already ready.
     fn set_ready(&mut self, key: &K) {
         let used = self.used.entry(key.clone()).or_default();
-        if !self.ready.contains(&(*used, key.clone())) {
-            *used = self.virtual_time.max(*used);
-            self.ready.insert((*used, key.clone()));
+        if self.ready.contains(&(*used, key.clone())) {
+            return;
         }
+
+        // Time that the competitor left to the others while it was idle cannot be claimed later.
+        *used = self.virtual_time.max(*used);
+        self.ready.insert((*used, key.clone()));
     }
 
-    /// Returns whether the competitor was ready.
+    /// Stops a competitor from being chosen, and returns whether it was ready.
     fn set_idle(&mut self, key: &K) -> bool {
-        self.used.get(key).is_some_and(|used| self.ready.remove(&(*used, key.clone())))
+        let Some(used) = self.used.get(key) else { return false };
+        self.ready.remove(&(*used, key.clone()))
     }
 
     fn choose(&mut self) -> Option<K> {
@@ -150,12 +179,21 @@ impl<K: Clone + Ord> FairShares<K> {
     }
 
     fn forget_idle(&mut self) {
+        // When nobody waits, nobody is owed any time.
         if self.ready.is_empty() {
             self.used.clear();
         }
+
+        // An idle competitor that is not ahead of the virtual time would resume there anyway.
         self.used.retain(|key, used| {
             *used > self.virtual_time || self.ready.contains(&(*used, key.clone()))
         });
+        debug_assert!(
+            self.ready.len() <= self.used.len(),
+            "{} competitors are ready, but only {} are known",
+            self.ready.len(),
+            self.used.len(),
+        );
     }
 }
 
@@ -164,7 +202,7 @@ mod tests {
     use super::*;
 
     fn flow(class: WorkClass, name: &str) -> Flow {
-        (class, Tenant::Credential(name.parse().unwrap()))
+        Flow { class, tenant: Tenant::Credential(name.parse().unwrap()) }
     }
 
     /// Adds 100 waiters whose turns each take this many milliseconds.

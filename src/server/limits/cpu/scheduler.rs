@@ -126,8 +126,10 @@ impl CpuScheduler {
     /// Returns for how long a flow has had a backlog.
     pub(super) fn backlog_age(&self, flow: &Flow) -> Duration {
         let state = self.state();
-        let waiter = state.queue.waiters_of(flow).nth(BACKLOG_LEN_MIN - 1);
-        waiter.map_or(Duration::ZERO, |waiter| waiter.since.elapsed())
+        match state.queue.waiters_of(flow).nth(BACKLOG_LEN_MIN - 1) {
+            Some(waiter) => waiter.since.elapsed(),
+            None => Duration::ZERO,
+        }
     }
 
     /// Queues for a turn. `first_wait` is the time when the job first had to wait.
@@ -186,10 +188,15 @@ impl TurnTicket {
 impl Drop for TurnTicket {
     fn drop(&mut self) {
         let mut state = self.scheduler.state();
-        if state.queue.remove(&self.flow, self.seniority).is_none() {
+
+        // A ticket leaves the queue only here, or when its turn is granted.
+        let was_granted = state.queue.remove(&self.flow, self.seniority).is_none();
+        if was_granted {
+            debug_assert!(state.granted > 0, "{:?} ends a turn that is not counted", self.flow);
             state.granted -= 1;
             state.queue.charge(&self.flow, self.used);
         }
+
         self.scheduler.grant_turns(&mut state);
     }
 }

@@ -40,7 +40,7 @@ struct TurnState {
 impl ConnectionTurns {
     pub fn new(scheduler: Arc<CpuScheduler>, source: Tenant) -> Arc<Self> {
         let state = TurnState {
-            flow: (WorkClass::Opening, source),
+            flow: Flow { class: WorkClass::Opening, tenant: source },
             waker: Waker::noop().clone(),
             ticket: None,
             job_ticket: None,
@@ -63,8 +63,10 @@ impl ConnectionTurns {
     ) -> Poll<()> {
         let now = Instant::now();
         let mut state = self.state();
-        let job_turn = state.job_ticket.take_if(|ticket| ticket.is_granted());
-        let turn = job_turn.or_else(|| state.ticket.take_if(|ticket| ticket.is_granted()));
+        let turn = state.take_granted_turn();
+
+        // At a busy server, a connection without a turn has to queue. It keeps its place if it is
+        // woken again meanwhile.
         if turn.is_none() && self.scheduler.is_busy() {
             if state.ticket.is_none() {
                 let wakers = vec![cx.waker().clone()];
@@ -72,15 +74,19 @@ impl ConnectionTurns {
             }
             return Poll::Pending;
         }
-        // One poll does everything for which the connection has been woken.
+
+        // One poll does everything for which the connection has been woken, so the connection
+        // gives up any place that it still has in the queue.
         state.ticket = None;
         state.waker.clone_from(cx.waker());
         state.poll_began = now;
-        state.granted = turn.as_ref().map(|turn| turn.flow.0);
-        drop(state);
+        state.granted = turn.as_ref().map(|turn| turn.flow.class);
 
+        // Handlers and jobs take the lock during the poll.
+        drop(state);
         let served = serving.poll(cx);
 
+        // Every poll counts against the round, but only a turn is charged to a tenant.
         let time = now.elapsed();
         self.scheduler.spend(time);
         if let Some(turn) = turn {
@@ -92,16 +98,16 @@ impl ConnectionTurns {
     /// Charges all further turns to the client of the latest request.
     pub fn attribute_to(&self, tenant: &Tenant) {
         let mut state = self.state();
-        let (class, current) = &state.flow;
-        if *class != WorkClass::Request || current != tenant {
-            state.flow = (WorkClass::Request, tenant.clone());
+        if state.flow.class != WorkClass::Request || state.flow.tenant != *tenant {
+            state.flow = Flow { class: WorkClass::Request, tenant: tenant.clone() };
+            // The request must not run in a turn that another flow has waited for.
             state.granted = None;
         }
     }
 
     /// Charges all further turns as those of a stream.
     pub fn begin_stream(&self) {
-        self.state().flow.0 = WorkClass::Stream;
+        self.state().flow.class = WorkClass::Stream;
     }
 
     /// Returns whether any work of this class and of this connection's tenant is waiting.
@@ -130,8 +136,17 @@ impl ConnectionTurns {
 }
 
 impl TurnState {
+    /// Takes a ticket whose turn has come, preferably that of the job.
+    fn take_granted_turn(&mut self) -> Option<TurnTicket> {
+        if let Some(turn) = self.job_ticket.take_if(|ticket| ticket.is_granted()) {
+            return Some(turn);
+        }
+        self.ticket.take_if(|ticket| ticket.is_granted())
+    }
+
+    /// Returns the flow of this connection's tenant in a class.
     fn flow_in(&self, class: WorkClass) -> Flow {
-        (class, self.flow.1.clone())
+        Flow { class, tenant: self.flow.tenant.clone() }
     }
 }
 
