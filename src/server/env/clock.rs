@@ -4,10 +4,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Source of time. Simulations have their own.
+/// A source of time. Simulations have their own.
 pub trait Clock: Send + Sync + 'static {
     /// Returns the milliseconds since the Unix epoch, which may jump in either direction.
     fn wall_ms(&self) -> u64;
+
     /// Returns the milliseconds since the machine booted, including any time in suspension.
     fn boot_ms(&self) -> u64;
 }
@@ -22,10 +23,12 @@ impl Clock for SystemClock {
     }
 
     fn boot_ms(&self) -> u64 {
+        // On Linux, the monotonic clock stops while the machine is suspended.
         #[cfg(target_os = "linux")]
         let now = clock_gettime(ClockId::Boottime);
         #[cfg(not(target_os = "linux"))]
         let now = clock_gettime(ClockId::Monotonic);
+
         now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
     }
 }

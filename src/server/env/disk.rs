@@ -11,25 +11,38 @@ use std::path::{Path, PathBuf};
 pub trait Disk: Send + Sync + 'static {
     /// Creates a directory with its parents, unless it exists. Its name is durable on return.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
+
     /// Returns the paths in a directory.
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
+
     /// Makes the names in a directory durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
+
     /// Opens or creates a file, to read and to write.
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
+
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+
     /// Returns the length of a file or directory, or `None` if it is missing or inaccessible.
     fn len(&self, path: &Path) -> Option<u64>;
+
+    /// Copies a file, and does not sync the copy.
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    /// Renames a file atomically. The new name is durable only after a sync of its directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+
     /// Removes a file, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Returns the space on the disk of this directory; zeros if that is unknown.
+
+    /// Returns the space on the disk of this directory, or zeros if that is unknown.
     fn space(&self, directory: &Path) -> DiskSpace;
+
     /// Makes all further writes to the files in this directory wait while the disk is full, instead
     /// of failing. That includes a database's writes, but not the creation of a file, or a sync.
     fn wait_when_full(&self, directory: &Path);
+
     /// Opens or creates the database in a directory that exists. Its data is in the file `db`.
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError>;
 
@@ -82,8 +95,10 @@ pub struct FileId {
 pub trait DiskFile: Any + Send + Sync {
     /// Writes all the bytes.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+
     /// Makes the content and the length durable.
     fn sync(&self) -> io::Result<()>;
+
     /// Locks the file until it is closed. Returns false if another process holds the lock.
     fn try_lock(&self) -> io::Result<bool>;
 }
@@ -94,14 +109,19 @@ pub type DatabaseRow = (Vec<u8>, Vec<u8>);
 /// A key-value store with keys in byte order. After a crash it recovers a prefix of its writes.
 pub trait Database: Send {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
+
     /// Returns the rows from `start` on. The database may be changed meanwhile.
     fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>>;
+
     /// Returns the keys from `start` on.
     fn keys(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>>;
+
     /// Returns the last row whose key is less than or equal to this key.
     fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>>;
-    /// Sets a key, or removes it.
+
+    /// Sets the value of a key, or removes the key if the value is `None`.
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()>;
+
     /// Writes all changes to the file `db`. The caller has to sync that file.
     fn flush(&self) -> io::Result<()>;
 }
@@ -111,7 +131,9 @@ pub trait Database: Send {
 pub enum DatabaseError {
     /// Another process has it open.
     InUse,
+    /// The operating system has reported an error. The data may be intact.
     Unusable(io::Error),
+    /// The content of its files is invalid.
     Damaged(String),
 }
 

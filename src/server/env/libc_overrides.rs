@@ -42,6 +42,7 @@ extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_ui
         return unsafe { libc::syscall(libc::SYS_sync_file_range, file, _offset, _len, _flags) }
             as c_int;
     }
+
     // SAFETY: the call takes no pointer, and fails if the descriptor is not open.
     unsafe { libc::fdatasync(file) }
 }
@@ -102,7 +103,7 @@ mod glibc {
     const RETRY_PERIOD: Duration = Duration::from_millis(100);
 
     /// Writes as the original function does, but waits for room if the file is in one of the
-    /// directories. Returns the number of bytes written, or -1 with an `errno`.
+    /// [`DIRECTORIES`]. Returns the number of bytes written, or -1 with an `errno`.
     ///
     /// # Safety
     ///

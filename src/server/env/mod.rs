@@ -103,7 +103,7 @@ impl Env {
         self.block_for(None, future).expect("only a timeout ends the wait early")
     }
 
-    /// Blocks this thread as [`block_on`](Self::block_on) does. Returns none after the timeout.
+    /// Blocks this thread as [`block_on`](Self::block_on) does. Returns `None` on a timeout.
     pub fn block_for<T>(
         &self,
         timeout: Option<Duration>,
@@ -112,6 +112,7 @@ impl Env {
         // Disable tokio's cooperative budget, which would never be refilled while this thread
         // blocks.
         let mut future = pin!(unconstrained(future));
+
         let mut result = None;
         self.threads.wait(timeout, &mut |context| -> Poll<()> {
             future.as_mut().poll(context).map(|value| result = Some(value))

@@ -22,12 +22,16 @@ pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 pub trait Transport: Send + Sync + 'static {
     /// Listens for HTTP clients. Port 0 picks a free port.
     async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn ClientListener>>;
+
     /// Listens for peers. Port 0 picks a free port.
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress>;
+
     /// Returns the source of the addresses of host names.
     fn name_service(&self) -> Arc<dyn NameService>;
+
     /// Opens a stream to one of these addresses, preferably the first. Returns the address too.
     async fn connect(&self, to: &[SocketAddr]) -> io::Result<(SocketAddr, (ReadHalf, WriteHalf))>;
+
     /// Returns how many streams and files may be open at the same time.
     fn descriptors_max(&self) -> usize {
         usize::MAX
@@ -48,6 +52,7 @@ pub struct IncomingStream {
     pub from: SocketAddr,
 }
 
+/// The port on which a node accepts its peers.
 #[async_trait]
 pub trait StreamListener: Send {
     async fn accept(&mut self) -> io::Result<IncomingStream>;
@@ -56,6 +61,7 @@ pub trait StreamListener: Send {
 /// The port of the HTTP API.
 pub trait ClientListener: Send {
     fn address(&self) -> io::Result<SocketAddr>;
+
     fn poll_accept(&mut self, context: &mut Context<'_>)
     -> Poll<io::Result<Box<dyn ClientStream>>>;
 }
@@ -64,6 +70,7 @@ pub trait ClientListener: Send {
 pub trait ClientStream: AsyncRead + AsyncWrite + Send + Unpin {
     /// Returns the client's address, unless the connection has broken.
     fn client_ip(&self) -> Option<IpAddr>;
+
     /// Reads bytes, and leaves them in the stream.
     fn poll_peek(
         &mut self,
@@ -125,6 +132,7 @@ impl ClientStream for TcpStream {
     }
 
     fn reset(self: Box<Self>) {
+        // With a linger time of zero, closing the socket sends a reset and frees its buffers.
         let _ = SockRef::from(&*self).set_linger(Some(Duration::ZERO));
     }
 }
@@ -138,22 +146,29 @@ pub struct SystemTransport;
 /// the partition lasted.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same timeout for a client. Streams have heartbeats, so it ends those of a machine that has
-/// lost power, which TCP would otherwise keep for a quarter of an hour.
+
+/// The same timeout for a client. Watches and inboxes send heartbeats, so this closes them when the
+/// client's machine has lost power. TCP would otherwise keep them for a quarter of an hour.
 #[cfg(target_os = "linux")]
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The idle time before the first TCP keep-alive probe, and the interval between probes. The peer
 /// or a firewall may drop a connection silently, and the next election relies on the idle ones
 /// (protocol C19).
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(5);
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(2);
+
 /// The time after which another connection attempt starts. TCP retransmits a lost SYN only after
 /// one second, and then after two more.
 const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);
+
+/// Maximum number of concurrent attempts of one [`Transport::connect`].
 const CONNECT_ATTEMPTS_MAX: usize = 8;
+
 /// The kernel's receive buffer for one client, which Linux doubles. By default it would grow to
 /// megabytes, which are charged to this node's cgroup.
 const RECEIVE_BUFFER_LEN: u32 = 32 * 1024;
+
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG_LEN: u32 = 1_024;
 
@@ -211,12 +226,14 @@ impl Transport for SystemTransport {
 
 fn bound_socket(at: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if at.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+
     // Let a restarted node bind its port while old connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(at)?;
     Ok(socket)
 }
 
+/// Sets the socket options for a peer, and splits the connection into its two directions.
 fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     stream.set_nodelay(true)?;
 
@@ -226,10 +243,12 @@ fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     socket.set_tcp_keepalive(&keepalive)?;
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
+
     // Pings are too sparse to trigger fast retransmit, and three rounds of exponential backoff
     // would get a peer marked as down. Ignore errors, because some sandboxes lack this option.
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_thin_linear_timeouts(true);
+
     let (reader, writer) = stream.into_split();
     Ok((Box::new(reader), Box::new(writer)))
 }

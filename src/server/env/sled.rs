@@ -16,19 +16,25 @@ use crate::panics;
 /// never syncs, so a leaf of sixteen maximum-size values must stay below that. Each database has
 /// buffers of this size.
 pub const SEGMENT_LEN: usize = 1024 * 1024;
+
 /// The size of sled's page cache. It is small, because the log has its own cache. Regardless of
 /// this setting, sled keeps a page in each of its 256 shards, which is why our values are short.
 const CACHE_LEN: u64 = 4 * 1024 * 1024;
+
 /// The number of extra reads for each access to a key. See [`let_evict`].
 const EVICTING_READS: usize = 8;
+
 /// The weight of a change is its value's size divided by this number, plus one because sled may
 /// rewrite the page that has the key.
 const BYTES_PER_WEIGHT: usize = 4 * 1024;
+
 /// The total weight of unflushed changes that forces a flush. It corresponds to 48 full rows of the
 /// log, or about two segments.
 const UNFLUSHED_WEIGHT_MAX: usize = 144;
+
 /// The time after which a locked database is assumed to be in use by another process.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The file with sled's settings. sled writes it when it is missing, and never syncs it.
 const SETTINGS_FILE: &str = "conf";
 
@@ -119,6 +125,7 @@ impl Database for SledTree {
     }
 
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
+        // Apply back pressure, because sled can deadlock if many segments wait to be written.
         let weight = 1 + value.as_ref().map_or(0, Vec::len).div_ceil(BYTES_PER_WEIGHT);
         if self.unflushed.get() + weight > UNFLUSHED_WEIGHT_MAX {
             self.flush()?;
@@ -208,6 +215,7 @@ pub(super) fn is_unfinished_index(file: &Path) -> bool {
     is_index(file) && file.extension().is_some_and(|end| end == "generating")
 }
 
+/// Returns whether a file is an index: sled's snapshot of where its pages are, `snap.<position>`.
 fn is_index(file: &Path) -> bool {
     file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snap."))
 }
@@ -236,11 +244,14 @@ fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
     catch_panic(|| config.open())?.map_err(to_open_error)
 }
 
+/// Classifies an error of sled while it opens a database.
 fn to_open_error(error: sled::Error) -> DatabaseError {
     match error {
+        // sled has no error kind for a locked file.
         sled::Error::Io(source) if source.to_string().contains("could not acquire lock") => {
             DatabaseError::InUse
         }
+        // A file that ends too early is damaged. Other I/O errors say nothing about the data.
         sled::Error::Io(source) if source.kind() != io::ErrorKind::UnexpectedEof => {
             DatabaseError::Unusable(source)
         }

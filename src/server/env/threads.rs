@@ -16,8 +16,10 @@ pub type BlockingWork = Box<dyn FnOnce() + Send>;
 pub trait Threads: Send + Sync + 'static {
     /// Starts a thread that may live as long as the node.
     fn spawn_thread(&self, name: &str, work: BlockingWork) -> io::Result<()>;
+
     /// Runs a piece of work on a thread of a pool.
     fn spawn_blocking(&self, work: BlockingWork);
+
     /// Blocks this thread until `poll` is ready, or the timeout has elapsed.
     fn wait(&self, timeout: Option<Duration>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>);
 }

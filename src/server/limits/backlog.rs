@@ -21,6 +21,11 @@ const LARGE_BYTES_MAX: usize = BACKLOG_BYTES_MAX - 512 * 1024;
 ///
 /// Every proposal needs space in `all`. A large one first needs space in `large`, so a flood of
 /// large proposals queues there, and small ones pass it.
+///
+/// - Space is held only by permits, which release it when they are dropped. A request that is
+///   cancelled while it waits therefore leaks none.
+/// - `large` is always acquired before `all`, so two proposals cannot wait for each other.
+/// - A proposal is charged at most the size of a semaphore, or else it would wait forever.
 pub struct Backlog {
     all: Arc<Semaphore>,
     large: Arc<Semaphore>,
@@ -75,6 +80,7 @@ impl Backlog {
         } else {
             None
         };
+
         let all = acquire(&self.all, bytes.min(BACKLOG_BYTES_MAX)).await;
         BacklogPermit { _all: all, _large: large }
     }

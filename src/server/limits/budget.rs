@@ -1,4 +1,7 @@
 //! A node's memory budget and its shares (protocol M1).
+//!
+//! Everything that clients can grow has a share, and all shares together fit into the budget. A
+//! fixed amount is [`RESERVED`] first, and the rest is divided into [`PARTS`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,32 +12,47 @@ const MIB: usize = 1 << 20;
 
 /// The budget of a node that has neither `--memory` nor a cgroup limit.
 pub const BUDGET_DEFAULT: usize = 1_024 * MIB;
+
 /// The smallest budget that leaves something for data.
 pub const BUDGET_MIN: usize = 192 * MIB;
+
 /// Memory that does not grow with the data: the program, sled, queues and the first connections.
 const RESERVED: usize = 144 * MIB;
+
 /// The rest of the budget is divided into this many equal parts:
 /// - two for the table of `cp`, which exists twice while a snapshot is written or received;
 /// - two for the table of `ap`, because healing a partition may merge two full tables, or leave
 ///   conflict records;
-/// - one for the four histories;
+/// - one for the four histories: the events of each registry, the operations of `ap`, and the
+///   cache of the Raft log;
 /// - one for request bodies and connections, which also get whatever the histories do not use.
 const PARTS: usize = 6;
-/// One credential gets half of the bodies' share, which must hold the longest page or batch.
+
+/// Minimum share of request bodies. One credential gets only half of the share, and that half must
+/// hold the longest page or batch.
 const BODY_BYTES_MIN: usize = 8 * MIB;
-/// Caps each history, because a larger budget is meant for more data, not for a longer history.
+
+/// Maximum size of each history. A larger budget is meant for more data, not for a longer history.
 const HISTORY_MAX: usize = 40 * MIB;
-/// A follower that lags more is served from disk at little cost.
+
+/// Maximum size of the Raft log's cache. A follower that lags by more is served from disk at little
+/// cost.
 const LOG_CACHE_MAX: usize = 4 * MIB;
+
 /// The part of [`RESERVED`] for authenticated connections.
 const CONNECTIONS_RESERVED: usize = 24 * MIB;
+
 /// The part of [`RESERVED`] that only unauthenticated connections may use.
 pub const UNAUTHENTICATED_BYTES: usize = 8 * MIB;
+
 /// The memory of a connection whose buffers have not grown. An idle watch over TLS was measured at
 /// 24 KiB. The rest is for the kernel's socket and for a request in progress.
 pub const CONNECTION_BYTES: usize = 36 * 1024;
+
 /// Maximum number of connections for any budget, unless a flag raises it.
 const CONNECTIONS_MAX: usize = 16_384;
+
+/// The default of [`ConnectionLimits::spare`].
 const SPARE_CONNECTIONS: usize = 256;
 
 /// The limits for the connections of clients.
@@ -65,11 +83,18 @@ pub fn connections_in(bytes: usize) -> usize {
 }
 
 /// The memory that a node may use, in bytes. Clones share the other members' budgets.
+///
+/// - `own` and `smallest` are at least [`BUDGET_MIN`], whatever a flag or a peer says, so that
+///   something is left after [`RESERVED`].
+/// - `smallest` is at most `own`, so that the tables fit at this node too.
+/// - Only the share of the tables changes while the node runs.
 #[derive(Clone, Debug)]
 pub struct Budget {
+    /// This node's budget.
     own: usize,
     /// The smallest budget of any member. It limits the tables, because every node holds all data.
     smallest: Arc<AtomicUsize>,
+    /// A further limit of the tables. See [`Self::limit_tables`].
     table_max: Arc<AtomicUsize>,
 }
 
@@ -149,8 +174,11 @@ impl Budget {
 
     /// Returns the limits for connections. Unsent responses count as part of their connections.
     pub fn connections(&self) -> ConnectionLimits {
+        // Two parts are for histories, bodies and connections, and connections get what is left.
+        // The conflict records of `ap` are not subtracted here: see `PARTS`.
         let histories = 3 * self.history() + self.log_cache();
         let bytes = CONNECTIONS_RESERVED + 2 * part(self.own) - histories - self.bodies();
+
         ConnectionLimits {
             admitted: connections_in(bytes).min(CONNECTIONS_MAX),
             spare: SPARE_CONNECTIONS,

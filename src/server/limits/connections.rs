@@ -1,5 +1,9 @@
 //! Tracks the connections and streams of all clients, and decides which to evict at a limit
 //! (protocol M5).
+//!
+//! A new connection is *unauthenticated*, and is charged to its address. Once a request has
+//! authenticated, the connection is *admitted*, and is charged to that request's tenant. To *evict*
+//! a connection is to remove it from its table and to notify its task, which then closes it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,6 +29,11 @@ const CLOSING_MAX: usize = 4;
 /// - Unauthenticated connections have a reserve, so that a probe or a new client gets in however
 ///   much others hold. They also borrow free room, but never evict an authenticated connection.
 /// - The tables are within their limits whenever the lock is free.
+/// - Each [`ConnectionTicket`] is counted exactly once: in `unauthenticated`, in `admitted`, or
+///   after its eviction in `closing`. It moves between them only under the lock, because an
+///   eviction can race with the connection's own request or close.
+/// - Each connection in a table weighs at least [`CONNECTION_BYTES`], so that the limit on memory
+///   also bounds idle connections.
 /// - An evicted connection keeps its memory and its descriptor until its task has run. Others wait
 ///   for that, or one long event would be copied for every watcher before the first was closed.
 pub struct OpenConnections {
@@ -33,6 +42,7 @@ pub struct OpenConnections {
     closing: AtomicUsize,
     /// Wakes the listener when there may be room for another unauthenticated connection.
     room: Notify,
+    /// The origin of the times in the tables.
     epoch: Instant,
     meter: Meter,
 }
@@ -43,10 +53,13 @@ type TenantTable = ConnectionTable<Tenant, Arc<Notify>>;
 #[derive(Default)]
 struct Tables {
     limits: ConnectionLimits,
-    /// The weights of connections are bytes, and each stream weighs 1.
+    /// The connections that are not admitted yet, by address. Their weights are bytes.
     unauthenticated: TenantTable,
+    /// The other connections, by the tenant of their latest request. Their weights are bytes.
     admitted: TenantTable,
+    /// The open watches and inboxes, each with the weight 1.
     streams: TenantTable,
+    /// The client that last got 429, until the log has reported it.
     last_rejected: Option<Tenant>,
 }
 
@@ -56,6 +69,7 @@ impl Tables {
         UNAUTHENTICATED_BYTES + borrowed
     }
 
+    /// Returns whether one more unauthenticated connection fits, both by number and by memory.
     fn has_room_to_accept(&self) -> bool {
         let unauthenticated = self.unauthenticated.len();
         let open = unauthenticated + self.admitted.len();
@@ -87,6 +101,7 @@ impl Tables {
         self.admitted.victim_for(tenant, 0).is_some()
     }
 
+    /// Returns the table in which a connection is, unless it has been evicted.
     fn table_of(&mut self, place: &Place) -> &mut TenantTable {
         if place.tenant.is_some() { &mut self.admitted } else { &mut self.unauthenticated }
     }
@@ -127,6 +142,7 @@ impl OpenConnections {
     /// Adds a new connection. Waits briefly if no other connection can be evicted yet.
     pub async fn accept(self: &Arc<Self>, from: Option<IpAddr>) -> ConnectionTicket {
         loop {
+            // A flood of new connections must not evict faster than the victims can close.
             while self.awaits_evictions() {
                 yield_now().await;
             }
@@ -141,13 +157,18 @@ impl OpenConnections {
         }
     }
 
+    /// Adds a new connection, or returns how long it takes until an older one can be evicted.
     fn try_accept(self: &Arc<Self>, from: Option<IpAddr>) -> Result<ConnectionTicket, Duration> {
         let now_ms = self.epoch.elapsed().as_millis() as u64;
         let mut tables = self.tables();
+
+        // A new connection is never rejected, because an honest client may share its address with
+        // an attacker. It replaces an older one that has had its time to authenticate.
         if !tables.has_room_to_accept() {
             match tables.unauthenticated.turnover(now_ms) {
                 Some(Turnover::Evict(victim)) => self.evict(&mut tables.unauthenticated, victim),
                 Some(Turnover::WaitMs(ms)) => return Err(Duration::from_millis(ms)),
+                // There is no unauthenticated connection to replace.
                 None => {}
             }
         }
@@ -156,6 +177,7 @@ impl OpenConnections {
         let source = Tenant::at(from);
         let id = tables.unauthenticated.insert(source, CONNECTION_BYTES, now_ms, evicted.clone());
         self.enforce_bytes(&mut tables);
+
         let place = Mutex::new(Place { id, tenant: None, bytes: CONNECTION_BYTES });
         Ok(ConnectionTicket { all: self.clone(), address: from, place, evicted })
     }
@@ -171,6 +193,8 @@ impl OpenConnections {
         if tables.would_evict_itself(tenant, address) {
             return None;
         }
+
+        // At the limit, the stream replaces one of a larger tenant or address, if there is any.
         if tables.streams.len() >= max {
             let victim = victim_for(&tables.streams, tenant, address, 1)?;
             tables.streams.remove(victim)?.notify_one();
@@ -286,6 +310,7 @@ impl OpenConnections {
         self.meter.connection_bytes.set(bytes as i64);
     }
 
+    /// Removes a connection from its table, and notifies its task to close it.
     fn evict(&self, table: &mut TenantTable, victim: ConnectionId) {
         table.remove(victim).expect("a victim is in its table").notify_one();
         self.closing.fetch_add(1, Ordering::Relaxed);
@@ -297,19 +322,23 @@ impl OpenConnections {
     }
 }
 
-/// A permit for one open connection. Its owner must drop it as soon as it is evicted.
+/// A permit for one open connection. Its owner must drop it as soon as it is evicted, because other
+/// connections wait for that.
 pub struct ConnectionTicket {
     all: Arc<OpenConnections>,
     address: Option<IpAddr>,
-    /// Only the connection's task takes this lock, so further requests contend for nothing.
+    /// Only the connection's task takes this lock, so it is never contended. It is always taken
+    /// before the lock of the tables.
     place: Mutex<Place>,
     evicted: Arc<Notify>,
 }
 
+/// A connection's row in the tables.
 struct Place {
     id: ConnectionId,
     /// None until a request has authenticated and found room.
     tenant: Option<Tenant>,
+    /// The weight of the row, which the connection keeps when it moves to another tenant.
     bytes: usize,
 }
 
@@ -362,9 +391,12 @@ impl ConnectionTicket {
     pub fn set_buffered(&self, bytes: usize, is_stalled_stream: bool) {
         let mut place = self.place();
         let mut tables = self.all.tables();
+
         // Cap the charge, because an event cannot be split, and its watcher would otherwise be
         // evicted on every attempt to resume.
         place.bytes = CONNECTION_BYTES + bytes.min(tables.limits.bytes / 2);
+
+        // These calls do nothing if the connection has been evicted.
         tables.table_of(&place).set_weight(place.id, place.bytes);
         tables.table_of(&place).set_expendable(place.id, is_stalled_stream);
         self.all.enforce_bytes(&mut tables);

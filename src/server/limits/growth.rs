@@ -11,7 +11,9 @@ pub struct Growth(pub(super) BTreeMap<TableAccount, usize>);
 
 impl Growth {
     /// Returns the growth if all these commands succeed. Deletes among them are not subtracted,
-    /// because a delete may fail. `by` is the client's credential, unless it may use any lease.
+    /// because a delete may fail.
+    ///
+    /// `by` is the client's credential, or `None` if the client may use any lease.
     pub fn of<'a, T: SizedTable>(
         actions: impl IntoIterator<Item = &'a Action>,
         by: Option<&CredentialName>,

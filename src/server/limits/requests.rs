@@ -44,6 +44,11 @@ impl Usage {
 ///
 /// These are not semaphores, because a semaphore takes a lock on each release, and because health
 /// checks and responses to commands may exceed a limit.
+///
+/// - `taken` is the sum of what all live [`Permit`]s have taken, and a tenant's [`Usage`] is the
+///   sum over that tenant's permits. Only a permit changes them, and it releases exactly what it
+///   has taken, so a request that is rejected or cancelled leaks nothing.
+/// - `taken` may exceed `max`, because an amount is charged even if it does not fit.
 #[derive(Debug)]
 pub struct RequestLimits {
     max: [usize; Resource::ALL.len()],
@@ -51,7 +56,8 @@ pub struct RequestLimits {
 }
 
 impl RequestLimits {
-    /// Limits bodies and responses separately, so that unread responses do not stop commands.
+    /// Creates the limits. Bodies and responses each get `bytes`, so that unread responses do not
+    /// stop commands.
     pub fn new(requests: usize, bytes: usize) -> Arc<Self> {
         Arc::new(Self { max: [requests, bytes, bytes], taken: Usage::default() })
     }
@@ -68,6 +74,7 @@ pub struct Permit {
     limits: Arc<RequestLimits>,
     /// The usage of the tenant, if it has to leave room for others.
     tenant: Option<Arc<Usage>>,
+    /// The amounts that this permit has added to `limits` and to `tenant`.
     taken: Usage,
 }
 

@@ -17,8 +17,10 @@ use super::growth::Growth;
 
 /// The guaranteed growth is the limit divided by this number.
 const GUARANTEED_PARTS: usize = 100;
+
 /// A shrinking disk does not lower the guaranteed growth below this many bytes.
 const GUARANTEED_BYTES_MIN: usize = 64 * 1024;
+
 /// The number of credentials whose guaranteed growth fits above a limit that has fallen.
 const GUARANTEES_ABOVE_LIMIT: usize = 20;
 
@@ -60,6 +62,7 @@ impl TableLimits {
     }
 
     /// Returns the room that is free after some growth, or `None` if the table is overfull then.
+    /// `unleased_growth` is the part of `growth` that is for entries without a lease.
     fn free(self, usage: &TableUsage, growth: usize, unleased_growth: usize) -> Option<usize> {
         // Entries without a lease can exceed their limit through their last batch, a merge, or a
         // lowered limit. The excess must not use up the reserve.
@@ -81,16 +84,23 @@ impl TableLimits {
 #[derive(Clone, Default)]
 pub struct TableAdmission(Arc<Mutex<AdmissionState>>);
 
+/// What a node remembers between commands.
+///
+/// - `pending` is the sum of all live [`Reservation`]s. Each one is added under the same lock as
+///   its check, so that two concurrent batches cannot both take the last free room.
+/// - `baseline` is empty only before the first observation, because every observation includes
+///   the account without leases. After that, `unobserved` is empty.
+/// - `inherited` rises only when the ceiling falls. If it followed the table upwards, guaranteed
+///   growth would keep raising its own bound.
 #[derive(Default)]
 struct AdmissionState {
     /// Each account's lowest observed usage since the reserve was last free, or since startup. A
-    /// node that starts with a full table cannot tell who has leaked, so it blames nobody. Empty
-    /// only before the first observation.
+    /// node that starts with a full table cannot tell who has leaked, so it blames nobody.
     baseline: BTreeMap<TableAccount, usize>,
     /// What this node has admitted before its first observation. That is growth since startup, so
     /// it must not become part of the baseline.
     unobserved: Growth,
-    /// The ceiling at the last observation.
+    /// The ceiling at the last observation or reservation.
     ceiling: Option<usize>,
     /// The table's lowest observed size since its ceiling last fell, or since startup.
     inherited: usize,
@@ -108,8 +118,10 @@ pub struct Reservation {
 }
 
 impl TableAdmission {
-    /// Notes the current usage, and the number of credentials that may write. To be called a few
-    /// times a second, also at a follower, but not before the node has caught up after its start.
+    /// Records the current usage, and the number of credentials that may write.
+    ///
+    /// Every node calls this a few times a second, including followers. A node must first have
+    /// caught up after its start, or else the data that it recovers would count as gains.
     pub fn observe(&self, usage: &TableUsage, limits: TableLimits, tenants: usize) {
         let mut state = self.state();
         state.has_one_tenant = tenants <= 1;

@@ -9,6 +9,7 @@ use quorate_api::connection_table::source_of;
 /// The clients that share one part of each limit, and are not protected from each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tenant {
+    /// All clients with this credential, whatever their addresses.
     Credential(CredentialName),
     /// The source of clients without a credential, if it is known.
     Address(Option<IpAddr>),

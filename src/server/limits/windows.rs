@@ -22,15 +22,16 @@ pub type WindowPermit = OwnedSemaphorePermit;
 /// The windows of a tenant. They are separate, so that its locks never wait for its own bulk load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WindowKind {
+    /// The `cp` commands of at most [`SMALL_COMMAND_BYTES`].
     SmallCommandBytes,
+    /// All other `cp` commands.
     LargeCommandBytes,
     /// The large writes of `ap`, which must stay available while `cp` cannot commit.
     UnreplicatedBytes,
+    /// The lease ids of large keep-alives.
     KeepAliveIds,
     /// The requests that are relayed to one member (protocol T14).
-    RelayedBytes {
-        to: NodeId,
-    },
+    RelayedBytes { to: NodeId },
 }
 
 impl WindowKind {
@@ -39,6 +40,7 @@ impl WindowKind {
         if bytes > SMALL_COMMAND_BYTES { Self::LargeCommandBytes } else { Self::SmallCommandBytes }
     }
 
+    /// Returns the size of the window, in bytes or in lease ids.
     fn size(self) -> usize {
         match self {
             // The windows at three servers fit into the leader's backlog (protocol C17).
@@ -57,6 +59,7 @@ impl WindowKind {
             // Every server sends its own writes to all peers. On a thin link, confirmations would
             // wait behind two full batches for so long that the pushes time out and are repeated.
             Self::UnreplicatedBytes => self.size(),
+
             // Any two requests fit, so that one can be parsed while the other is replicated.
             Self::SmallCommandBytes
             | Self::LargeCommandBytes
@@ -67,6 +70,10 @@ impl WindowKind {
 }
 
 /// The windows that are in use.
+///
+/// - A window lives as long as a request holds room in it, or waits for room. A window that is
+///   created again is therefore empty, as its predecessor was.
+/// - Each new window removes the dead ones from the map, so that many addresses cannot grow it.
 #[derive(Default)]
 pub struct TenantWindows(Mutex<BTreeMap<(WindowKind, Tenant), Weak<Semaphore>>>);
 
@@ -100,6 +107,7 @@ impl TenantWindows {
         windows.values().filter(|window| window.strong_count() > 0).count()
     }
 
+    /// Returns a tenant's window, and creates it if no request is using it.
     fn window(&self, kind: WindowKind, tenant: Tenant) -> Arc<Semaphore> {
         let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (kind, tenant);

@@ -2,9 +2,11 @@
 
 pub const PAGE: &str = include_str!("page.html");
 
+/// The styles that the live page shares with the comparison page, and then its own.
 pub const STYLES: [&str; 2] = [quorate_web::STYLE, include_str!("page.css")];
 
-/// Each module imports only from those before it, so this is also the order in which to read them.
+/// The modules of the page's script. Each imports only from those before it, so this is also the
+/// order in which to read them.
 const MODULES: &[&str] = &[
     quorate_web::DOM,
     quorate_web::FORMAT,

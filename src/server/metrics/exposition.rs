@@ -1,4 +1,7 @@
 //! The list of all metrics, with the source of each value.
+//!
+//! A [`Scrape`] is the response of a running node, and a [`WaitingScrape`] that of a node without a
+//! cluster. Each function writes the metrics of one subject.
 
 #![allow(
     clippy::disallowed_methods,
@@ -41,9 +44,11 @@ pub struct HttpLoad {
     pub requests_max: usize,
     pub body_bytes: usize,
     pub response_bytes: usize,
+    /// The limit of `body_bytes`, and separately of `response_bytes`.
     pub bytes_max: usize,
     pub watches: usize,
     pub inboxes: usize,
+    /// The limit of watches and inboxes together.
     pub streams_max: usize,
 }
 
@@ -432,6 +437,7 @@ impl Collector for WaitingScrape {
     }
 }
 
+/// Encodes a collector's metrics. The encoder accepts only a registry, so each call builds one.
 fn text_of(collector: impl Collector) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(collector));

@@ -14,10 +14,12 @@ const BOUNDS: [u64; 16] = [
     1_000_000, 2_500_000, 5_000_000, 10_000_000,
 ];
 
-/// Durations by bucket. prometheus-client's own histogram takes a lock with each call.
+/// A histogram of durations that takes no lock. prometheus-client's own histogram takes one for
+/// each value.
 #[derive(Debug, Default)]
 pub struct Histogram {
-    /// The last bucket has no upper bound.
+    /// The number of durations up to each bound, and above the previous one. The last bucket has no
+    /// upper bound.
     buckets: [AtomicU64; BOUNDS.len() + 1],
     sum_micros: AtomicU64,
 }
@@ -30,7 +32,8 @@ impl Histogram {
         self.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// Awaits a future and records how long it took.
+    /// Wraps a future, and records the time from now until it completes. A future that is dropped
+    /// earlier is not recorded.
     pub fn time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = T> {
         let began = Instant::now();
         work.inspect(move |_| self.record(began.elapsed()))
@@ -40,6 +43,9 @@ impl Histogram {
         let bounds = BOUNDS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);
         let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
         let buckets = bounds.zip(counts).collect::<Vec<_>>();
+
+        // The count is derived from the same loads as the buckets, so the two agree even while
+        // other threads record. The sum may differ from them by those durations.
         let count = buckets.iter().map(|(_, count)| count).sum();
         let sum = self.sum_micros.load(Ordering::Relaxed) as f64 / 1e6;
         encoder.encode_histogram::<[(&str, &str); 0]>(sum, count, &buckets, None)

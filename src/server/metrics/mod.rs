@@ -1,7 +1,7 @@
 //! Metrics for Prometheus.
 //!
-//! Most values are read from the node's state when `/metrics` is asked for. The rest is counted in
-//! a [`Meter`] as it happens.
+//! Most values are read from the node's state when `/metrics` is requested. The others are counted
+//! in a [`Meter`] as their events happen.
 //!
 //! - [`exposition`]: the list of all metrics
 //! - `page`: how a metric is written
@@ -30,30 +30,42 @@ pub const AUDIT: &str = "audit";
 /// Counters and histograms of a node. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
-    /// Durations of registry requests, by mode.
+    /// The durations of the registries' commands.
     pub commands: ByMode,
+    /// The durations of lookups, and of the pages of lists.
     pub queries: ByMode,
+    /// The durations of the syncs of the Raft log.
     pub log_syncs: Arc<Histogram>,
+
+    /// Leases of `cp` that have expired while this node was the leader.
     pub leases_expired: Counter,
     /// Names that `ap` has granted without a reservation (protocol A16).
     pub unreserved_grants: Counter,
+
     /// Requests that were rejected with `overloaded`.
     pub overloaded: Counter,
     /// The time that connections have waited for their turns (protocol M6).
     pub cpu_waits: Arc<Histogram>,
+
+    /// The open connections of clients, whether or not they have authenticated.
     pub connections: Gauge,
+    /// The limit of authenticated connections.
     pub connections_max: Gauge,
     /// Connections beyond the limit.
     pub connections_rejected: Counter,
     /// Connections that were closed to make room for others.
     pub connections_evicted: Counter,
+    /// The estimated memory of all connections.
     pub connection_bytes: Gauge,
     pub connection_bytes_max: Gauge,
+
     pub leader_changes: Counter,
-    /// Times in seconds since 1970; 0 if the event has not happened yet.
+
+    // These three are in seconds since 1970, or 0 if the event has not happened yet.
     pub leader_changed_at: Gauge,
     pub snapshot_taken_at: Gauge,
     pub started_at: Gauge,
+
     /// When the first certificate of a file expires, in seconds since 1970.
     pub certificates: FileGauges,
     /// 1 while a file has changed and cannot be used.

@@ -59,8 +59,8 @@ impl RequestCounts {
         Self { routes }
     }
 
-    /// Counts a response. `route` is its index among those given to [`RequestCounts::new`], and
-    /// `code` that of an error.
+    /// Counts a response. `route` is an index into the routes that [`RequestCounts::new`] got, and
+    /// `code` is the error code, if the request has failed.
     pub fn count(&self, route: Option<usize>, method: &str, status: u16, code: Option<Code>) {
         let route = &self.routes[route.map_or(0, |route| route + 1)];
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(OTHER_METHOD);

@@ -34,9 +34,15 @@ pub struct Flow {
 /// job goes first, because otherwise all jobs would advance together, and all would finish late.
 pub type Seniority = (Instant, u64);
 
-/// The waiters of all flows. A class or a tenant is ready exactly as long as it has a waiter.
+/// The waiters of all flows.
+///
+/// - A class or a tenant is ready exactly as long as it has a waiter, so whichever is chosen has a
+///   waiter for the turn.
+/// - `waiters` has no empty flows, so the queue is empty when that map is.
 pub struct FairQueue<W> {
+    /// The competition among the classes.
     classes: FairShares<WorkClass>,
+    /// The competition among the tenants within each class.
     tenants: BTreeMap<WorkClass, FairShares<Tenant>>,
     waiters: BTreeMap<Flow, BTreeMap<Seniority, W>>,
 }
@@ -129,11 +135,16 @@ impl<W> FairQueue<W> {
 }
 
 /// The time that each competitor has used. The ready competitor that has used the least is next.
+///
+/// - Each element of `ready` has the same time as its competitor has in `used`, because that time
+///   is the key by which the element is found again.
+/// - `virtual_time` never decreases.
 struct FairShares<K> {
     /// The usage of the competitor that was chosen last. A newcomer starts here, so that it goes
     /// first, but has saved nothing up while it was idle.
     virtual_time: Duration,
     used: BTreeMap<K, Duration>,
+    /// The competitors that have waiters, ordered by the time that they have used.
     ready: BTreeSet<(Duration, K)>,
 }
 
@@ -160,20 +171,25 @@ impl<K: Clone + Ord> FairShares<K> {
         self.ready.remove(&(*used, key.clone()))
     }
 
+    /// Returns the competitor whose turn is next, and advances the virtual time to its usage.
     fn choose(&mut self) -> Option<K> {
         let (used, key) = self.ready.first()?;
         self.virtual_time = self.virtual_time.max(*used);
         Some(key.clone())
     }
 
+    /// Adds the time of a turn to the usage of a competitor.
     fn charge(&mut self, key: &K, time: Duration) {
+        // The usage is part of the key in `ready`, so the competitor has to be inserted again.
         let was_ready = self.set_idle(key);
         let used = self.used.entry(key.clone()).or_insert(self.virtual_time);
         *used += time;
+
         if was_ready {
             self.ready.insert((*used, key.clone()));
         } else {
-            // Otherwise an endless series of newcomers would starve everybody else.
+            // A newcomer starts at the virtual time. If that stood still, an endless series of
+            // newcomers with one turn each would starve everybody else.
             self.virtual_time += time / self.used.len() as u32;
         }
     }

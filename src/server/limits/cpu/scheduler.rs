@@ -1,4 +1,7 @@
 //! Limits the time that connections get before the runtime's other tasks have run.
+//!
+//! Time is divided into *rounds*. In each round, connections may use a budget of CPU time. The next
+//! round begins when the other tasks, such as those of Raft and gossip, have had a chance to run.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -16,15 +19,20 @@ use crate::metrics::histogram::Histogram;
 
 /// The time that connections may use in one round, for each worker thread.
 pub const ROUND_BUDGET: Duration = Duration::from_millis(4);
+
 /// The budgets that one round may use while nobody waits. Queueing has a cost, so a burst of small
 /// requests or one preempted thread must not start it.
 pub const BURST_ROUNDS: u32 = 5;
+
 /// The granted turns for each worker thread: one that runs, and one that is ready to run.
 const TURNS_PER_WORKER: usize = 2;
+
 /// Maximum charge for one turn. A longer turn was probably preempted, which is nobody's fault.
 const CHARGE_MAX: Duration = Duration::from_millis(20);
+
 /// Maximum number of yields between two rounds, so that other tasks cannot starve connections.
 const YIELDS_MAX: usize = 64;
+
 /// The number of waiting jobs that make a backlog. Fewer could come from a pause of the process.
 const BACKLOG_LEN_MIN: usize = 16;
 
@@ -33,14 +41,20 @@ const BACKLOG_LEN_MIN: usize = 16;
 /// - While the round has time left and nobody waits, connections run without taking the lock.
 /// - A turn is one poll, so nobody keeps a turn while waiting for a client, a peer or a disk.
 /// - While anybody waits, a turn is under way or a new round is due. Both grant further turns.
+/// - `granted` is the number of live [`TurnTicket`]s that have left the queue, and is at most
+///   `turns_max`. A ticket ends its turn when it is dropped, so a closed connection leaks none.
 pub struct CpuScheduler {
+    /// The time that connections may use in one round, on all worker threads together.
     budget_ns: u64,
+    /// Maximum number of turns that are granted at the same time.
     turns_max: usize,
     /// The time that connections have used in this round.
     spent_ns: AtomicU64,
+    /// True while the queue is not empty. It can be read without the lock.
     has_waiters: AtomicBool,
     round_is_due: Notify,
     state: Mutex<SchedulerState>,
+    /// The metric of how long each waiter was in the queue.
     waits: Arc<Histogram>,
 }
 
@@ -48,9 +62,11 @@ struct SchedulerState {
     queue: FairQueue<TurnWaiter>,
     /// The number of turns that have been granted and have not ended.
     granted: usize,
+    /// The number that makes the next [`Seniority`] unique.
     next_number: u64,
 }
 
+/// An element of the queue: whom to wake for the turn, and since when it has waited.
 struct TurnWaiter {
     wakers: Vec<Waker>,
     since: Instant,
@@ -78,6 +94,8 @@ impl CpuScheduler {
         let runtime = Handle::current().metrics();
         loop {
             self.round_is_due.notified().await;
+
+            // Let Raft, gossip and all other tasks that are ready run first.
             for _ in 0..YIELDS_MAX {
                 yield_now().await;
                 // A yield does not wait for the tasks that have overflowed from a worker's queue.
@@ -86,6 +104,7 @@ impl CpuScheduler {
                 }
             }
 
+            // The new round has its whole budget, so waiters can get turns again.
             let mut state = self.state();
             self.spent_ns.store(0, Relaxed);
             state.queue.forget_idle();
@@ -112,7 +131,9 @@ impl CpuScheduler {
     pub(super) fn spend(&self, time: Duration) {
         let time_ns = time.as_nanos() as u64;
         let before = self.spent_ns.fetch_add(time_ns, Relaxed);
-        // Ask for the next round early, so that nobody queues at a server that keeps up.
+
+        // Ask for the next round early, so that nobody queues at a server that keeps up. Only the
+        // poll that crosses the threshold asks, so that happens once in each round.
         let threshold = self.budget_ns / 2;
         if before < threshold && before + time_ns >= threshold {
             self.round_is_due.notify_one();
@@ -123,7 +144,8 @@ impl CpuScheduler {
         self.state().queue.waiters_of(flow).next().is_some()
     }
 
-    /// Returns for how long a flow has had a backlog.
+    /// Returns for how long a flow has had a backlog: the wait of the waiter at position
+    /// [`BACKLOG_LEN_MIN`], or zero if the flow has fewer waiters.
     pub(super) fn backlog_age(&self, flow: &Flow) -> Duration {
         let state = self.state();
         match state.queue.waiters_of(flow).nth(BACKLOG_LEN_MIN - 1) {
@@ -140,10 +162,13 @@ impl CpuScheduler {
         wakers: Vec<Waker>,
     ) -> TurnTicket {
         let waiter = TurnWaiter { wakers, since: Instant::now() };
+
         let mut state = self.state();
         let seniority = (first_wait, state.next_number);
         state.next_number += 1;
         state.queue.push(&flow, seniority, waiter);
+
+        // If a turn is free and the round has time left, the ticket may be granted immediately.
         self.grant_turns(&mut state);
         TurnTicket { scheduler: self.clone(), flow, seniority, used: Duration::ZERO }
     }
@@ -158,6 +183,8 @@ impl CpuScheduler {
             self.waits.record(waiter.since.elapsed());
             waiter.wakers.into_iter().for_each(Waker::wake);
         }
+
+        // While anybody waits, a newcomer has to queue too, or else it would pass the queue.
         self.has_waiters.store(!state.queue.is_empty(), Relaxed);
     }
 
@@ -166,11 +193,13 @@ impl CpuScheduler {
     }
 }
 
-/// A place in the queue, which later becomes a turn. Dropping the ticket gives up either.
+/// A place in the queue, which later becomes a turn. Dropping the ticket gives up the place, or
+/// ends the turn.
 pub(super) struct TurnTicket {
     scheduler: Arc<CpuScheduler>,
     pub flow: Flow,
     seniority: Seniority,
+    /// The time that is charged to the flow when the ticket is dropped.
     used: Duration,
 }
 

@@ -26,11 +26,19 @@ pub struct ConnectionTurns {
     state: Mutex<TurnState>,
 }
 
+/// A connection's places in the queue, and the facts of its current poll.
+///
+/// - A ticket whose turn is granted is given up by the next poll of the connection, or by
+///   [`LeaveQueue`]. Only a few turns exist, so a forgotten ticket would slow down the server.
+/// - One granted poll lets one step of a job run, because that step takes `granted`.
 struct TurnState {
+    /// The flow to which the connection's own turns are charged.
     flow: Flow,
     /// Wakes the connection's task.
     waker: Waker,
+    /// The connection's own place in the queue.
     ticket: Option<TurnTicket>,
+    /// The place of the connection's [`CpuJob`], if that is waiting.
     job_ticket: Option<TurnTicket>,
     poll_began: Instant,
     /// The class for which the current poll was granted, until a job has used that turn.
@@ -56,6 +64,7 @@ impl ConnectionTurns {
         poll_fn(|cx| self.poll_in_turn(cx, serving.as_mut())).await;
     }
 
+    /// Polls a connection once and measures the time, or queues it if the server is busy.
     fn poll_in_turn(
         &self,
         cx: &mut Context<'_>,
@@ -150,7 +159,8 @@ impl TurnState {
     }
 }
 
-/// Gives up the tickets of a connection that is no longer polled, and would never end its turn.
+/// A guard that gives up the tickets of a connection that is no longer polled. Such a connection
+/// would never end its turn.
 struct LeaveQueue<'a>(&'a ConnectionTurns);
 
 impl Drop for LeaveQueue<'_> {
@@ -165,6 +175,7 @@ impl Drop for LeaveQueue<'_> {
 pub struct CpuJob {
     turns: Arc<ConnectionTurns>,
     class: WorkClass,
+    /// When the job first had to wait. All its later turns queue with this seniority.
     first_wait: Option<Instant>,
 }
 
@@ -174,18 +185,24 @@ impl CpuJob {
         poll_fn(|cx| self.poll_turn(cx)).await;
     }
 
+    /// Returns ready if the job may run its next step now, and queues the job otherwise.
     pub fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let scheduler = &self.turns.scheduler;
         let mut state = self.turns.state();
+
+        // The job runs if this poll was granted for its class. It also runs at a server that is not
+        // busy, unless this poll has lasted too long: one poll can cover many pages, or many
+        // pipelined requests.
         let is_granted = state.granted.take_if(|class| *class == self.class).is_some();
-        // One poll can cover many pages, or many pipelined requests.
         if is_granted || (!scheduler.is_busy() && state.poll_began.elapsed() < ROUND_BUDGET) {
             state.job_ticket = None;
             return Poll::Ready(());
         }
 
+        // A job that is polled again while it waits keeps its place.
         if state.job_ticket.is_none() {
             let first_wait = *self.first_wait.get_or_insert_with(Instant::now);
+
             // The job's waker may be that of a combinator, which passes on only the first wakeup
             // between two polls. The connection would then never learn of the turn, and keep it.
             let wakers = vec![cx.waker().clone(), state.waker.clone()];
@@ -198,6 +215,7 @@ impl CpuJob {
 
 impl Drop for CpuJob {
     fn drop(&mut self) {
+        // A job that has never waited has no ticket to give up.
         if self.first_wait.is_some() {
             self.turns.state().job_ticket = None;
         }
