@@ -74,6 +74,11 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         self.rows.is_empty()
     }
 
+    /// Returns whether a connection has been added, and not removed since.
+    pub fn contains(&self, id: ConnectionId) -> bool {
+        self.rows.contains_key(&id)
+    }
+
     /// Returns the sum of all weights.
     pub fn weight(&self) -> usize {
         self.weight

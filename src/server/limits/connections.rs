@@ -352,9 +352,14 @@ impl ConnectionTicket {
             return true;
         }
 
+        // Another thread may just have evicted this connection, and then nobody has to make room.
+        let mut tables = self.all.tables();
+        if !tables.table_of(&place).contains(place.id) {
+            return false;
+        }
+
         // At the limit, a newly authenticated connection replaces one of a larger tenant or
         // address. A connection that only changes its tenant is already counted.
-        let mut tables = self.all.tables();
         if place.tenant.is_none() && tables.admitted.len() >= tables.limits.admitted {
             let victim = victim_for(&tables.admitted, tenant, self.address, place.bytes);
             let Some(victim) = victim else {
@@ -364,8 +369,7 @@ impl ConnectionTicket {
             self.all.evict(&mut tables.admitted, victim);
         }
 
-        // Move the connection to its tenant, unless another thread has just evicted it.
-        let Some(evicted) = tables.table_of(&place).remove(place.id) else { return false };
+        let evicted = tables.table_of(&place).remove(place.id).expect("its own row is no victim");
         place.id =
             tables.admitted.insert_from(tenant.clone(), self.address, place.bytes, 0, evicted);
         place.tenant = Some(tenant.clone());
@@ -536,6 +540,23 @@ mod tests {
         let large = open(&all, &other, 1_900).await;
         let evicted = [&cheap, &expensive, &stalled, &large].map(is_evicted);
         assert_eq!(evicted, [false, true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_has_been_evicted_does_not_evict_another_when_it_authenticates() {
+        let [large, small] = [1, 2].map(|host| Tenant::at(Some([10, 0, 0, host].into())));
+        let all = OpenConnections::new(Meter::default());
+        all.set_limits(ConnectionLimits { admitted: 3, ..ConnectionLimits::default() });
+        let mut full = Vec::new();
+        for _ in 0..3 {
+            full.push(open(&all, &large, 100).await);
+        }
+
+        let late = all.accept(None).await;
+        all.evict(&mut all.tables().unauthenticated, late.place().id);
+
+        assert!(!late.admit(&small));
+        assert!(!full.iter().any(is_evicted));
     }
 
     #[tokio::test]
