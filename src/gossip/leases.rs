@@ -406,6 +406,10 @@ impl LeaseHandler<'_> {
 
     /// Hides the timers whose process has been silent for too long, and reactivates those whose
     /// process has been heard again (protocol A1). Returns whether there may be more.
+    ///
+    /// All timers of a process share its heartbeats, so one threshold describes them all: those
+    /// with a TTL up to the threshold are hidden. For example, 6 s of silence use up 5 s of TTL,
+    /// which hides a lease of 3 s and not one of 10 s.
     pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
         // Processes without timers need a threshold too, because their timers may arrive later.
         let mut incarnations: BTreeSet<_> = self.replica.map.timers.incarnations().collect();
@@ -414,7 +418,6 @@ impl LeaseHandler<'_> {
 
         let mut has_more = false;
         for incarnation in incarnations {
-            // Each process has a threshold, and its timers with a TTL up to that are hidden.
             let used_ms = self.view().used_ms(incarnation, self.now);
             let hidden_ttl_ms = match self.contacts.liveness_of(incarnation) {
                 Liveness::Alive => 0,

@@ -58,8 +58,9 @@ pub enum DeleteOutcome {
 //   releases would diverge (protocol V2).
 // - An error code: see `wire/status.rs`.
 //
-// A limit that depends on a server's settings cannot be checked while the log is applied, because
-// replicas could disagree. Check it before the command is proposed, as for `FailureReason::Full`.
+// A limit rarely needs a rejection. It is simpler to check it before the command is proposed, as
+// for `FailureReason::Full`, unless it must never be exceeded. A limit that depends on a server's
+// settings has to be checked there, because replicas could disagree about it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Rejection {

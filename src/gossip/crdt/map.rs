@@ -23,6 +23,8 @@
 //!    [`add_timer_unless_ended`] makes the checks above for such a timer.
 //!
 //! [`state`](super::state) explains how a removal reaches a node that never gets its operation.
+//! A removal is only as durable as its copies, though: if its node dies before any peer has
+//! received it, the peers keep the grant (protocol A18).
 //!
 //! [`apply`]: ReplicatedMap::apply
 //! [`remove`]: ReplicatedMap::remove

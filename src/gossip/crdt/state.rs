@@ -382,6 +382,9 @@ impl ReplicatedMap {
     /// Merges a page. Pages must be merged in order, and the state counts as applied only after
     /// [`finish_merge`](Self::finish_merge), which must follow the last page.
     pub(crate) fn merge_page(&mut self, page: MapDelta) {
+        // The order of the steps matters: timers are added, then everything that the sender has
+        // removed is removed, and then grants are added. What the sender has removed is determined
+        // first, while the page is still whole.
         let removed = self.removed_on_sender(&page);
 
         for (stamp, incarnations) in page.closed {

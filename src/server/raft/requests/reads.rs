@@ -177,8 +177,10 @@ impl ReadContext {
         }
 
         // Only heartbeat responses from after this call count, so no leader lease is involved.
+        let response_age_max = Some(Duration::ZERO);
+        let sends_heartbeats = true;
         let option =
-            LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time_limit);
+            LinearizerOption::new(response_age_max, sends_heartbeats).with_wait_timeout(time_limit);
         match self.raft.get_read_linearizer(option).await {
             Ok(linearizer) => Ok(ReadIndex::from_linearizer(&linearizer)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
