@@ -262,7 +262,8 @@ impl Newcomer {
                     let wanted = self.config.cluster_id.as_deref().unwrap_or_default();
                     rejection = Some(wrong_cluster_id(wanted, &reply.name));
                 }
-                SeedResponse::Empty { .. } | SeedResponse::Bootstrapping(_) => {}
+                SeedResponse::Empty { .. } => rejection = Some(unsupported_release(&reply.name)),
+                SeedResponse::Bootstrapping(_) => {}
             }
         }
 
@@ -633,6 +634,11 @@ fn wrong_cluster_id(wanted: &str, seed: &str) -> String {
         "--cluster-id is {wanted}, but the seed {seed} is in another cluster: compare the id with \
          `quorate cluster`"
     )
+}
+
+/// Returns the message for a seed that has sent a response which no supported version sends.
+fn unsupported_release(seed: &str) -> String {
+    format!("the seed {seed} responds like an unsupported release: upgrade it, or check --seeds")
 }
 
 fn list_names<'a>(members: impl IntoIterator<Item = &'a ClusterMember>) -> String {

@@ -182,6 +182,24 @@ fn t4_a_node_stores_only_a_record_of_its_own_disk_and_of_the_cluster_that_it_wan
     });
 }
 
+#[test]
+fn t4_a_node_waits_while_its_only_seed_sends_an_obsolete_response() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 1, |_| {});
+        nodes.disable_raft_checks();
+        let seed = ScriptedSeed::start(&test, 7602).await;
+        let seeds = vec![seed.address.clone()];
+        seed.respond("a", SeedResponse::Empty { disk: 2, seeds: seeds.clone(), objection: None });
+
+        nodes.start_with(1, |config| {
+            config.seeds = seeds.clone();
+            config.bootstrap_expect = None;
+        });
+        sleep(SEVERAL_ROUNDS).await;
+        assert!(nodes.reports_unready(1, "responds like an unsupported release").await);
+    });
+}
+
 /// Returns three machines that find each other under one DNS name.
 fn by_dns(simulation: &Simulation, test: &Process) -> Nodes {
     Nodes::unstarted(simulation, test, 3, |config| config.seeds = vec!["registry:7501".into()])
