@@ -240,10 +240,18 @@ impl<'a> RestoreTarget<'a> {
 
     /// Removes what this restore has created. The mark of an earlier restore stays.
     fn abandon(&self) -> io::Result<()> {
+        // If only the last sync has failed, the mark is already the identity. That is undone first,
+        // because an identity without data would block both a node and the next restore.
+        let mark_path = self.dir.join(RESTORE_MARK);
+        if !SystemDisk.exists(&mark_path)? {
+            fs::rename(self.dir.join(IDENTITY_FILE), &mark_path)?;
+            SystemDisk.sync_directory(self.dir)?;
+        }
+
         // The mark goes after the data, so that a crash in between leaves an interrupted restore.
         self.clear()?;
         if !self.had_mark {
-            SystemDisk.remove(&self.dir.join(RESTORE_MARK))?;
+            SystemDisk.remove(&mark_path)?;
         }
 
         if self.had_directory { Ok(()) } else { fs::remove_dir(self.dir) }
@@ -455,6 +463,20 @@ fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn s6_a_restore_that_fails_after_its_rename_can_be_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = RestoreTarget::claim(dir.path()).unwrap();
+
+        // A failure of the last sync leaves the same files as a success.
+        target.finish("blue".to_owned(), first_member(Some("a".to_owned()), "a:7501")).unwrap();
+        target.abandon().unwrap();
+        drop(target);
+
+        assert!(!dir.path().join(IDENTITY_FILE).exists());
+        RestoreTarget::claim(dir.path()).unwrap();
+    }
 
     #[test]
     fn c11_a_clock_behind_the_source_is_not_trusted() {
