@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::directory::{COPY_MARK, IDENTITY_FILE as FILE, RESTORE_MARK, has_data};
+use super::starts::StartsFile;
 use crate::env::Env;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
@@ -274,6 +275,7 @@ pub fn open(
     speaks: Versions,
 ) -> Result<StoredIdentity, IdentityError> {
     let disk = &*env.disk;
+    let unusable = |error| IdentityError::unusable(dir, error);
     create_directory(disk, dir)?;
 
     let Some(stored) = read_unless_new(disk, dir)? else {
@@ -285,13 +287,19 @@ pub fn open(
         check_may_restart(&stored, disk, dir)?;
         check_version(dir, stored.version, speaks)?;
     } else if stored.name != name {
+        // If the node is still running, it must keep its disk id and its commitment.
+        let Some(_lock) = StartsFile::lock(disk, dir).map_err(unusable)? else {
+            let dir = dir.display().to_string();
+            return Err(IdentityError::AnotherNode { dir, theirs: stored.name, ours: name.into() });
+        };
+
         // A node may change its name until it is in a cluster. It then gets a new disk id, because
         // a cluster may already have recorded the old name and id.
         return create_identity(env, dir, name);
     }
 
     // A directory that has become read-only is reported before the node serves.
-    probe_writable(disk, dir).map_err(|error| IdentityError::unusable(dir, error))?;
+    probe_writable(disk, dir).map_err(unusable)?;
     Ok(stored)
 }
 

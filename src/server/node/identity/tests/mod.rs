@@ -171,6 +171,17 @@ fn a_node_in_no_cluster_keeps_its_disk_unless_it_changes_its_name() {
 }
 
 #[test]
+fn a_second_process_does_not_rename_a_running_node_that_is_in_no_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = open_as(dir.path(), "a").unwrap();
+    let _lock = StartsFile::lock(&SystemDisk, dir.path()).unwrap().unwrap();
+
+    let second = open_as(dir.path(), "b");
+    assert_eq!(read(dir.path()).unwrap(), running);
+    assert!(matches!(second, Err(IdentityError::AnotherNode { .. })));
+}
+
+#[test]
 fn a_directory_of_another_node_cluster_or_release_is_rejected_and_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     bootstrapped(dir.path());
