@@ -577,3 +577,29 @@ fn a_directory_in_use_is_rejected() {
     let line = open(data.path()).map(|_| ()).unwrap_err().to_string();
     assert!(line.contains("is in use by another process"), "{line}");
 }
+
+#[test]
+fn s6_an_error_of_the_operating_system_keeps_the_copy_of_an_interrupted_start() {
+    struct Denied;
+
+    impl Barrier for Denied {
+        fn sync(&mut self, _: &dyn DiskFile) -> io::Result<()> {
+            Err(io::ErrorKind::PermissionDenied.into())
+        }
+    }
+
+    let data = directory();
+    close(open(data.path()).unwrap());
+    let copy = data.path().join("db.before");
+
+    // A failed start removes the copy that it has made itself.
+    assert!(open_with(data.path(), true, Denied).is_err());
+    assert!(!copy.exists());
+
+    fs::copy(data.path().join("db"), &copy).unwrap();
+    assert!(open_with(data.path(), true, Denied).is_err());
+    assert!(copy.exists());
+
+    close(open(data.path()).unwrap());
+    assert!(!copy.exists());
+}

@@ -200,6 +200,12 @@ impl<'a> DatabaseCopy<'a> {
         self.disk.rename(&kept, &self.directory.join("db"))
     }
 
+    /// Removes the copy after a check that could not be completed. An inherited copy stays, because
+    /// it may be the only one that sled has not modified.
+    pub fn discard_unless_inherited(&self) -> io::Result<()> {
+        if self.inherited { Ok(()) } else { self.discard() }
+    }
+
     /// Removes the copy after a successful check. The removal is durable, because the log will grow
     /// into the space of the copy, and a power failure must not bring back both.
     pub fn discard(&self) -> io::Result<()> {

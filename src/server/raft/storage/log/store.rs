@@ -142,7 +142,7 @@ impl LogStore {
                 return Err(error);
             }
             Err(error) => {
-                copy.discard().map_err(unusable)?;
+                copy.discard_unless_inherited().map_err(unusable)?;
                 return Err(error);
             }
         };
