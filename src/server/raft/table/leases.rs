@@ -228,6 +228,11 @@ impl Leases {
         if self.ids.len() != self.live.len() || !are_valid {
             return Err("a lease and its number are inconsistent");
         }
+
+        // A live lease with the number of an ending lease would share its bindings.
+        if self.ending.0.iter().any(|(number, _)| number > revision || self.has_number(number)) {
+            return Err("an ending lease has an impossible number");
+        }
         Ok(())
     }
 
@@ -637,5 +642,21 @@ impl Table {
             Some(lease) => Ok((lease.number, lease.info(id))),
             None => Err(self.leases.rejection(id).expect("it is not live")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn t2_an_ending_lease_cannot_have_the_number_of_a_later_or_a_live_lease() {
+        let mut leases = Leases::default();
+        leases.ending.0.insert(&2, &("ending".parse().unwrap(), EndReason::LeaseRevoked));
+        assert_eq!(leases.check(3), Ok(()));
+        assert!(leases.check(1).is_err());
+
+        leases.create("live".parse().unwrap(), 2, 1_000, None);
+        assert!(leases.check(3).is_err());
     }
 }
