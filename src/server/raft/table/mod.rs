@@ -386,27 +386,32 @@ impl Table {
         let members =
             self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));
 
-        let mut leased_tokens = Vec::new();
+        let mut tokens = Vec::with_capacity(self.names.len() + self.members_len() as usize);
+        let mut leased_len = 0;
         for (grant, key) in names.chain(members) {
             if grant.token == 0 || grant.token > grant.changed || grant.changed > self.revision {
                 return Err("an entry has an impossible fencing token or revision");
             }
+            tokens.push(grant.token);
 
             if let Some(lease) = &grant.lease {
                 if !self.leases.binds_grant(lease, key, grant.token) {
                     return Err("a grant is not bound to its lease");
                 }
-                leased_tokens.push(grant.token);
+                leased_len += 1;
             }
         }
 
-        // Each leased grant has a binding. If no two share a fencing token and the numbers are
-        // equal, each binding has a grant too.
-        leased_tokens.sort_unstable();
-        if leased_tokens.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err("two entries of a lease have the same fencing token");
+        // Leases index their entries by fencing token. Entries without a lease count too, because a
+        // member keeps its fencing token when it is bound to a lease later.
+        tokens.sort_unstable();
+        if tokens.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err("two entries have the same fencing token");
         }
-        if leased_tokens.len() != self.leases.bound_len() {
+
+        // Each leased grant has a binding of its own. If the numbers are equal, each binding has a
+        // grant too.
+        if leased_len != self.leases.bound_len() {
             return Err("a lease refers to an entry that does not exist");
         }
         Ok(())

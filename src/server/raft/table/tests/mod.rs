@@ -4,7 +4,7 @@
 mod laws;
 mod script;
 
-use quorate_api::{Action, Command, Group, Meta, Page, Query, QueryResult, UnixMillis};
+use quorate_api::{Action, Command, Group, LeaseId, Meta, Page, Query, QueryResult, UnixMillis};
 use script::Script;
 use test_kit::root;
 
@@ -91,6 +91,34 @@ fn all_entries_of_a_lease_are_deleted_in_one_revision() {
 #[test]
 fn a_lease_holds_the_tokens_of_its_entries_and_no_others() {
     run("tokens.txt");
+}
+
+#[test]
+fn t2_a_table_is_rejected_if_an_entry_without_a_lease_repeats_a_fencing_token() {
+    let lease = "l".parse::<LeaseId>().unwrap();
+    let join = |member: &str, lease| Action::Join {
+        group: "g".parse().unwrap(),
+        member: member.parse().unwrap(),
+        meta: Meta::empty(),
+        lease,
+    };
+    let apply = |table: &mut Table, action| {
+        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+    };
+
+    for first_lease in [Some(lease.clone()), None] {
+        let mut table = Table::default();
+        let create =
+            Action::CreateLease { lease: Some(lease.clone()), ttl_ms: 1_000, credential: None };
+        apply(&mut table, create);
+        apply(&mut table, join("first", first_lease.clone()));
+        assert_eq!(table.check(), Ok(()));
+
+        // The second member gets the fencing token of the first.
+        table.revision -= 1;
+        apply(&mut table, join("second", None));
+        assert!(table.check().is_err(), "the first member has the lease {first_lease:?}");
+    }
 }
 
 #[test]
