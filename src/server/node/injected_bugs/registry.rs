@@ -6,9 +6,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
-    Action, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome,
-    Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, TTL_MS_MAX, Token,
-    WatchFrom, WatchRequest, injected,
+    Action, Condition, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name,
+    Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, TTL_MS_MAX,
+    Token, WatchFrom, WatchRequest, injected,
 };
 use tokio::time::{Instant, timeout};
 
@@ -242,6 +242,10 @@ impl Registry for BuggyRegistry {
 
     fn mode(&self) -> Mode {
         self.inner.mode()
+    }
+
+    fn new_lease_id(&self) -> Option<LeaseId> {
+        self.inner.new_lease_id()
     }
 
     fn may_have_issued(&self, revision: &Revision) -> bool {
