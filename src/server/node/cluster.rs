@@ -575,7 +575,7 @@ impl Follower {
 
             // A majority may never report, because most of the voters that this node remembers may
             // be gone permanently. While it has no leader, one report therefore suspends it.
-            if self.cp.get().is_some_and(|cp| cp.registry.working_leader().is_some()) {
+            if self.cp.get().is_some_and(|cp| cp.working_leader().is_some()) {
                 leader_seen_at = Some(Instant::now());
             }
             let is_leaderless = leader_seen_at.is_none_or(|at| at.elapsed() > LEADER_GRACE);

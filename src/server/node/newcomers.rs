@@ -184,7 +184,7 @@ impl Seed {
         // Neither a member that is down nor the one that is being replaced may block the join.
         members
             .iter()
-            .filter(|(id, _)| **id != leader && raft.registry.silence(**id) < HEARD_WITHIN)
+            .filter(|(id, _)| **id != leader && raft.silence(**id) < HEARD_WITHIN)
             .filter(|(_, member)| member.name != newcomer_name)
             .map(|(id, member)| self.address_of(*id, member))
             .collect()
@@ -265,7 +265,7 @@ async fn remove_predecessor(
             predecessor.addr
         ));
     }
-    if raft.registry.silence(id) < REPLACE_AFTER {
+    if raft.silence(id) < REPLACE_AFTER {
         return Err(format!(
             "server {name} will replace the member with the same name once that member has been \
              unreachable for {REPLACE_AFTER:?}"

@@ -157,7 +157,7 @@ impl RunningNode {
     /// Transfers the leadership, if this node has it.
     async fn resign(&self) {
         if let Some(cp) = self.cp.get() {
-            cp.registry.resign(Instant::now() + RESIGN_TIMEOUT).await;
+            cp.resign(Instant::now() + RESIGN_TIMEOUT).await;
         }
     }
 

@@ -352,7 +352,7 @@ impl StartingNode {
         let transport = peers.transport.clone();
         let cp = Arc::new(CpSlot::new(&raft));
         let slot = Arc::downgrade(&cp);
-        transport.set_leader_source(move || slot.upgrade()?.get()?.registry.working_leader());
+        transport.set_leader_source(move || slot.upgrade()?.get()?.working_leader());
 
         let starting_cp = async { cp.try_start(&raft, &transport).await.map_err(NodeError::from) };
         let starting_ap =

@@ -1,6 +1,7 @@
 //! Read-only views of a node's inner state, which the simulation compares with the truth. Only test
 //! builds have them.
 
+use super::handles::RaftHandles;
 use super::node::RaftNode;
 use super::storage::log::store::VoteProgress;
 use super::table::Table;
@@ -20,44 +21,36 @@ pub struct RaftGauges {
 impl RaftNode {
     /// Reads the current values.
     pub fn gauges(&self) -> RaftGauges {
-        let registry = &self.registry;
-        let latest_vote = match registry.log.vote_progress() {
+        let RaftHandles { log, lease_clock, .. } = &self.handles;
+        let latest_vote = match log.vote_progress() {
             VoteProgress::Saving(vote) => Some(vote),
-            VoteProgress::Unchanged | VoteProgress::Saved { .. } => registry.log.stored_vote(),
+            VoteProgress::Unchanged | VoteProgress::Saved { .. } => log.stored_vote(),
         };
-        let lease_timers = registry.leases.clock().timers(|timers| (timers.term(), timers.count()));
-        let (backlog_bytes, _large_bytes) = registry.admission.backlog_bytes();
+        let lease_timers = lease_clock.timers(|timers| (timers.term(), timers.count()));
+        let backlog_bytes = self.registry.backlog_bytes();
 
         RaftGauges { latest_vote, lease_timers, backlog_bytes }
     }
 
     /// Returns the log entries from this index on, as far as they are in memory.
     pub fn cached_entries(&self, first: u64) -> Vec<LogEntry> {
-        self.registry.log.cached_entries(first)
+        self.handles.log.cached_entries(first)
     }
 
     /// Returns the name and the value of everything that is zero while no request is in progress.
     pub fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
-        let registry = &self.registry;
-        let (backlog_bytes, large_bytes) = registry.admission.backlog_bytes();
-        vec![
-            ("bytes of the backlog", backlog_bytes),
-            ("bytes of the backlog for large commands", large_bytes),
-            ("bytes reserved in the table", registry.admission.reserved_bytes()),
-            ("permits for forwarded commands", registry.admission.forwarded_permits()),
-            ("queued proposals", registry.proposer.queued()),
-            ("queued keep-alives", registry.leases.queued()),
-            ("queued reads", registry.reads.queued()),
-            ("requests and permits of the forwarder", registry.router.queued()),
+        let mut resources = self.registry.resources_in_use();
+        resources.extend([
             ("snapshots that are being sent", self.snapshots.is_read().into()),
             ("snapshots that are being written", self.snapshots.try_reserve().is_none().into()),
-        ]
+        ]);
+        resources
     }
 
     /// Returns a copy of the table whose sizes and charges have been counted from scratch. Decoding
     /// a table recounts them.
     pub fn recounted_table(&self) -> Table {
-        let bytes = postcard::to_stdvec(&self.registry.view.now().table).expect("it is plain data");
+        let bytes = postcard::to_stdvec(&self.handles.view.now().table).expect("it is plain data");
         quorate_api::committed::decode(|| postcard::from_bytes(&bytes)).expect("it is a table")
     }
 }

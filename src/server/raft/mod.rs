@@ -12,6 +12,7 @@
 //!
 //! - [`election`]: who leads, and when this node campaigns, votes, sends heartbeats and resigns
 //! - `gauges`: read-only views for the simulation
+//! - `handles`: the shared state from which the parts are built
 //! - [`lease`]: renews and expires leases
 //! - [`node`]: configuration, status and shutdown
 //! - [`proposal`]: a log command in its encoded form
@@ -21,6 +22,7 @@
 pub mod election;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod gauges;
+mod handles;
 pub mod lease;
 pub mod log_command;
 pub mod node;

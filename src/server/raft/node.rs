@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -18,9 +17,12 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
+use super::election::fitness::MemberHealth;
 use super::election::leadership::{Leadership, Timing};
+use super::handles::RaftHandles;
 use super::registry::RaftRegistry;
 use super::replication::autopilot::DeadMemberPolicy;
+use super::replication::members::MembershipChanger;
 use super::requests::reads::check_disk;
 use super::state_machine::{Raft, StateView};
 use super::storage::backup::BackupDraft;
@@ -28,7 +30,6 @@ use super::storage::log::durable::{Barrier, Fdatasync, RaftStartError};
 use super::storage::log::fault::DiskFaultSwitch;
 use super::storage::log::store::{CloseSignal, LogLimits};
 use super::storage::snapshot::SnapshotStore;
-use super::storage::trim::SlowFollowers;
 use super::table::Table;
 use super::types::{ClusterMember, LogId, Membership, StoredMembership};
 use crate::cluster::Backup;
@@ -181,9 +182,10 @@ pub struct RaftInsight {
 /// A running node.
 pub struct RaftNode {
     pub registry: Arc<RaftRegistry>,
-    pub(super) cluster: String,
+    pub(super) health: Arc<MemberHealth>,
+    pub(super) changer: Arc<MembershipChanger>,
+    pub(super) handles: RaftHandles,
     pub(super) disk_fault: DiskFaultSwitch,
-    pub(super) raft: Raft,
     /// The background tasks, which [`stop`](Self::stop) aborts.
     pub(super) tasks: Vec<AbortHandle>,
     /// Signals that the log has closed its files.
@@ -192,7 +194,6 @@ pub struct RaftNode {
     pub(super) snapshots_closed: Option<CloseSignal>,
     /// A permit for each backup that may be in progress.
     pub(super) backups: Arc<Semaphore>,
-    pub(super) slow_followers: Arc<SlowFollowers>,
 }
 
 /// Returns openraft's configuration for this node.
@@ -265,17 +266,17 @@ async fn shut_down(raft: Raft) {
 impl RaftNode {
     /// Returns this node's view of the cluster. It contacts no other node.
     pub fn status(&self) -> RaftStatus {
-        let metrics = self.raft.metrics().borrow_watched().clone();
+        let metrics = self.handles.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
-        let quorum = self.registry.leadership.has_quorum();
-        let latest = self.registry.leadership.latest();
+        let quorum = self.handles.leadership.has_quorum();
+        let latest = self.handles.leadership.latest();
 
         // A new node hears from the leader before its log has a membership, and cannot dial it yet.
         let leader = latest
             .map(|leader| leader.node)
             .filter(|leader| quorum && membership.get_node(leader).is_some());
 
-        let is_leading = latest.is_some_and(|leader| leader.node == self.registry.node);
+        let is_leading = latest.is_some_and(|leader| leader.node == self.handles.node);
         let members = membership.nodes().map(|(id, member)| {
             let role = if leader == Some(*id) {
                 Role::Leader
@@ -288,8 +289,8 @@ impl RaftNode {
                 name: member.name.clone(),
                 peer: member.addr.clone(),
                 role,
-                behind: is_leading.then(|| self.registry.lag(*id)),
-                disk_stall: self.registry.disk_stall(*id),
+                behind: is_leading.then(|| self.health.lag(*id)),
+                disk_stall: self.health.disk_stall(*id),
                 replication_stall: self.stall_by_broken_link(*id),
                 is_joining: role == Role::Learner && !member.stays_learner,
             };
@@ -310,51 +311,61 @@ impl RaftNode {
     /// Returns how long a broken link has kept entries from a member, if that is unusually long. A
     /// member that is silent, or whose disk hangs, lacks entries for another reason.
     fn stall_by_broken_link(&self, member: NodeId) -> Option<Duration> {
-        let leadership = &self.registry.leadership;
+        let leadership = &self.handles.leadership;
         let is_working = leadership.follower_capacity(member).is_some();
 
-        if is_working && self.registry.is_cut_off(member) {
+        if is_working && self.health.is_cut_off(member) {
             leadership.replication_stall(member)
         } else {
             None
         }
     }
 
+    /// Returns the leader that this node follows, or this node if a majority follows it.
+    pub fn working_leader(&self) -> Option<NodeId> {
+        self.handles.leadership.working_leader()
+    }
+
+    /// Returns how long this node has heard nothing from a member.
+    pub fn silence(&self, member: NodeId) -> Duration {
+        self.health.silence(member)
+    }
+
     /// Returns the state that tests compare between nodes.
     pub fn insight(&self) -> RaftInsight {
-        let metrics = self.raft.server_metrics();
-        let state = self.registry.view.now();
+        let metrics = self.handles.raft.server_metrics();
+        let state = self.handles.view.now();
         let metrics = metrics.borrow_watched();
         RaftInsight {
             leads: metrics.state.is_leader().then(|| metrics.vote.leader_id().term),
-            last: self.registry.log.last(),
+            last: self.handles.log.last(),
             applied: state.applied,
             table: state.table.clone(),
             membership: self.membership().borrow().clone(),
             last_membership: metrics.membership_config.clone(),
             term: metrics.vote.leader_id().term,
             membership_index: metrics.membership_config.log_id().map(|id| id.index()),
-            snapshots_sent: self.slow_followers.snapshots(),
-            handovers: self.registry.handovers.load(Ordering::Relaxed),
-            log_bytes: self.registry.log.cached_bytes(),
+            snapshots_sent: self.handles.slow_followers.snapshots(),
+            handovers: self.changer.handovers(),
+            log_bytes: self.handles.log.cached_bytes(),
         }
     }
 
     /// Returns the sizes of the table and its files.
     pub fn table_status(&self) -> CpStatus {
-        let table = &self.registry.view.now().table;
+        let table = &self.handles.view.now().table;
         CpStatus {
             names: table.names_len(),
             members: table.members_len(),
             leases: table.leases_len(),
-            log_bytes: self.registry.disk.state().usage.log_file,
+            log_bytes: self.handles.disk.state().usage.log_file,
             snapshot: self.log_extent().snapshot,
             snapshot_bytes: self.snapshots.size(),
         }
     }
 
     pub fn memory_used(&self) -> MemoryUsed {
-        let RaftRegistry { view, log, .. } = &*self.registry;
+        let RaftHandles { view, log, .. } = &self.handles;
         MemoryUsed {
             table: view.now().table.bytes(),
             events: view.events().weight(),
@@ -363,12 +374,12 @@ impl RaftNode {
     }
 
     pub fn disk_status(&self) -> DiskStatus {
-        let times = self.registry.log.sync_times().summary();
+        let times = self.handles.log.sync_times().summary();
         let ms = |time: Duration| time.as_micros() as f64 / 1e3;
         DiskStatus {
             sync_ms: times.map(|times| ms(times.median)),
             sync_ms_max: times.map(|times| ms(times.slowest)),
-            ..self.registry.disk.status()
+            ..self.handles.disk.status()
         }
     }
 
@@ -384,7 +395,8 @@ impl RaftNode {
     /// Returns the voters of each configuration in the last membership of this node's log, applied
     /// or not.
     pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
-        self.raft
+        self.handles
+            .raft
             .metrics()
             .borrow_watched()
             .membership_config
@@ -395,16 +407,16 @@ impl RaftNode {
 
     /// Returns a watch on the members and removed nodes, as far as this node has applied the log.
     pub fn membership(&self) -> watch::Receiver<Arc<Membership>> {
-        self.registry.view.membership()
+        self.handles.view.membership()
     }
 
     /// Writes a snapshot of everything applied before this call. Returns the index of its last
     /// entry.
     pub async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
-        let Some(applied) = self.registry.view.now().applied else {
+        let Some(applied) = self.handles.view.now().applied else {
             return Err(FailureReason::Starting);
         };
-        if !self.registry.disk.state().capacity.fits_snapshot() {
+        if !self.handles.disk.state().capacity.fits_snapshot() {
             return Err(internal(
                 "this server's disk has no room for a snapshot: free up disk space",
             ));
@@ -419,13 +431,13 @@ impl RaftNode {
         };
         let taken = timeout_at(deadline, taking).await.unwrap_or(Err(FailureReason::Timeout));
 
-        self.registry.view.want_snapshot(false);
+        self.handles.view.want_snapshot(false);
         taken
     }
 
     /// Waits for a snapshot that includes `index`, and returns the index of its last entry.
     async fn wait_for_snapshot(&self, index: u64) -> Result<u64, FailureReason> {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.handles.raft.metrics();
         loop {
             let snapshot = metrics.borrow_and_update().snapshot;
             if let Some(snapshot) = snapshot
@@ -444,8 +456,8 @@ impl RaftNode {
         // timer for that: each request changes the metrics, so reacting to them would be a busy
         // loop.
         loop {
-            self.registry.view.want_snapshot(true);
-            if let Err(e) = self.raft.trigger().snapshot().await {
+            self.handles.view.want_snapshot(true);
+            if let Err(e) = self.handles.raft.trigger().snapshot().await {
                 return internal(e);
             }
             tokio::time::sleep(SNAPSHOT_POLL).await;
@@ -460,14 +472,14 @@ impl RaftNode {
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
         self.registry.catch_up(&call).await?;
 
-        let table = self.registry.view.now().table.clone();
+        let table = self.handles.view.now().table.clone();
         let revision = table.revision();
-        let term = self.raft.metrics().borrow_watched().current_term;
-        let cluster = self.cluster.clone();
-        let at = UnixMillis(self.registry.env.clock.wall_ms());
+        let term = self.handles.raft.metrics().borrow_watched().current_term;
+        let cluster = self.handles.transport.identity().cluster.clone();
+        let at = UnixMillis(self.handles.env.clock.wall_ms());
 
         // The permit moves to the thread, which keeps running if this request times out.
-        let env = self.registry.env.clone();
+        let env = self.handles.env.clone();
         let drafting = env.spawn_blocking(move || {
             BackupDraft::new(RELEASE, &cluster, table, term, at).map(|draft| (draft, permit))
         });
@@ -481,7 +493,7 @@ impl RaftNode {
         // The pieces are written only as fast as the client reads them.
         let (sender, pieces) = mpsc::channel(BACKUP_PIECES_AHEAD);
         let len = draft.len;
-        drop(self.registry.env.spawn_blocking(move || {
+        drop(self.handles.env.spawn_blocking(move || {
             // This fails if the client has disconnected.
             let _ = draft
                 .write(&mut |piece| env.block_on(sender.send(piece)).map_err(io::Error::other));
@@ -493,7 +505,7 @@ impl RaftNode {
 
     /// Returns which entries this node's log has.
     pub fn log_extent(&self) -> LogExtent {
-        let metrics = self.raft.metrics().borrow_watched().clone();
+        let metrics = self.handles.raft.metrics().borrow_watched().clone();
         let index = |id: Option<LogId>| id.map(|id| id.index());
         LogExtent {
             purged: index(metrics.purged),
@@ -502,21 +514,28 @@ impl RaftNode {
         }
     }
 
+    /// Transfers the leadership to the best successor, if this node leads. Returns by the deadline.
+    pub async fn resign(&self, deadline: Instant) {
+        self.changer.resign(deadline).await;
+    }
+
     /// Stops the node. On return the data directory is unlocked, unless a request is still in
     /// progress or the disk hangs.
     pub async fn stop(self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        let Self { registry, raft, snapshots, closed, snapshots_closed, .. } = self;
+        let Self {
+            registry, health, changer, handles, snapshots, closed, snapshots_closed, ..
+        } = self;
 
         // Do not wait for a hanging disk. Everything that was acknowledged is already durable.
         let time_limit =
-            if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
+            if check_disk(&handles.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let until = Instant::now() + time_limit;
-        let _ = timeout_at(until, shut_down(raft)).await;
+        let _ = timeout_at(until, shut_down(handles.raft.clone())).await;
 
         // The log and the snapshot store close when their last handles are dropped.
-        let env = registry.env.clone();
-        drop((registry, snapshots));
+        let env = handles.env.clone();
+        drop((registry, health, changer, handles, snapshots));
 
         // A snapshot in progress is finished first.
         let closing = env.spawn_blocking(move || {

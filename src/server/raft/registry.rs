@@ -1,17 +1,15 @@
 //! Implements the `Registry` trait for `cp`, by handing each request to the part that serves it.
 //!
 //! A write takes this path: [`Registry::execute`] encodes it, and the [`Router`] gets it to the
-//! leader. There, `respond` has it admitted by [`CommandAdmission`] and written to the log by the
-//! [`Proposer`]. A read is served by this node, once the node has caught up with the leader.
+//! leader. There, the [`LeaderService`] admits it and writes it to the log. A read is served by
+//! this node, once the node has caught up with the leader.
 //!
 //! The futures of rare paths are boxed. A future is as large as its largest path, and each request
 //! would have to allocate and copy that much.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use async_trait::async_trait;
-use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Action, BATCH_LEN_MAX, Command, Consistency, DeleteOutcome, FailureReason, Holder,
     KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, QueryResult,
@@ -19,25 +17,21 @@ use quorate_api::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::election::leadership::{Contacts, KnownLeader, Leadership, Timing};
-use super::lease::keep_alive::LeaseService;
-use super::replication::pool::PeerPool;
-use super::requests::admission::{CommandAdmission, rejected};
-use super::requests::forward::{
-    ForwardReply, ForwardRequest, ForwardResult, NOT_LEADER, unexpected_reply,
-};
+use super::election::leadership::Leadership;
+use super::handles::RaftHandles;
+use super::replication::members::{Decision, MembershipChanger};
+use super::requests::admission::rejected;
+use super::requests::forward::{ForwardReply, ForwardRequest, ForwardResult, unexpected_reply};
 use super::requests::history::RevisionHistory;
-use super::requests::propose::Proposer;
-use super::requests::reads::{Reads, check_disk};
+use super::requests::leader::LeaderService;
+use super::requests::reads::check_disk;
 use super::requests::router::Router;
-use super::state_machine::{PublishedState, Raft, StateView};
-use super::storage::disk_budget::DiskBudget;
+use super::state_machine::{PublishedState, StateView};
 use super::storage::log::store::LogStore;
 use super::types::Proposal;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
-use crate::net::transport::PeerTransport;
 use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
@@ -49,34 +43,39 @@ const STALENESS_UNKNOWN_MS: u64 = i32::MAX as u64;
 
 /// One node's side of the `cp` registry.
 pub struct RaftRegistry {
-    // The node's identity, and handles that elections and replication use as well.
-    pub(super) node: NodeId,
-    pub(super) raft: Raft,
-    pub(super) view: StateView,
-    pub(super) log: LogStore,
-    pub(super) disk: DiskBudget,
-    pub(super) leadership: Arc<Leadership>,
-    pub(super) contacts: Arc<Contacts>,
-    pub(super) transport: PeerTransport,
-    pub(super) pool: Arc<PeerPool>,
-    pub(super) env: Env,
-    pub(super) timing: Timing,
-    pub(super) bugs: InjectedBugs,
+    // The parts that serve requests.
+    router: Router,
+    history: RevisionHistory,
+    leader: Arc<LeaderService>,
+    changer: Arc<MembershipChanger>,
 
-    // The parts that serve requests on any node.
-    pub(super) router: Router,
-    pub(super) reads: Arc<Reads>,
-    pub(super) history: RevisionHistory,
+    node: NodeId,
+    view: StateView,
+    log: LogStore,
+    leadership: Arc<Leadership>,
+    env: Env,
+}
 
-    // The parts that serve requests while this node leads.
-    pub(super) admission: CommandAdmission,
-    pub(super) proposer: Proposer,
-    pub(super) leases: LeaseService,
-
-    /// Held while this node, as the leader, changes the cluster.
-    pub(super) change: tokio::sync::Mutex<()>,
-    /// The number of handovers that this process has begun.
-    pub(super) handovers: AtomicU64,
+impl RaftRegistry {
+    pub(super) fn new(
+        handles: &RaftHandles,
+        router: Router,
+        history: RevisionHistory,
+        leader: Arc<LeaderService>,
+        changer: Arc<MembershipChanger>,
+    ) -> Self {
+        Self {
+            router,
+            history,
+            leader,
+            changer,
+            node: handles.node,
+            view: handles.view.clone(),
+            log: handles.log.clone(),
+            leadership: handles.leadership.clone(),
+            env: handles.env.clone(),
+        }
+    }
 }
 
 #[async_trait]
@@ -283,12 +282,13 @@ impl RaftRegistry {
     }
 
     /// Executes a request at the leader, which may be this node.
-    pub(super) fn at_leader(
+    fn at_leader(
         &self,
         request: ForwardRequest,
         call: &CommandOptions,
     ) -> impl Future<Output = ForwardResult> + Send {
-        self.router.at_leader(request, call, |request, deadline| self.respond(request, deadline))
+        self.router
+            .at_leader(request, call, |request, deadline| self.leader.respond(request, deadline))
     }
 
     /// Waits until this node has applied `revision`, by which the lease had ended, and has deleted
@@ -363,47 +363,21 @@ impl RaftRegistry {
     }
 }
 
-/// The leader's side of a request.
+/// Changes of the cluster.
 impl RaftRegistry {
-    /// Executes a request that a peer has forwarded. It is not forwarded again.
-    pub(super) async fn respond_to_peer(
+    /// Makes a change. Only a leadership transfer is forwarded to the leader. For a membership
+    /// change, the client must contact the leader directly.
+    pub async fn change(
         &self,
-        request: ForwardRequest,
-        deadline: Instant,
-    ) -> ForwardResult {
-        let _permit = self.admission.admit_forwarded(&request)?;
-        self.respond(request, deadline).await
-    }
-
-    /// Executes a request at this node, which is expected to be the leader.
-    async fn respond(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
-        if self.leadership.leader() != KnownLeader::ThisNode {
-            return Err(NOT_LEADER);
-        }
-
-        match request {
-            ForwardRequest::Command { proposal } => {
-                let permit = self.admission.admit_to_log(&proposal, deadline).await?;
-                self.proposer.propose(proposal, permit, deadline).await.map(ForwardReply::Applied)
-            }
-            ForwardRequest::KeepAlive(request) => {
-                Box::pin(self.leases.keep_alive(request, deadline)).await
-            }
-            ForwardRequest::TransferLead { to } => {
-                let change = MembershipChange::Lead { node: to };
-                Box::pin(self.make_change(change, deadline)).await.map(ForwardReply::LeadDecided)
-            }
-
-            // These two requests change nothing, so even a timeout is "not applied".
-            ForwardRequest::ReadIndex => {
-                let read = timeout_at(deadline, self.reads.leaders_index()).await;
-                let read = read.unwrap_or(Err(FailureReason::Timeout));
-                read.map(|read| ForwardReply::Index(read.index)).map_err(CommandFailure::NotApplied)
-            }
-            ForwardRequest::Lease(lease) => {
-                let left = Box::pin(timeout_at(deadline, self.leases.time_left(&lease))).await;
-                left.unwrap_or(Err(CommandFailure::NotApplied(FailureReason::Timeout)))
-            }
+        change: MembershipChange,
+        call: &CommandOptions,
+    ) -> Result<Decision, CommandFailure> {
+        let MembershipChange::Lead { node: to } = change else {
+            return self.changer.make_change(change, call.deadline).await;
+        };
+        match self.at_leader(ForwardRequest::TransferLead { to }, call).await? {
+            ForwardReply::LeadDecided(decision) => Ok(decision),
+            _ => Err(unexpected_reply()),
         }
     }
 }
@@ -412,31 +386,44 @@ impl RaftRegistry {
 impl RaftRegistry {
     /// Returns the usage of the table, and its limits as far as this node knows them.
     pub(crate) fn table_usage(&self) -> (TableUsage, TableLimits) {
-        self.admission.table_usage()
+        self.leader.admission().table_usage()
     }
 
     /// Reports the table's usage to admission control, once this node has recovered its data after
     /// a restart.
     pub(crate) fn observe_usage(&self, tenants: usize) {
         if self.is_recovered() && self.leadership.staleness().is_some() {
-            self.admission.observe_usage(tenants);
+            self.leader.admission().observe_usage(tenants);
         }
     }
 
     /// Returns the voter whose disk limits the table, and that limit in bytes.
     pub(crate) fn limiting_disk(&self) -> (NodeId, u64) {
-        self.admission.disks().limiting_disk()
+        self.leader.admission().disks().limiting_disk()
     }
+}
 
-    /// Updates the disk capacity by which commands are admitted.
-    pub(crate) fn refresh_quorum_capacity(&self) {
-        self.admission.disks().refresh();
-    }
-
+/// Read-only views for the simulation and the injected bugs.
+#[cfg(any(test, feature = "injected-bugs"))]
+impl RaftRegistry {
     /// Returns a copy of the table, if this node believes that it leads.
-    #[cfg(any(test, feature = "injected-bugs"))]
     pub(crate) fn table_if_leading(&self) -> Option<super::table::Table> {
+        use super::election::leadership::KnownLeader;
+
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())
+    }
+
+    /// Returns the bytes that are reserved in the backlog (protocol C17).
+    pub(super) fn backlog_bytes(&self) -> usize {
+        let (bytes, _large_bytes) = self.leader.admission().backlog_bytes();
+        bytes
+    }
+
+    /// Returns the name and the value of everything that is zero while no request is in progress.
+    pub(super) fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
+        let mut resources = self.leader.resources_in_use();
+        resources.push(("requests and permits of the forwarder", self.router.queued()));
+        resources
     }
 }
 

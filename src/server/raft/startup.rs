@@ -11,33 +11,36 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use super::election::driver::Elector;
+use super::election::fitness::{MemberHealth, measure_links};
 use super::election::leadership::{Contacts, Leadership};
 use super::election::status::{LeaderStatus, update_leader_status};
+use super::handles::RaftHandles;
 use super::lease::expiry::LeaseExpiry;
-use super::lease::keep_alive::LeaseService;
 use super::lease::timers::LeaseClock;
 use super::node::{
     RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure,
 };
 use super::registry::RaftRegistry;
+use super::replication::autopilot::Autopilot;
+use super::replication::members::MembershipChanger;
 use super::replication::network::NetworkFactory;
-use super::replication::pool::PeerPool;
 use super::replication::rpc::RpcServer;
+use super::replication::standby::Standby;
 use super::requests::admission::CommandAdmission;
 use super::requests::forward::{self, Forwarder};
 use super::requests::history::RevisionHistory;
-use super::requests::propose::Proposer;
+use super::requests::leader::LeaderService;
 use super::requests::quorum_disks::QuorumDisks;
 use super::requests::reads::{ReadContext, Reads};
 use super::requests::router::Router;
 use super::requests::watch::{WatchSource, cluster_hash};
-use super::state_machine::{Raft, StateMachine, StateView};
+use super::state_machine::{Raft, StateMachine};
 use super::storage::disk_budget::DiskBudget;
 use super::storage::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use super::storage::log::fault::DiskFaultSwitch;
 use super::storage::log::store::{CloseSignal, LogStore};
 use super::storage::snapshot::SnapshotStore;
-use super::storage::trim::{SlowFollowers, Trimmer};
+use super::storage::trim::Trimmer;
 use super::types::TypeConfig;
 use crate::feed::Feed;
 use crate::net::connection::Connection;
@@ -72,51 +75,48 @@ async fn start_parts(
     let snapshots_closed = snapshots.when_closed();
     let bootstraps = config.may_bootstrap && log.is_pristine();
 
-    let consensus = start_consensus(&config, &transport, log, &snapshots).await?;
-    let slow_followers = consensus.slow_followers.clone();
+    let handles = start_consensus(&config, transport, log, &snapshots).await?;
 
     // Watches end when this channel closes.
     let leader_status = watch::Sender::new(LeaderStatus::default());
-    let registry =
-        Arc::new(build_registry(&config, &transport, consensus, leader_status.subscribe()));
-    let raft = registry.raft.clone();
+    let parts = build_parts(&config, &handles, leader_status.subscribe());
 
     let trimmer = Trimmer {
-        raft: raft.clone(),
-        log: registry.log.clone(),
+        raft: handles.raft.clone(),
+        log: handles.log.clone(),
         snapshots: snapshots.clone(),
         snapshot_every: config.snapshot_every,
         entries_kept: config.log_kept,
         bytes_max: config.log_bytes_max,
-        view: registry.view.clone(),
-        disk: registry.disk.clone(),
+        view: handles.view.clone(),
+        disk: handles.disk.clone(),
         bugs: config.bugs,
-        slow_followers: slow_followers.clone(),
+        slow_followers: handles.slow_followers.clone(),
     };
     // Admission needs the capacity of the disk before the first command arrives.
     trimmer.measure_disk().await;
 
     let mut tasks = vec![
-        spawn(update_leader_status(registry.leadership.clone(), config.timing, leader_status)),
+        spawn(update_leader_status(handles.leadership.clone(), config.timing, leader_status)),
         spawn(trimmer.run()),
     ];
-    tasks.extend(serve_peers(&registry, &snapshots, incoming, forwarded));
-    tasks.extend(spawn_maintenance(&config, &registry));
+    tasks.extend(serve_peers(&handles, &parts, &snapshots, incoming, forwarded));
+    tasks.extend(spawn_maintenance(&config, &handles, &parts));
     if bootstraps {
-        tasks.push(spawn(bootstrap(raft.clone(), config)));
+        tasks.push(spawn(bootstrap(handles.raft.clone(), config)));
     }
 
     Ok(RaftNode {
-        registry,
-        cluster: transport.identity().cluster.clone(),
+        registry: parts.registry,
+        health: parts.health,
+        changer: parts.changer,
+        handles,
         disk_fault,
-        raft,
         tasks,
         closed,
         snapshots,
         snapshots_closed,
         backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
-        slow_followers,
     })
 }
 
@@ -167,28 +167,17 @@ async fn open(
     config.env.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
 }
 
-/// openraft, and the state that its log, its state machine and its network share with the node.
-struct Consensus {
-    raft: Raft,
-    log: LogStore,
-    view: StateView,
-    lease_clock: Arc<LeaseClock>,
-    contacts: Arc<Contacts>,
-    slow_followers: Arc<SlowFollowers>,
-    pool: Arc<PeerPool>,
-}
-
 /// Starts openraft with this log, and with a new network and state machine.
 async fn start_consensus(
     config: &RaftConfig,
-    transport: &PeerTransport,
+    transport: PeerTransport,
     log: LogStore,
     snapshots: &Arc<SnapshotStore>,
-) -> Result<Consensus, RaftStartError> {
+) -> Result<RaftHandles, RaftStartError> {
+    let RaftConfig { node, timing, bugs, .. } = *config;
     let raft_config = openraft_config(config, transport.identity().cluster.clone())?;
     let contacts = Arc::new(Contacts::default());
-    let network =
-        NetworkFactory::new(transport.clone(), contacts.clone(), config.timing.election_max);
+    let network = NetworkFactory::new(transport.clone(), contacts.clone(), timing.election_max);
     let slow_followers = network.slow_followers();
     let pool = network.pool();
 
@@ -198,10 +187,26 @@ async fn start_consensus(
     let (machine, view) =
         StateMachine::new(snapshots.clone(), durable, events, lease_clock.clone());
 
-    let starting = Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine);
+    let starting = Raft::new(node, Arc::new(raft_config), network, log.clone(), machine);
     let raft = starting.await.map_err(|error| explain_start_error(error, &config.data_dir))?;
 
-    Ok(Consensus { raft, log, view, lease_clock, contacts, slow_followers, pool })
+    let leadership = Arc::new(Leadership::new(node, &raft, view.clone(), contacts.clone(), timing));
+    Ok(RaftHandles {
+        node,
+        raft,
+        leadership,
+        log,
+        disk: DiskBudget::new(&config.env, &config.data_dir),
+        view,
+        lease_clock,
+        transport,
+        pool,
+        contacts,
+        slow_followers,
+        env: config.env.clone(),
+        timing,
+        bugs,
+    })
 }
 
 /// Translates openraft's failure to start, so that an operator can distinguish a disk that fails
@@ -224,16 +229,24 @@ fn explain_start_error<E: Error>(
     }
 }
 
-/// Builds the parts that serve clients.
-fn build_registry(
+/// The parts that the node and its tasks share. Each refers only to those above it, so there is no
+/// reference cycle.
+struct Parts {
+    router: Router,
+    health: Arc<MemberHealth>,
+    changer: Arc<MembershipChanger>,
+    disks: Arc<QuorumDisks>,
+    leader: Arc<LeaderService>,
+    registry: Arc<RaftRegistry>,
+}
+
+/// Builds the parts that serve clients and change the cluster.
+fn build_parts(
     config: &RaftConfig,
-    transport: &PeerTransport,
-    consensus: Consensus,
+    handles: &RaftHandles,
     leader_status: watch::Receiver<LeaderStatus>,
-) -> RaftRegistry {
-    let Consensus { raft, log, view, lease_clock, contacts, pool, .. } = consensus;
-    let RaftConfig { node, timing, bugs, .. } = *config;
-    let leadership = Arc::new(Leadership::new(node, &raft, view.clone(), contacts.clone(), timing));
+) -> Parts {
+    let RaftHandles { node, raft, log, disk, view, leadership, transport, contacts, .. } = handles;
 
     // Any node forwards requests to the leader, and serves reads and watches.
     let addresses = leadership.clone();
@@ -245,10 +258,10 @@ fn build_registry(
         forwarder,
         view: view.clone(),
         log: log.clone(),
-        timing,
+        timing: config.timing,
     };
     let reads = Arc::new(Reads::new(context.clone()));
-    let router = Router::new(context, reads.clone(), bugs);
+    let router = Router::new(context, reads.clone(), config.bugs);
 
     let watches = WatchSource {
         cluster: cluster_hash(&transport.identity().cluster),
@@ -258,87 +271,74 @@ fn build_registry(
     };
     let history = RevisionHistory::new(watches, view.clone(), router.clone());
 
-    // Only a leader proposes commands and renews leases, but any node may become the leader.
-    let proposer = Proposer::new(raft.clone(), leadership.clone(), bugs);
-    let leases =
-        LeaseService::new(view.clone(), reads.clone(), lease_clock, leadership.clone(), bugs);
+    // Only a leader changes the cluster and proposes commands, but any node may become the leader.
+    let health = Arc::new(MemberHealth::new(handles));
+    let changer =
+        Arc::new(MembershipChanger::new(handles, health.clone(), router.clone(), reads.clone()));
 
-    let disk = DiskBudget::new(&config.env, &config.data_dir);
     let disks =
-        QuorumDisks::new(node, disk.clone(), view.clone(), leadership.clone(), contacts.clone());
+        QuorumDisks::new(*node, disk.clone(), view.clone(), leadership.clone(), contacts.clone());
+    let disks = Arc::new(disks);
     let memory = config.budget.clone();
-    let admission =
-        CommandAdmission::new(raft.clone(), view.clone(), leadership.clone(), memory, disks);
+    let admission = CommandAdmission::new(
+        raft.clone(),
+        view.clone(),
+        leadership.clone(),
+        memory,
+        disks.clone(),
+    );
+    let leader = Arc::new(LeaderService::new(handles, admission, reads, changer.clone()));
 
-    RaftRegistry {
-        node,
-        raft,
-        view,
-        log,
-        disk,
-        leadership,
-        contacts,
-        transport: transport.clone(),
-        pool,
-        env: config.env.clone(),
-        timing,
-        bugs,
-        router,
-        reads,
-        history,
-        admission,
-        proposer,
-        leases,
-        change: tokio::sync::Mutex::default(),
-        handovers: Default::default(),
-    }
+    let registry =
+        RaftRegistry::new(handles, router.clone(), history, leader.clone(), changer.clone());
+    Parts { router, health, changer, disks, leader, registry: Arc::new(registry) }
 }
 
 /// Spawns the tasks that take part in elections and respond to peers.
 fn serve_peers(
-    registry: &Arc<RaftRegistry>,
+    handles: &RaftHandles,
+    parts: &Parts,
     snapshots: &Arc<SnapshotStore>,
     incoming: [mpsc::Receiver<Connection>; 4],
     forwarded: mpsc::Receiver<Connection>,
 ) -> Vec<AbortHandle> {
-    let elector = Arc::new(Elector::new(registry.clone()));
-    let server = RpcServer {
-        transport: registry.transport.clone(),
-        raft: registry.raft.clone(),
-        log: registry.log.clone(),
-        disk: registry.disk.clone(),
-        elector: elector.clone(),
-        contacts: registry.contacts.clone(),
-        timing: registry.timing,
-        snapshots: snapshots.clone(),
-    };
+    let Parts { health, disks, changer, leader, .. } = parts;
+    let elector = Arc::new(Elector::new(handles, health.clone(), disks.clone(), changer.clone()));
+    let server = RpcServer::new(handles, elector.clone(), snapshots.clone());
 
-    let responder = registry.clone();
+    let leader = leader.clone();
     let respond = move |request, deadline| {
-        let registry = responder.clone();
-        async move { registry.respond_to_peer(request, deadline).await }
+        let leader = leader.clone();
+        async move { leader.respond_to_peer(request, deadline).await }
     };
 
     let mut tasks = incoming.map(|accepted| spawn(server.clone().serve(accepted))).to_vec();
     tasks.push(spawn(elector.run()));
-    tasks.push(spawn(forward::serve(forwarded, registry.contacts.clone(), respond)));
+    tasks.push(spawn(forward::serve(forwarded, handles.contacts.clone(), respond)));
     tasks
 }
 
 /// Spawns the tasks that watch for failures, expire leases and maintain the membership.
-fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<AbortHandle> {
-    let RaftRegistry { raft, view, log, leadership, .. } = &**registry;
+fn spawn_maintenance(
+    config: &RaftConfig,
+    handles: &RaftHandles,
+    parts: &Parts,
+) -> Vec<AbortHandle> {
+    let RaftHandles { raft, view, log, leadership, transport, .. } = handles;
+    let Parts { router, health, changer, .. } = parts;
     let leases = LeaseExpiry {
         env: config.env.clone(),
         raft: raft.clone(),
         view: view.clone(),
-        clock: registry.leases.clock().clone(),
+        clock: handles.lease_clock.clone(),
         expired: config.meter.leases_expired.clone(),
         leadership: leadership.clone(),
         log: log.clone(),
         timing: config.timing,
         bugs: config.bugs,
     };
+    let autopilot = Autopilot::new(handles, config.dead_members, health.clone(), changer.clone());
+
     vec![
         spawn(end_node_when_raft_fails(
             raft.clone(),
@@ -347,11 +347,11 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         )),
         spawn(stop_on_failure(raft.clone(), view.clone(), leadership.clone())),
         spawn(leases.run()),
-        spawn(registry.clone().measure_links()),
-        spawn(registry.clone().keep_connections_open()),
-        spawn(registry.clone().finish_changes()),
-        spawn(registry.clone().note_addresses()),
-        spawn(registry.clone().run_autopilot(config.dead_members)),
+        spawn(measure_links(raft.clone(), leadership.clone(), transport.clone())),
+        spawn(Standby::new(handles, router.clone()).run()),
+        spawn(changer.clone().finish_changes()),
+        spawn(changer.clone().note_addresses()),
+        spawn(autopilot.run()),
     ]
 }
 

@@ -13,20 +13,26 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{NodeId, injected};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::leadership::KnownLeader;
+use super::contacts::Contacts;
+use super::fitness::MemberHealth;
+use super::leadership::{KnownLeader, Leadership, Timing};
 use super::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     PreVoteDecision, ProbeResult,
 };
-use crate::net::transport::{DialError, Purpose};
-use crate::raft::registry::RaftRegistry;
+use crate::env::Env;
+use crate::net::transport::{DialError, PeerTransport, Purpose};
+use crate::raft::handles::RaftHandles;
+use crate::raft::replication::members::MembershipChanger;
 use crate::raft::replication::message::Candidacy;
+use crate::raft::requests::quorum_disks::QuorumDisks;
 use crate::raft::state_machine::Raft;
-use crate::raft::storage::log::store::VoteProgress;
+use crate::raft::storage::log::store::{LogStore, VoteProgress};
 use crate::raft::types::{TypeConfig, Vote};
 
 /// The pause before a probe connects again after an error. The leader's process may be exiting.
@@ -37,18 +43,56 @@ const REDIAL_PAUSE: Duration = Duration::from_millis(5);
 /// Only [`run`](Self::run) steps the machine. The handlers of peers' requests share it, and its
 /// lock is never held across an await, so a pre-vote gets a response while openraft is blocked.
 pub struct Elector {
-    registry: Arc<RaftRegistry>,
     machine: Mutex<ElectionMachine>,
     /// The last leader that has closed a connection.
     disconnected: watch::Sender<Option<PeerProcess>>,
+    observer: Observer,
+
+    // The parts for which the driver takes samples at each step.
+    health: Arc<MemberHealth>,
+    disks: Arc<QuorumDisks>,
+
+    // The handles on which the driver acts for the machine.
+    changer: Arc<MembershipChanger>,
+    raft: Raft,
+    leadership: Arc<Leadership>,
+    contacts: Arc<Contacts>,
+    transport: PeerTransport,
+
+    node: NodeId,
+    env: Env,
+    timing: Timing,
+    bugs: InjectedBugs,
 }
 
 impl Elector {
-    pub fn new(registry: Arc<RaftRegistry>) -> Self {
-        let view = observe(&registry);
+    pub fn new(
+        handles: &RaftHandles,
+        health: Arc<MemberHealth>,
+        disks: Arc<QuorumDisks>,
+        changer: Arc<MembershipChanger>,
+    ) -> Self {
+        let observer = Observer::new(handles, health.clone());
+        let view = observer.observe();
         let machine =
-            ElectionMachine::new(registry.node, registry.timing, &view, registry.env.jitter());
-        Self { registry, machine: Mutex::new(machine), disconnected: watch::Sender::new(None) }
+            ElectionMachine::new(handles.node, handles.timing, &view, handles.env.jitter());
+
+        Self {
+            machine: Mutex::new(machine),
+            disconnected: watch::Sender::new(None),
+            observer,
+            health,
+            disks,
+            changer,
+            raft: handles.raft.clone(),
+            leadership: handles.leadership.clone(),
+            contacts: handles.contacts.clone(),
+            transport: handles.transport.clone(),
+            node: handles.node,
+            env: handles.env.clone(),
+            timing: handles.timing,
+            bugs: handles.bugs,
+        }
     }
 
     fn machine(&self) -> MutexGuard<'_, ElectionMachine> {
@@ -68,10 +112,10 @@ impl Elector {
 
     /// Responds to a pre-vote request, without involving openraft or the disk.
     pub fn pre_vote(&self, request: Candidacy) -> VoteResponse<TypeConfig> {
-        let view = observe(&self.registry);
+        let view = self.observer.observe();
         let decision = self.machine().pre_vote(request.vote, request.last_log_id, &view);
         if decision == PreVoteDecision::GrantAndYield {
-            self.registry.contacts.yield_to_candidate();
+            self.contacts.yield_to_candidate();
         }
         VoteResponse::new(view.stored_vote, view.last_log_id, decision != PreVoteDecision::Reject)
     }
@@ -81,10 +125,10 @@ impl Elector {
         &self,
         request: Candidacy,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-        let RaftRegistry { raft, timing, bugs, .. } = &*self.registry;
+        let Self { raft, timing, bugs, .. } = self;
 
         // The request below bypasses openraft's lease, so only this check protects a live leader.
-        let view = observe(&self.registry);
+        let view = self.observer.observe();
         if !self.machine().admits_vote(request.is_transfer, &view) {
             return Ok(VoteResponse::new(view.stored_vote, view.last_log_id, false));
         }
@@ -105,7 +149,7 @@ impl Elector {
 
     /// Steps the state machine and executes its effects, until openraft stops.
     pub async fn run(self: Arc<Self>) -> Result<(), Fatal<TypeConfig>> {
-        let RaftRegistry { node, raft, leadership, env, .. } = &*self.registry;
+        let Self { node, raft, leadership, env, .. } = &*self;
         let mut role_changes = leadership.role_changes();
         let mut disconnected = self.disconnected.subscribe();
         let mut probes = FuturesUnordered::new();
@@ -115,17 +159,17 @@ impl Elector {
         loop {
             // This loop runs at least once for each heartbeat, so it also takes the samples that
             // are needed at short intervals.
-            self.registry.refresh_quorum_capacity();
+            self.disks.refresh();
             leadership.observe_replication();
             let is_leading = leadership.leader() == KnownLeader::ThisNode;
             if is_leading {
-                self.measure_voters(!was_leading);
+                self.health.measure_voters(!was_leading);
             } else {
                 leadership.forget_disk_lags();
             }
             was_leading = is_leading;
 
-            let view = observe(&self.registry);
+            let view = self.observer.observe();
             let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);
 
@@ -157,27 +201,15 @@ impl Elector {
     }
 
     async fn resign_to(&self, successor: NodeId) -> Result<(), Fatal<TypeConfig>> {
-        if injected!(self.registry.bugs, NeverResign) {
+        if injected!(self.bugs, NeverResign) {
             return Ok(());
         }
-        self.registry.begin_handover(successor).await
-    }
-
-    /// Takes the measurements that a leader needs for its ranking of the voters.
-    fn measure_voters(&self, is_new_leader: bool) {
-        let voters = self.registry.latest_voters();
-
-        // A dead predecessor's links stay proven for a moment, and could make a voter look fit.
-        if is_new_leader && voters.iter().any(|id| self.registry.is_cut_off(*id)) {
-            self.registry.transport.begin_round();
-        }
-
-        self.registry.measure_disk_lags(&voters);
+        self.changer.begin_handover(successor).await
     }
 
     /// Dials the leader until the result is clear, for at most `election_min` (protocol C13).
     async fn probe(&self, leader: NodeId) -> ProbeResult {
-        let RaftRegistry { leadership, transport, timing, .. } = &*self.registry;
+        let Self { leadership, transport, timing, .. } = self;
         let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
 
         let deadline = Instant::now() + timing.election_min;
@@ -201,6 +233,70 @@ impl Elector {
     }
 }
 
+/// The source of the [`ElectionView`]s by which the machine decides. It changes nothing.
+struct Observer {
+    node: NodeId,
+    log: LogStore,
+    leadership: Arc<Leadership>,
+    contacts: Arc<Contacts>,
+    health: Arc<MemberHealth>,
+    bugs: InjectedBugs,
+}
+
+impl Observer {
+    fn new(handles: &RaftHandles, health: Arc<MemberHealth>) -> Self {
+        Self {
+            node: handles.node,
+            log: handles.log.clone(),
+            leadership: handles.leadership.clone(),
+            contacts: handles.contacts.clone(),
+            health,
+            bugs: handles.bugs,
+        }
+    }
+
+    /// Collects the facts about this node. None of them waits for the disk or for openraft's task.
+    fn observe(&self) -> ElectionView {
+        let Self { node, log, leadership, contacts, .. } = self;
+        let leads = leadership.leader() == KnownLeader::ThisNode;
+        let voters = leadership.latest_voters();
+        let leading = if leads { Some(self.observe_leader(&voters)) } else { None };
+
+        // `now` is read last, so that it is not earlier than the time in `vote_progress`.
+        ElectionView {
+            leading,
+            voters,
+            last_leader: contacts.leader(),
+            leader_silence: contacts.leader_silence(),
+            stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
+            vote_progress: self.observe_vote(),
+            last_log_id: log.last(),
+            disk_stall: log.stall(),
+            now: Instant::now(),
+        }
+    }
+
+    fn observe_vote(&self) -> VoteProgress {
+        let progress = self.log.vote_progress();
+        if injected!(self.bugs, ForgetUnsavedVote) {
+            return match progress {
+                VoteProgress::Saving(_) => VoteProgress::Unchanged,
+                VoteProgress::Unchanged | VoteProgress::Saved { .. } => progress,
+            };
+        }
+        progress
+    }
+
+    fn observe_leader(&self, voters: &BTreeSet<NodeId>) -> LeaderView {
+        let ranking = self.health.ranking(voters);
+        LeaderView {
+            has_quorum: self.leadership.has_majority(),
+            better_leader: ranking.better_leader(),
+            may_have_better_leader: ranking.may_have_better_leader(),
+        }
+    }
+}
+
 /// Makes openraft request pre-votes, regardless of its leader lease.
 pub async fn campaign(
     raft: &Raft,
@@ -217,45 +313,4 @@ pub async fn campaign(
     }
 
     raft.trigger().elect(true).await
-}
-
-/// Collects the facts about a node. None of them waits for the disk or for openraft's task.
-fn observe(registry: &RaftRegistry) -> ElectionView {
-    let RaftRegistry { node, log, leadership, contacts, .. } = registry;
-    let leads = leadership.leader() == KnownLeader::ThisNode;
-    let voters = registry.latest_voters();
-    let leading = if leads { Some(observe_leader(registry, &voters)) } else { None };
-
-    // `now` is read last, so that it is not earlier than the time in `vote_progress`.
-    ElectionView {
-        leading,
-        voters,
-        last_leader: contacts.leader(),
-        leader_silence: contacts.leader_silence(),
-        stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
-        vote_progress: observe_vote(registry),
-        last_log_id: log.last(),
-        disk_stall: log.stall(),
-        now: Instant::now(),
-    }
-}
-
-fn observe_vote(registry: &RaftRegistry) -> VoteProgress {
-    let progress = registry.log.vote_progress();
-    if injected!(registry.bugs, ForgetUnsavedVote) {
-        return match progress {
-            VoteProgress::Saving(_) => VoteProgress::Unchanged,
-            VoteProgress::Unchanged | VoteProgress::Saved { .. } => progress,
-        };
-    }
-    progress
-}
-
-fn observe_leader(registry: &RaftRegistry, voters: &BTreeSet<NodeId>) -> LeaderView {
-    let ranking = registry.ranking(voters);
-    LeaderView {
-        has_quorum: registry.leadership.has_majority(),
-        better_leader: ranking.better_leader(),
-        may_have_better_leader: ranking.may_have_better_leader(),
-    }
 }

@@ -5,39 +5,69 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{NodeId, injected, quorum_of};
 
-use super::leadership::DISK_TIMEOUT;
+use super::contacts::Contacts;
+use super::leadership::{DISK_TIMEOUT, KnownLeader, Leadership, Timing};
 use super::ranking::{DiskGrade, Ranking, Voter};
 use crate::net::link_monitor::LinkMonitor;
-use crate::raft::registry::RaftRegistry;
-use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::net::transport::PeerTransport;
+use crate::raft::handles::RaftHandles;
+use crate::raft::replication::pool::PeerPool;
+use crate::raft::state_machine::Raft;
+use crate::raft::storage::disk_budget::{DiskBudget, DiskCapacity};
+use crate::raft::storage::log::store::LogStore;
+use crate::raft::types::Membership;
 
-impl RaftRegistry {
-    /// Measures the links to the members in this node's log, until Raft stops.
-    pub async fn measure_links(self: Arc<Self>) {
-        let mut monitor = LinkMonitor::new(self.transport.clone());
+/// Maximum number of entries by which a node may lag to become a voter or the leader. Any quorum
+/// that needs the node would have to wait for it to catch up.
+const LAG_MAX: u64 = 1_000;
+/// The same limit in bytes, because one entry may be a batch of a thousand commands.
+const LAG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-        // The first iteration must not wait for a change.
-        let mut changes = self.leadership.role_changes();
-        changes.mark_changed();
+/// One node's judgement of the members: whether they work, have caught up, and could lead.
+///
+/// Elections, membership changes and the node's status all ask this type, so that they cannot
+/// disagree. It caches nothing. Only a leader knows how much of the log the other members have.
+pub struct MemberHealth {
+    node: NodeId,
+    raft: Raft,
+    leadership: Arc<Leadership>,
+    log: LogStore,
+    disk: DiskBudget,
+    transport: PeerTransport,
+    pool: Arc<PeerPool>,
+    contacts: Arc<Contacts>,
+    timing: Timing,
+    bugs: InjectedBugs,
+}
 
-        while changes.changed().await.is_ok() {
-            let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-            let addresses = membership.nodes().map(|(id, member)| (*id, member.addr.clone()));
-            monitor.set_members(addresses.collect());
+/// What this node knows about each member.
+impl MemberHealth {
+    pub fn new(handles: &RaftHandles) -> Self {
+        Self {
+            node: handles.node,
+            raft: handles.raft.clone(),
+            leadership: handles.leadership.clone(),
+            log: handles.log.clone(),
+            disk: handles.disk.clone(),
+            transport: handles.transport.clone(),
+            pool: handles.pool.clone(),
+            contacts: handles.contacts.clone(),
+            timing: handles.timing,
+            bugs: handles.bugs,
         }
     }
 
-    /// Returns the voters of the last membership in this node's log, committed or not.
-    pub(crate) fn latest_voters(&self) -> BTreeSet<NodeId> {
-        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        membership.membership().voter_ids().collect()
+    /// Returns the node from whose point of view the members are judged.
+    pub fn this_node(&self) -> NodeId {
+        self.node
     }
 
     /// Returns whether this leader can count on a member: it responds, its disk does not hang, and
     /// no link between the two is broken.
-    pub(crate) fn is_working(&self, node: NodeId) -> bool {
+    pub fn is_working(&self, node: NodeId) -> bool {
         self.responds(node)
             && self.disk_stall(node).is_none_or(|stall| stall < DISK_TIMEOUT)
             && !self.is_cut_off(node)
@@ -48,12 +78,85 @@ impl RaftRegistry {
     }
 
     /// Returns whether a link between this node and another is broken.
-    pub(crate) fn is_cut_off(&self, node: NodeId) -> bool {
+    pub fn is_cut_off(&self, node: NodeId) -> bool {
         self.transport.table().is_broken(self.node, node)
     }
 
-    /// Times how the voters store this leader's entries. Call this at short intervals.
-    pub(super) fn measure_disk_lags(&self, voters: &BTreeSet<NodeId>) {
+    /// Returns how long this node has heard nothing from a member.
+    pub fn silence(&self, node: NodeId) -> Duration {
+        if node == self.node { Duration::ZERO } else { self.contacts.silence(node) }
+    }
+
+    /// Returns how long a node's disk has been busy with one write, if that is unusually long.
+    pub fn disk_stall(&self, node: NodeId) -> Option<Duration> {
+        if node == self.node {
+            let stall = self.log.stall();
+            return (stall >= self.timing.election_max).then_some(stall);
+        }
+
+        // The other disks are known from the leader's report, which is out of date without one.
+        if self.leadership.leader() == KnownLeader::Nobody {
+            return None;
+        }
+        self.contacts.report().stalls_ms.get(&node).copied().map(Duration::from_millis)
+    }
+
+    /// Returns the index of the first entry that a node lacks, as far as this leader knows.
+    fn next_of(&self, node: NodeId) -> u64 {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let Some(replication) = &metrics.replication else { return 0 };
+        let Some(Some(matched)) = replication.get(&node) else { return 0 };
+        matched.index() + 1
+    }
+
+    /// Returns how many entries a node lacks, as far as this leader knows.
+    pub fn lag(&self, node: NodeId) -> u64 {
+        let last = self.raft.metrics().borrow_watched().last_log_index;
+        last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
+    }
+
+    /// Returns whether a member works, and lacks so little of the log that it may vote or lead.
+    pub fn is_caught_up(&self, node: NodeId) -> bool {
+        // Just after this node has started, even a peer that has never responded appears reachable.
+        if !self.contacts.was_heard(node) || !self.is_working(node) {
+            return false;
+        }
+
+        self.lag(node) <= LAG_MAX
+            && self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX)
+    }
+
+    /// Returns whether a learner has shown that it can do a voter's work (protocol T10).
+    pub fn may_vote(&self, learner: NodeId, membership: &Membership) -> bool {
+        // In a short log, even a learner without the membership counts as caught up.
+        let stored_end = self.next_of(learner);
+        let knows_members = membership.stored.log_id().is_some_and(|id| id.index() < stored_end);
+        if !knows_members || !self.is_caught_up(learner) {
+            return false;
+        }
+
+        let mut working = membership.voters().into_iter().filter(|id| self.is_working(*id));
+        working.all(|voter| self.transport.table().is_proven(learner, voter))
+    }
+}
+
+/// Ranking the voters.
+impl MemberHealth {
+    /// Takes the measurements that a leader needs for its ranking. Call this at short intervals.
+    pub(super) fn measure_voters(&self, is_new_leader: bool) {
+        let voters = self.leadership.latest_voters();
+
+        // A dead predecessor's links stay proven for a moment, and could make a voter look fit.
+        if is_new_leader && voters.iter().any(|id| self.is_cut_off(*id)) {
+            self.transport.begin_round();
+        }
+
+        self.measure_disk_lags(&voters);
+    }
+
+    /// Times how the voters store this leader's entries.
+    fn measure_disk_lags(&self, voters: &BTreeSet<NodeId>) {
         // A follower that is down or cut off lacks entries through no fault of its disk.
         let followers =
             voters.iter().copied().filter(|id| *id != self.node && self.is_working(*id));
@@ -64,8 +167,13 @@ impl RaftRegistry {
         self.leadership.observe_disks(last, &stored_ends);
     }
 
+    /// Returns the best of the other voters that have caught up (protocol C18).
+    pub fn choose_successor(&self, membership: &Membership) -> Option<NodeId> {
+        self.ranking(&membership.voters()).successor()
+    }
+
     /// Returns this leader's ranking of the voters.
-    pub(crate) fn ranking(&self, voters: &BTreeSet<NodeId>) -> Ranking {
+    pub(super) fn ranking(&self, voters: &BTreeSet<NodeId>) -> Ranking {
         // A voter that is cut off from this leader may still work with the others.
         let may_run = |id: &NodeId| self.responds(*id) || self.is_cut_off(*id);
         let mut running = BTreeSet::from_iter(voters.iter().copied().filter(may_run));
@@ -143,5 +251,20 @@ impl RaftRegistry {
             return self.timing.election_min * 2;
         }
         self.timing.election_min + self.pool.round_trip(id)
+    }
+}
+
+/// Measures the links to the members in this node's log, until Raft stops.
+pub async fn measure_links(raft: Raft, leadership: Arc<Leadership>, transport: PeerTransport) {
+    let mut monitor = LinkMonitor::new(transport);
+
+    // The first iteration must not wait for a change.
+    let mut changes = leadership.role_changes();
+    changes.mark_changed();
+
+    while changes.changed().await.is_ok() {
+        let membership = raft.server_metrics().borrow_watched().membership_config.clone();
+        let addresses = membership.nodes().map(|(id, member)| (*id, member.addr.clone()));
+        monitor.set_members(addresses.collect());
     }
 }

@@ -249,6 +249,15 @@ impl Leadership {
         silence < self.timing.election_max
     }
 
+    /// Returns the leader that this node follows, or this node if a majority follows it.
+    pub fn working_leader(&self) -> Option<NodeId> {
+        match self.leader() {
+            KnownLeader::ThisNode => self.has_majority().then_some(self.node),
+            KnownLeader::Other(leader) => Some(leader),
+            KnownLeader::Nobody => None,
+        }
+    }
+
     /// Returns the time since this node last heard from a majority, counting itself.
     fn majority_silence(&self, silence: impl Fn(NodeId) -> Duration) -> Duration {
         // A shorter silence is better, so the order is reversed.
@@ -390,6 +399,12 @@ impl Leadership {
 
         let fresh_at = self.contacts.fresh_at(self.view.now().next_index())?;
         Some(fresh_at.elapsed())
+    }
+
+    /// Returns the voters of the last membership in this node's log, committed or not.
+    pub fn latest_voters(&self) -> BTreeSet<NodeId> {
+        let membership = self.server_metrics.borrow_watched().membership_config.clone();
+        membership.membership().voter_ids().collect()
     }
 
     /// Returns the address of a member, or none for other nodes.

@@ -15,7 +15,7 @@
 pub mod contacts;
 mod disk_lag;
 pub mod driver;
-mod fitness;
+pub mod fitness;
 pub mod leadership;
 pub mod machine;
 pub mod ranking;

@@ -81,10 +81,6 @@ impl LeaseService {
         self.renewer.time_left(lease)
     }
 
-    pub fn clock(&self) -> &Arc<LeaseClock> {
-        &self.renewer.clock
-    }
-
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn queued(&self) -> usize {
         self.batcher.queued()

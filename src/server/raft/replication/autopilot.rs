@@ -8,9 +8,14 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
+use super::members::MembershipChanger;
 use crate::cluster::{MembershipChange, one_more_raises_quorum};
 use crate::metrics::AUDIT;
-use crate::raft::registry::RaftRegistry;
+use crate::net::transport::PeerTransport;
+use crate::raft::election::fitness::MemberHealth;
+use crate::raft::election::leadership::{Leadership, Timing};
+use crate::raft::handles::RaftHandles;
+use crate::raft::state_machine::StateView;
 
 /// How often the leader looks for a change to make.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -25,6 +30,22 @@ pub struct DeadMemberPolicy {
     pub min_voters: Option<usize>,
 }
 
+/// The task that decides which changes are due, and hands them to the [`MembershipChanger`].
+pub struct Autopilot {
+    /// `None` if dead members are never removed.
+    policy: Option<DeadMemberPolicy>,
+    tenure: Tenure,
+
+    health: Arc<MemberHealth>,
+    changer: Arc<MembershipChanger>,
+
+    node: NodeId,
+    view: StateView,
+    leadership: Arc<Leadership>,
+    transport: PeerTransport,
+    timing: Timing,
+}
+
 /// The times that one leadership has measured.
 ///
 /// - All times lie within one leadership that has had a majority at every check. A follower cannot
@@ -33,7 +54,7 @@ pub struct DeadMemberPolicy {
 /// - A node that is heard again loses its entry, so separate outages do not add up.
 /// - The leader is never down, so it never plans its own removal.
 #[derive(Default)]
-struct Autopilot {
+struct Tenure {
     /// The voters and the joining learners that nobody hears.
     down_since: BTreeMap<NodeId, Instant>,
     /// When this leader first saw each learner that is waiting to become a voter.
@@ -52,17 +73,35 @@ enum Step {
     },
 }
 
-impl RaftRegistry {
+impl Autopilot {
+    pub fn new(
+        handles: &RaftHandles,
+        policy: Option<DeadMemberPolicy>,
+        health: Arc<MemberHealth>,
+        changer: Arc<MembershipChanger>,
+    ) -> Self {
+        Self {
+            policy,
+            tenure: Tenure::default(),
+            health,
+            changer,
+            node: handles.node,
+            view: handles.view.clone(),
+            leadership: handles.leadership.clone(),
+            transport: handles.transport.clone(),
+            timing: handles.timing,
+        }
+    }
+
     /// Makes the changes that are due whenever this node leads. Runs until the node stops.
-    pub async fn run_autopilot(self: Arc<Self>, policy: Option<DeadMemberPolicy>) {
-        let mut autopilot = Autopilot::default();
+    pub async fn run(mut self) {
         let mut last_voters = 0;
         loop {
             sleep(PERIOD).await;
 
             // Every node warns, but only when the number of voters has grown.
             let voters = self.view.membership().borrow().voters().len();
-            if let Some(min_voters) = policy.and_then(|policy| policy.min_voters)
+            if let Some(min_voters) = self.policy.and_then(|policy| policy.min_voters)
                 && voters > min_voters.max(last_voters)
             {
                 tracing::warn!(
@@ -73,26 +112,24 @@ impl RaftRegistry {
             }
             last_voters = voters;
 
-            if self.working_leader() == Some(self.node) {
-                autopilot.make_next_change(&self, policy).await;
+            if self.leadership.working_leader() == Some(self.node) {
+                self.make_next_change().await;
             } else {
-                autopilot = Autopilot::default();
+                self.tenure = Tenure::default();
             }
         }
     }
-}
 
-impl Autopilot {
     /// Tries the changes that are due, and stops at the first that succeeds, because each is
     /// planned for the present membership.
-    async fn make_next_change(&mut self, leader: &RaftRegistry, policy: Option<DeadMemberPolicy>) {
-        let deadline = Instant::now() + leader.timing.election_max * 4;
-        for step in self.plan(leader, policy) {
+    async fn make_next_change(&mut self) {
+        let deadline = Instant::now() + self.timing.election_max * 4;
+        for step in self.plan() {
             let change = match step {
                 Step::Promote(node) => MembershipChange::Promote { node },
                 Step::Remove { dead, .. } => MembershipChange::Remove { node: dead },
             };
-            let Ok(Ok(_)) = leader.make_change(change, deadline).await else { continue };
+            let Ok(Ok(_)) = self.changer.make_change(change, deadline).await else { continue };
 
             if let Step::Remove { dead, successor } = step {
                 self.note_removal(dead, successor);
@@ -102,7 +139,7 @@ impl Autopilot {
     }
 
     fn note_removal(&mut self, dead: NodeId, successor: Option<NodeId>) {
-        self.last_successor = successor.or(self.last_successor);
+        self.tenure.last_successor = successor.or(self.tenure.last_successor);
 
         tracing::warn!(
             successor,
@@ -114,29 +151,30 @@ impl Autopilot {
     }
 
     /// Returns the changes that are due, in the order in which to try them.
-    fn plan(&mut self, leader: &RaftRegistry, policy: Option<DeadMemberPolicy>) -> Vec<Step> {
-        let membership = leader.view.membership().borrow().clone();
+    fn plan(&mut self) -> Vec<Step> {
+        let membership = self.view.membership().borrow().clone();
         let voters = membership.voters();
         let joining = membership.joining();
-        self.update_times(leader, &voters, &joining);
+        self.update_times(&voters, &joining);
 
         // Of the learners that are ready to vote, the one with the lowest id is next.
-        let ready = Vec::from_iter(joining.iter().filter(|id| leader.may_vote(**id, &membership)));
+        let ready =
+            Vec::from_iter(joining.iter().filter(|id| self.health.may_vote(**id, &membership)));
         let newcomer = ready.first().map(|id| **id);
-        let may_promote = newcomer.is_some_and(|id| self.may_promote(id, &voters, leader));
+        let may_promote = newcomer.is_some_and(|id| self.may_promote(id, &voters));
 
         // A dead voter is removed only for a successor, or if enough voters remain. Its removal
         // comes first, because a voter that is down can block a promotion (protocol T12).
         let mut steps = Vec::new();
-        if let Some(policy) = policy
+        if let Some(policy) = self.policy
             && let Some(dead) = self.longest_dead(&voters, policy)
         {
-            let working = voters.iter().filter(|id| leader.is_working(**id)).count();
+            let working = voters.iter().filter(|id| self.health.is_working(**id)).count();
             let has_enough = policy.min_voters.is_some_and(|min| working + ready.len() >= min);
 
             // A newcomer replaces one dead voter even if it could be promoted without a removal. It
             // replaces another one only if it cannot be promoted otherwise.
-            let has_replaced = self.last_successor == newcomer;
+            let has_replaced = self.tenure.last_successor == newcomer;
             let successor = if has_replaced && may_promote { None } else { newcomer };
             if has_enough || successor.is_some() {
                 steps.push(Step::Remove { dead, successor });
@@ -148,7 +186,7 @@ impl Autopilot {
         }
 
         // No quorum depends on a learner, so a dead one needs no successor.
-        if let Some(policy) = policy
+        if let Some(policy) = self.policy
             && let Some(dead) = self.longest_dead(&joining, policy)
         {
             steps.push(Step::Remove { dead, successor: None });
@@ -157,46 +195,37 @@ impl Autopilot {
     }
 
     /// Records which members are down, and which learners are joining.
-    fn update_times(
-        &mut self,
-        leader: &RaftRegistry,
-        voters: &BTreeSet<NodeId>,
-        joining: &BTreeSet<NodeId>,
-    ) {
+    fn update_times(&mut self, voters: &BTreeSet<NodeId>, joining: &BTreeSet<NodeId>) {
         // A member that only a peer hears may in turn hear any other, so then nobody is down.
-        let has_hidden_member = leader.transport.table().has_hidden_member();
+        let has_hidden_member = self.transport.table().has_hidden_member();
         let down = voters.union(joining).filter(|id| {
-            let is_silent = leader.silence(**id) >= leader.timing.election_max * 2;
-            is_silent && !has_hidden_member && !leader.transport.table().hears(**id)
+            let is_silent = self.health.silence(**id) >= self.timing.election_max * 2;
+            is_silent && !has_hidden_member && !self.transport.table().hears(**id)
         });
-        note_since(&mut self.down_since, down);
+        note_since(&mut self.tenure.down_since, down);
         debug_assert!(
-            !self.down_since.contains_key(&leader.node),
+            !self.tenure.down_since.contains_key(&self.node),
             "leader {} counts itself as down",
-            leader.node
+            self.node
         );
 
-        note_since(&mut self.joining_since, joining.iter());
+        note_since(&mut self.tenure.joining_since, joining.iter());
     }
 
     /// Returns whether a promotion keeps the size of the quorum, or all voters work (protocol T12).
-    fn may_promote(
-        &self,
-        learner: NodeId,
-        voters: &BTreeSet<NodeId>,
-        leader: &RaftRegistry,
-    ) -> bool {
+    fn may_promote(&self, learner: NodeId, voters: &BTreeSet<NodeId>) -> bool {
         // A machine that was destroyed just before its replacement started does not count as down
         // yet, so every voter must have responded since the learner appeared.
-        let waited = self.joining_since[&learner].elapsed();
-        let all_respond =
-            voters.iter().all(|id| leader.is_working(*id) && leader.silence(*id) <= waited);
+        let waited = self.tenure.joining_since[&learner].elapsed();
+        let all_respond = voters
+            .iter()
+            .all(|id| self.health.is_working(*id) && self.health.silence(*id) <= waited);
         all_respond || !one_more_raises_quorum(voters.len())
     }
 
     /// Returns the one of these nodes that has been down longest, if it counts as dead.
     fn longest_dead(&self, nodes: &BTreeSet<NodeId>, policy: DeadMemberPolicy) -> Option<NodeId> {
-        let down = self.down_since.iter().filter(|(id, _)| nodes.contains(id));
+        let down = self.tenure.down_since.iter().filter(|(id, _)| nodes.contains(id));
         let (id, since) = down.min_by_key(|(_, since)| **since)?;
         (since.elapsed() >= policy.after).then_some(*id)
     }

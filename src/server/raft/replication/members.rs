@@ -1,19 +1,9 @@
 //! Online cluster changes: adding, promoting and removing nodes, transferring the leadership, and
 //! raising the cluster version.
-//!
-//! The leader plans a change from a linearizable read of the membership (see `plan.rs`). These
-//! invariants hold:
-//!
-//! - A change is proposed on the condition that the membership has not changed since that read. Two
-//!   changes are therefore never based on the same membership, even under two leaders.
-//! - Whoever starts a proposal holds the registry's `change` lock, so that the changes at one node
-//!   take turns.
-//! - The cluster does not stay in joint consensus, where every commit needs two majorities. A
-//!   proposal outlives its request, and the next leader completes one that was interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -21,6 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 use openraft::{ChangeMembers, EntryPayload, Precondition};
 use quorate_api::{Consistency, FailureReason, NodeId};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::plan::{
@@ -28,20 +19,18 @@ use super::plan::{
     plan_upgrade,
 };
 use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
-use crate::raft::election::leadership::KnownLeader;
-use crate::raft::registry::RaftRegistry;
-use crate::raft::requests::forward::{ForwardReply, ForwardRequest, unexpected_reply};
-use crate::raft::state_machine::Raft;
+use crate::net::transport::PeerTransport;
+use crate::raft::election::fitness::MemberHealth;
+use crate::raft::election::leadership::{KnownLeader, Leadership, Timing};
+use crate::raft::handles::RaftHandles;
+use crate::raft::requests::reads::Reads;
+use crate::raft::requests::router::Router;
+use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::types::{
     ClusterMember, LogId, Membership, RaftMembership, StoredMembership, TypeConfig,
 };
-use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
+use crate::registry::{CommandFailure, QueryOptions};
 
-/// Maximum number of entries by which a node may lag to become a voter or the leader. Any quorum
-/// that needs the node would have to wait for it to catch up.
-const LAG_MAX: u64 = 1_000;
-/// The same limit in bytes, because one entry may be a batch of a thousand commands.
-const LAG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The polling interval during a leadership transfer or a membership change.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
@@ -51,33 +40,66 @@ const NOTE_PERIOD: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The leader's response to a request for a change.
-type Decision = Result<MembershipOutcome, MembershipRejection>;
+pub type Decision = Result<MembershipOutcome, MembershipRejection>;
+
+/// The part of a node that changes the cluster while the node leads.
+///
+/// The leader plans a change from a linearizable read of the membership (see `plan.rs`). These
+/// invariants hold:
+///
+/// - A change is proposed on the condition that the membership has not changed since that read. Two
+///   changes are therefore never based on the same membership, even under two leaders.
+/// - Whoever starts a proposal holds the `turn` lock, so that the changes at one node take turns.
+/// - The cluster does not stay in joint consensus, where every commit needs two majorities. A
+///   proposal outlives its request, and the next leader completes one that was interrupted.
+pub struct MembershipChanger {
+    /// Held while this node changes the cluster.
+    turn: Mutex<()>,
+    /// The number of handovers that this process has begun.
+    handovers: AtomicU64,
+
+    health: Arc<MemberHealth>,
+    router: Router,
+    reads: Arc<Reads>,
+
+    node: NodeId,
+    raft: Raft,
+    view: StateView,
+    leadership: Arc<Leadership>,
+    transport: PeerTransport,
+    timing: Timing,
+}
 
 /// Making a change.
-impl RaftRegistry {
-    /// Makes a change. Only a leadership transfer is forwarded to the leader. For a membership
-    /// change, the client must contact the leader directly.
-    pub async fn change(
-        &self,
-        change: MembershipChange,
-        call: &CommandOptions,
-    ) -> Result<Decision, CommandFailure> {
-        let MembershipChange::Lead { node: to } = change else {
-            return self.make_change(change, call.deadline).await;
-        };
-        match self.at_leader(ForwardRequest::TransferLead { to }, call).await? {
-            ForwardReply::LeadDecided(decision) => Ok(decision),
-            _ => Err(unexpected_reply()),
+impl MembershipChanger {
+    pub fn new(
+        handles: &RaftHandles,
+        health: Arc<MemberHealth>,
+        router: Router,
+        reads: Arc<Reads>,
+    ) -> Self {
+        Self {
+            turn: Mutex::default(),
+            handovers: AtomicU64::new(0),
+            health,
+            router,
+            reads,
+            node: handles.node,
+            raft: handles.raft.clone(),
+            view: handles.view.clone(),
+            leadership: handles.leadership.clone(),
+            transport: handles.transport.clone(),
+            timing: handles.timing,
         }
     }
 
     /// Makes a change at this node, which is expected to be the leader.
-    pub(crate) async fn make_change(
+    pub async fn make_change(
         &self,
         change: MembershipChange,
         deadline: Instant,
     ) -> Result<Decision, CommandFailure> {
-        let Ok(_turn) = timeout_at(deadline, self.change.lock()).await else {
+        let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else {
             return Ok(Err(MembershipRejection::UnderWay));
         };
 
@@ -151,16 +173,16 @@ impl RaftRegistry {
         }
 
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
-        self.catch_up(&QueryOptions { forward: false, ..call }).await
+        self.router.catch_up(&QueryOptions { forward: false, ..call }).await
     }
 
     /// Plans a change for this membership. Only an upgrade has to ask the other members.
     async fn plan_change(&self, change: &MembershipChange, membership: &Membership) -> Planned {
         match change {
-            MembershipChange::Add { member } => plan_addition(member, membership, self),
-            MembershipChange::Promote { node } => plan_promotion(*node, membership, self),
-            MembershipChange::Remove { node } => plan_removal(*node, membership, self),
-            MembershipChange::Lead { node } => plan_transfer(*node, membership, self),
+            MembershipChange::Add { member } => plan_addition(member, membership, &self.health),
+            MembershipChange::Promote { node } => plan_promotion(*node, membership, &self.health),
+            MembershipChange::Remove { node } => plan_removal(*node, membership, &self.health),
+            MembershipChange::Lead { node } => plan_transfer(*node, membership, &self.health),
             MembershipChange::Upgrade => {
                 plan_upgrade(&self.ask_versions(membership).await, membership)
             }
@@ -188,7 +210,7 @@ impl RaftRegistry {
         basis: &StoredMembership,
         deadline: Instant,
     ) -> ChangeAttempt {
-        debug_assert!(self.change.try_lock().is_err(), "{changes:?} is proposed without the lock");
+        debug_assert!(self.turn.try_lock().is_err(), "{changes:?} is proposed without the lock");
 
         let keeps_voters = matches!(
             changes,
@@ -232,12 +254,17 @@ impl RaftRegistry {
 }
 
 /// Transferring the leadership.
-impl RaftRegistry {
+impl MembershipChanger {
     /// Tells the voters that a successor should campaign. This cannot be undone, because openraft
     /// sends no more heartbeats in this term.
-    pub(crate) async fn begin_handover(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
+    pub async fn begin_handover(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
         self.handovers.fetch_add(1, Ordering::Relaxed);
         self.raft.trigger().transfer_leader(to).await
+    }
+
+    /// Returns the number of handovers that this process has begun.
+    pub fn handovers(&self) -> u64 {
+        self.handovers.load(Ordering::Relaxed)
     }
 
     /// Transfers the leadership to another node. This is also the first half of removing the
@@ -283,7 +310,7 @@ impl RaftRegistry {
             return;
         }
         let membership = self.view.membership().borrow().clone();
-        let Some(successor) = self.choose_successor(&membership) else { return };
+        let Some(successor) = self.health.choose_successor(&membership) else { return };
 
         let change = MembershipChange::Lead { node: Some(successor) };
         let quorum_lost = async {
@@ -296,15 +323,10 @@ impl RaftRegistry {
             () = quorum_lost => {}
         }
     }
-
-    /// Returns the best of the other voters that have caught up (protocol C18).
-    pub(super) fn choose_successor(&self, membership: &Membership) -> Option<NodeId> {
-        self.ranking(&membership.voters()).successor()
-    }
 }
 
 /// The changes that a leader makes in the background.
-impl RaftRegistry {
+impl MembershipChanger {
     /// Finishes changes that a former leader left unfinished. Runs until the node stops.
     pub async fn finish_changes(self: Arc<Self>) {
         let mut memberships = self.view.membership();
@@ -318,7 +340,7 @@ impl RaftRegistry {
             let membership = memberships.borrow().clone();
             if membership.is_joint()
                 && self.leadership.leader() == KnownLeader::ThisNode
-                && let Ok(_turn) = self.change.try_lock()
+                && let Ok(_turn) = self.turn.try_lock()
             {
                 let deadline = Instant::now() + self.timing.election_max * 4;
                 self.propose_change(to_uniform(), &membership.stored, deadline).await;
@@ -342,7 +364,7 @@ impl RaftRegistry {
 
             // Another change goes first. The addresses are compared again after the next pause.
             if !membership.is_joint()
-                && let Ok(_turn) = self.change.try_lock()
+                && let Ok(_turn) = self.turn.try_lock()
             {
                 let deadline = Instant::now() + self.timing.election_max * 4;
                 self.propose_change(ChangeMembers::SetNodes(moved), &membership.stored, deadline)
@@ -364,76 +386,6 @@ impl RaftRegistry {
             }
         }
         moved
-    }
-}
-
-/// What this node knows about each member.
-impl RaftRegistry {
-    /// Returns the leader that this node follows, or this node if a majority follows it.
-    pub fn working_leader(&self) -> Option<NodeId> {
-        match self.leadership.leader() {
-            KnownLeader::ThisNode => self.leadership.has_majority().then_some(self.node),
-            KnownLeader::Other(leader) => Some(leader),
-            KnownLeader::Nobody => None,
-        }
-    }
-
-    /// Returns how long this node has heard nothing from a member.
-    pub fn silence(&self, node: NodeId) -> Duration {
-        if node == self.node { Duration::ZERO } else { self.contacts.silence(node) }
-    }
-
-    /// Returns how long a node's disk has been busy with one write, if that is unusually long.
-    pub(crate) fn disk_stall(&self, node: NodeId) -> Option<Duration> {
-        if node == self.node {
-            let stall = self.log.stall();
-            return (stall >= self.timing.election_max).then_some(stall);
-        }
-
-        // The other disks are known from the leader's report, which is out of date without one.
-        if self.leadership.leader() == KnownLeader::Nobody {
-            return None;
-        }
-        self.contacts.report().stalls_ms.get(&node).copied().map(Duration::from_millis)
-    }
-
-    /// Returns the index of the first entry that a node lacks, as far as this leader knows.
-    pub(crate) fn next_of(&self, node: NodeId) -> u64 {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let Some(replication) = &metrics.replication else { return 0 };
-        let Some(Some(matched)) = replication.get(&node) else { return 0 };
-        matched.index() + 1
-    }
-
-    /// Returns how many entries a node lacks, as far as this leader knows.
-    pub(crate) fn lag(&self, node: NodeId) -> u64 {
-        let last = self.raft.metrics().borrow_watched().last_log_index;
-        last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
-    }
-
-    /// Returns whether a member works, and lacks so little of the log that it may vote or lead.
-    pub(crate) fn is_caught_up(&self, node: NodeId) -> bool {
-        // Just after this node has started, even a peer that has never responded appears reachable.
-        if !self.contacts.was_heard(node) || !self.is_working(node) {
-            return false;
-        }
-
-        self.lag(node) <= LAG_MAX
-            && self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX)
-    }
-
-    /// Returns whether a learner has shown that it can do a voter's work (protocol T10).
-    pub(super) fn may_vote(&self, learner: NodeId, membership: &Membership) -> bool {
-        // In a short log, even a learner without the membership counts as caught up.
-        let stored_end = self.next_of(learner);
-        let knows_members = membership.stored.log_id().is_some_and(|id| id.index() < stored_end);
-        if !knows_members || !self.is_caught_up(learner) {
-            return false;
-        }
-
-        let mut working = membership.voters().into_iter().filter(|id| self.is_working(*id));
-        working.all(|voter| self.transport.table().is_proven(learner, voter))
     }
 }
 

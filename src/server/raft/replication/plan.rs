@@ -18,7 +18,7 @@ use quorate_api::{NodeId, Role};
 use crate::cluster::{
     MembershipOutcome, MembershipRejection, one_more_raises_quorum, promotion_waits,
 };
-use crate::raft::registry::RaftRegistry;
+use crate::raft::election::fitness::MemberHealth;
 use crate::raft::types::{ClusterMember, Membership};
 
 /// A plan, or the reason why the change is not allowed.
@@ -40,7 +40,7 @@ pub(super) enum Plan {
 pub(super) fn plan_addition(
     new: &ClusterMember,
     membership: &Membership,
-    leader: &RaftRegistry,
+    health: &MemberHealth,
 ) -> Planned {
     let ClusterMember { name, addr, .. } = new;
     let members = membership.records();
@@ -55,7 +55,7 @@ pub(super) fn plan_addition(
                 "server {node} at {peer} has the name {name}: give each server its own --name"
             ));
         }
-        let role = role(node, membership, leader);
+        let role = role(node, membership, health);
         return Ok(Plan::AlreadyDone(MembershipOutcome::Member { node, peer, role, now: false }));
     }
 
@@ -86,32 +86,32 @@ pub(super) fn plan_addition(
 pub(super) fn plan_promotion(
     node: NodeId,
     membership: &Membership,
-    leader: &RaftRegistry,
+    health: &MemberHealth,
 ) -> Planned {
     let peer = member_address(node, membership)?.to_owned();
     let voters = membership.voters();
     if voters.contains(&node) {
-        let role = role(node, membership, leader);
+        let role = role(node, membership, health);
         return Ok(Plan::AlreadyDone(MembershipOutcome::Member { node, peer, role, now: false }));
     }
 
     // Any quorum that needs the new voter would have to wait until it has caught up.
-    if !leader.is_caught_up(node) {
-        return Err(MembershipRejection::Behind { node, entries: leader.lag(node) });
+    if !health.is_caught_up(node) {
+        return Err(MembershipRejection::Behind { node, entries: health.lag(node) });
     }
-    check_quorum(voters.iter().copied().chain([node]), leader)?;
+    check_quorum(voters.iter().copied().chain([node]), health)?;
 
     // With one of three voters down, a fourth would raise the quorum from two to three, so the
     // cluster would depend on one more node without tolerating another failure.
     if one_more_raises_quorum(voters.len())
-        && let Some(down) = voters.iter().find(|voter| !leader.is_working(**voter))
+        && let Some(down) = voters.iter().find(|voter| !health.is_working(**voter))
     {
         return unfit(promotion_waits(node, *down, &membership.records()[down].name));
     }
 
     // A voter that reaches only the leader could not help to replace that leader. The links of a
     // new node may just not have been probed yet.
-    if !leader.may_vote(node, membership) {
+    if !health.may_vote(node, membership) {
         let reason = format!(
             "server {node} stays a learner until it has the log, and its links with all voters \
              work: `quorate cluster` shows the links that do not"
@@ -127,7 +127,7 @@ pub(super) fn plan_promotion(
 pub(super) fn plan_removal(
     node: NodeId,
     membership: &Membership,
-    leader: &RaftRegistry,
+    health: &MemberHealth,
 ) -> Planned {
     if membership.removed.contains(&node) {
         return Ok(Plan::AlreadyDone(MembershipOutcome::Removed { node, now: false }));
@@ -143,16 +143,16 @@ pub(super) fn plan_removal(
 
     // A leader leaves its own removal to its successor, including the check of the quorum. The
     // successor may reach a voter that rejects this node (protocol T9).
-    if node == leader.node
-        && let Some(successor) = leader.choose_successor(membership)
+    if node == health.this_node()
+        && let Some(successor) = health.choose_successor(membership)
     {
         return Ok(Plan::TransferLead(successor));
     }
 
-    check_quorum(voters.into_iter().filter(|voter| *voter != node), leader)?;
+    check_quorum(voters.into_iter().filter(|voter| *voter != node), health)?;
 
     // Enough of the other voters work, but none has caught up to succeed this leader.
-    if node == leader.node {
+    if node == health.this_node() {
         return Err(MembershipRejection::CannotLead { node: None });
     }
     Ok(Plan::Propose(ChangeMembers::RemoveVoters([node].into()), removed))
@@ -162,22 +162,22 @@ pub(super) fn plan_removal(
 pub(super) fn plan_transfer(
     to: Option<NodeId>,
     membership: &Membership,
-    leader: &RaftRegistry,
+    health: &MemberHealth,
 ) -> Planned {
     let Some(node) = to else {
-        return match leader.choose_successor(membership) {
+        return match health.choose_successor(membership) {
             Some(successor) => Ok(Plan::TransferLead(successor)),
             None => Err(MembershipRejection::CannotLead { node: None }),
         };
     };
 
     member_address(node, membership)?;
-    if node == leader.node {
+    if node == health.this_node() {
         return Ok(Plan::AlreadyDone(MembershipOutcome::Leads { node }));
     }
 
     // A transfer cannot be undone, so it goes only to a node that can win its election soon.
-    if !membership.voters().contains(&node) || !leader.is_caught_up(node) {
+    if !membership.voters().contains(&node) || !health.is_caught_up(node) {
         return Err(MembershipRejection::CannotLead { node: Some(node) });
     }
     Ok(Plan::TransferLead(node))
@@ -231,18 +231,18 @@ fn member_address(node: NodeId, membership: &Membership) -> Result<&str, Members
 /// the change. A dead node can always be removed while a majority of the remaining voters is up.
 fn check_quorum(
     voters: impl Iterator<Item = NodeId>,
-    leader: &RaftRegistry,
+    health: &MemberHealth,
 ) -> Result<(), MembershipRejection> {
     let voters = voters.collect::<Vec<_>>();
-    let in_reach = voters.iter().filter(|voter| leader.is_working(**voter)).count();
+    let in_reach = voters.iter().filter(|voter| health.is_working(**voter)).count();
     if in_reach * 2 <= voters.len() {
         return Err(MembershipRejection::QuorumAtRisk { voters: voters.len(), in_reach });
     }
     Ok(())
 }
 
-fn role(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Role {
-    if node == leader.node {
+fn role(node: NodeId, membership: &Membership, health: &MemberHealth) -> Role {
+    if node == health.this_node() {
         Role::Leader
     } else if membership.voters().contains(&node) {
         Role::Voter

@@ -28,6 +28,7 @@ use crate::raft::election::contacts::Contacts;
 use crate::raft::election::driver::Elector;
 use crate::raft::election::leadership::{DISK_TIMEOUT, Timing};
 use crate::raft::election::machine::PeerProcess;
+use crate::raft::handles::RaftHandles;
 use crate::raft::state_machine::Raft;
 use crate::raft::storage::disk_budget::DiskBudget;
 use crate::raft::storage::log::store::LogStore;
@@ -44,15 +45,15 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Handles Raft requests from peers.
 #[derive(Clone)]
 pub struct RpcServer {
-    pub raft: Raft,
-    pub log: LogStore,
-    pub disk: DiskBudget,
-    pub elector: Arc<Elector>,
-    pub transport: PeerTransport,
-    pub contacts: Arc<Contacts>,
-    pub timing: Timing,
+    raft: Raft,
+    log: LogStore,
+    disk: DiskBudget,
+    elector: Arc<Elector>,
+    transport: PeerTransport,
+    contacts: Arc<Contacts>,
+    timing: Timing,
     /// Receives the leader's snapshots.
-    pub snapshots: Arc<SnapshotStore>,
+    snapshots: Arc<SnapshotStore>,
 }
 
 /// What happens to a request before it can reach openraft.
@@ -77,6 +78,23 @@ struct IncomingSnapshot {
 }
 
 impl RpcServer {
+    pub fn new(
+        handles: &RaftHandles,
+        elector: Arc<Elector>,
+        snapshots: Arc<SnapshotStore>,
+    ) -> Self {
+        Self {
+            raft: handles.raft.clone(),
+            log: handles.log.clone(),
+            disk: handles.disk.clone(),
+            elector,
+            transport: handles.transport.clone(),
+            contacts: handles.contacts.clone(),
+            timing: handles.timing,
+            snapshots,
+        }
+    }
+
     /// Serves every connection of one purpose until the node stops.
     pub async fn serve(self, mut accepted: mpsc::Receiver<Connection>) {
         let mut open = tokio::task::JoinSet::new();

@@ -10,18 +10,47 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::timeout;
 
-use crate::raft::registry::RaftRegistry;
+use super::pool::PeerPool;
+use crate::net::transport::PeerTransport;
+use crate::raft::election::leadership::Leadership;
+use crate::raft::handles::RaftHandles;
+use crate::raft::requests::router::Router;
+use crate::raft::storage::log::store::LogStore;
 
 /// The time within which a closed connection is noticed, and dialled again.
 const CHECK_PERIOD: Duration = Duration::from_millis(400);
 
-impl RaftRegistry {
+/// The task that dials the voters before a change of leader needs the connections.
+pub struct Standby {
+    /// Has the connections for votes, heartbeats and entries.
+    pool: Arc<PeerPool>,
+    /// Has the connections for forwarded requests.
+    router: Router,
+
+    node: NodeId,
+    log: LogStore,
+    leadership: Arc<Leadership>,
+    transport: PeerTransport,
+}
+
+impl Standby {
+    pub fn new(handles: &RaftHandles, router: Router) -> Self {
+        Self {
+            pool: handles.pool.clone(),
+            router,
+            node: handles.node,
+            log: handles.log.clone(),
+            leadership: handles.leadership.clone(),
+            transport: handles.transport.clone(),
+        }
+    }
+
     /// Keeps this node's connections to the voters open, until Raft stops.
-    pub async fn keep_connections_open(self: Arc<Self>) {
+    pub async fn run(self) {
         let mut changes = self.leadership.role_changes();
         loop {
             self.pool.retain(|peer| self.leadership.address(peer).is_some());
-            self.open_connections(&self.latest_voters());
+            self.open_connections(&self.leadership.latest_voters());
 
             if let Ok(Err(_has_stopped)) = timeout(CHECK_PERIOD, changes.changed()).await {
                 return;

@@ -45,7 +45,7 @@ pub struct CommandAdmission {
     /// The room that those commands may take in a nearly full table.
     table: TableAdmission,
     memory: Budget,
-    disks: QuorumDisks,
+    disks: Arc<QuorumDisks>,
 
     raft: Raft,
     view: StateView,
@@ -58,7 +58,7 @@ impl CommandAdmission {
         view: StateView,
         leadership: Arc<Leadership>,
         memory: Budget,
-        disks: QuorumDisks,
+        disks: Arc<QuorumDisks>,
     ) -> Self {
         Self {
             forwarded: Semaphore::new(COMMANDS_MAX),

@@ -3,6 +3,7 @@
 //! - [`router`]: finds the leader, and retries while the leadership changes
 //! - [`forward`]: requests from a follower to the leader
 //! - [`batcher`]: combines concurrent requests into batches
+//! - [`leader`]: hands each request at the leader to the part that executes it
 //! - [`admission`]: what the leader checks before it proposes a command
 //! - [`quorum_disks`]: how much room the disks of a quorum have
 //! - [`propose`]: writes commands to the Raft log
@@ -14,6 +15,7 @@ pub mod admission;
 pub mod batcher;
 pub mod forward;
 pub mod history;
+pub mod leader;
 pub mod propose;
 pub mod quorum_disks;
 pub mod reads;

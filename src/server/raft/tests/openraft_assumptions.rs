@@ -232,7 +232,7 @@ async fn a_change_of_one_voter_passes_through_joint_consensus() {
     change_members(&cluster, 1, addition(2, &address)).await.unwrap().unwrap();
 
     // Joint consensus takes two entries: the joint membership, and then the new one.
-    let last_index = || cluster.nodes[&1].registry.log.last().unwrap().index();
+    let last_index = || cluster.nodes[&1].handles.log.last().unwrap().index();
     for change in [MembershipChange::Promote { node: 2 }, MembershipChange::Remove { node: 2 }] {
         let before = last_index();
         change_members(&cluster, 1, change.clone()).await.unwrap().unwrap();

@@ -1,0 +1,114 @@
+//! The leader's side of a request, whether it comes from this node or from a peer.
+//!
+//! The futures of rare requests are boxed, because a future is as large as its largest path.
+
+use std::sync::Arc;
+
+use quorate_api::FailureReason;
+use tokio::time::{Instant, timeout_at};
+
+use super::admission::CommandAdmission;
+use super::forward::{ForwardReply, ForwardRequest, ForwardResult, NOT_LEADER};
+use super::propose::Proposer;
+use super::reads::Reads;
+use crate::cluster::MembershipChange;
+use crate::raft::election::leadership::{KnownLeader, Leadership};
+use crate::raft::handles::RaftHandles;
+use crate::raft::lease::keep_alive::LeaseService;
+use crate::raft::replication::members::MembershipChanger;
+use crate::registry::CommandFailure;
+
+/// The parts that serve requests while this node leads. Every node has them, because any node may
+/// become the leader.
+pub struct LeaderService {
+    admission: CommandAdmission,
+    proposer: Proposer,
+    leases: LeaseService,
+    reads: Arc<Reads>,
+    changer: Arc<MembershipChanger>,
+    leadership: Arc<Leadership>,
+}
+
+impl LeaderService {
+    pub fn new(
+        handles: &RaftHandles,
+        admission: CommandAdmission,
+        reads: Arc<Reads>,
+        changer: Arc<MembershipChanger>,
+    ) -> Self {
+        let RaftHandles { raft, view, lease_clock, leadership, bugs, .. } = handles;
+        let proposer = Proposer::new(raft.clone(), leadership.clone(), *bugs);
+        let leases = LeaseService::new(
+            view.clone(),
+            reads.clone(),
+            lease_clock.clone(),
+            leadership.clone(),
+            *bugs,
+        );
+        Self { admission, proposer, leases, reads, changer, leadership: leadership.clone() }
+    }
+
+    /// Executes a request that a peer has forwarded. It is not forwarded again.
+    pub async fn respond_to_peer(
+        &self,
+        request: ForwardRequest,
+        deadline: Instant,
+    ) -> ForwardResult {
+        let _permit = self.admission.admit_forwarded(&request)?;
+        self.respond(request, deadline).await
+    }
+
+    /// Executes a request at this node, which is expected to be the leader.
+    pub async fn respond(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
+        if self.leadership.leader() != KnownLeader::ThisNode {
+            return Err(NOT_LEADER);
+        }
+
+        match request {
+            ForwardRequest::Command { proposal } => {
+                let permit = self.admission.admit_to_log(&proposal, deadline).await?;
+                self.proposer.propose(proposal, permit, deadline).await.map(ForwardReply::Applied)
+            }
+            ForwardRequest::KeepAlive(request) => {
+                Box::pin(self.leases.keep_alive(request, deadline)).await
+            }
+            ForwardRequest::TransferLead { to } => {
+                let change = MembershipChange::Lead { node: to };
+                Box::pin(self.changer.make_change(change, deadline))
+                    .await
+                    .map(ForwardReply::LeadDecided)
+            }
+
+            // These two requests change nothing, so even a timeout is "not applied".
+            ForwardRequest::ReadIndex => {
+                let read = timeout_at(deadline, self.reads.leaders_index()).await;
+                let read = read.unwrap_or(Err(FailureReason::Timeout));
+                read.map(|read| ForwardReply::Index(read.index)).map_err(CommandFailure::NotApplied)
+            }
+            ForwardRequest::Lease(lease) => {
+                let left = Box::pin(timeout_at(deadline, self.leases.time_left(&lease))).await;
+                left.unwrap_or(Err(CommandFailure::NotApplied(FailureReason::Timeout)))
+            }
+        }
+    }
+
+    /// Returns the admission control, which knows the table's usage and limits on any node.
+    pub fn admission(&self) -> &CommandAdmission {
+        &self.admission
+    }
+
+    /// Returns the name and the value of everything that is zero while no request is in progress.
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
+        let (backlog_bytes, large_bytes) = self.admission.backlog_bytes();
+        vec![
+            ("bytes of the backlog", backlog_bytes),
+            ("bytes of the backlog for large commands", large_bytes),
+            ("bytes reserved in the table", self.admission.reserved_bytes()),
+            ("permits for forwarded commands", self.admission.forwarded_permits()),
+            ("queued proposals", self.proposer.queued()),
+            ("queued keep-alives", self.leases.queued()),
+            ("queued reads", self.reads.queued()),
+        ]
+    }
+}
