@@ -21,8 +21,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval};
 
 use crate::messages::{InboxQueue, InboxReader, Messaging};
+use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClients};
-use crate::net::transport::{PeerTransport, Purpose};
+use crate::net::transport::PeerTransport;
 use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
 
 /// Maximum number of messages queued for one peer. Further messages are dropped.

@@ -99,10 +99,10 @@ pub mod internals {
         pub use crate::net::connection::{Connection, encode_frame, to_payload};
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
         pub use crate::net::handshake::hello::{Hello, HelloReply};
+        pub use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
         pub use crate::net::link_table::{LinkReport, Measurement};
-        pub use crate::net::transport::{
-            DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose,
-        };
+        pub use crate::net::shared::DialError;
+        pub use crate::net::transport::PeerTransport;
         pub use crate::node::identity::{BootstrapProposal, ClusterRecord};
         pub use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse, ask};
     }
@@ -122,13 +122,15 @@ pub mod internals {
     }
 
     pub mod raft {
+        pub use crate::cluster::ClusterMember;
         pub use crate::limits::BACKLOG_BYTES_MAX;
         pub use crate::net::identity::PROTOCOL_VERSION;
+        pub use crate::raft::election::contacts::Contacts;
         pub use crate::raft::election::driver::campaign;
-        pub use crate::raft::election::leadership::Contacts;
         pub use crate::raft::gauges::RaftGauges;
         pub use crate::raft::log_command::LogCommand;
         pub use crate::raft::node::{RaftInsight, openraft_config};
+        pub use crate::raft::proposal::Proposal;
         pub use crate::raft::replication::message::{
             AppendResponse, RaftRequest, RaftResponse, SmallRequest,
         };
@@ -141,8 +143,7 @@ pub mod internals {
         pub use crate::raft::storage::snapshot_format::SNAPSHOT_VERSION;
         pub use crate::raft::table::Table;
         pub use crate::raft::types::{
-            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,
-            StoredMembership, TypeConfig, Vote,
+            LogEntry, LogId, RaftMembership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
         };
         pub use crate::raft::{RaftConfig, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 

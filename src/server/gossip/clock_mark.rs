@@ -7,7 +7,7 @@ use quorate_api::NodeId;
 use quorate_gossip::HybridClock;
 
 use crate::env::disk::{Disk, advice, is_disk_full};
-use crate::net::transport::REPLACE_NODE;
+use crate::net::advice::REPLACE_NODE;
 
 /// How far the mark on disk is set ahead of the last timestamp.
 const AHEAD_MS: u64 = 60_000;

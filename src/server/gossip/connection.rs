@@ -11,8 +11,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
 use crate::net::connection::Connection;
-use crate::net::identity::NextVersion;
-use crate::net::transport::{DialError, PeerTransport, Purpose};
+use crate::net::identity::{NextVersion, Purpose};
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 
 /// The time limit of a dial, which allows for four slow round trips. A lost first packet costs much
 /// less, because the transport starts a new attempt four times a second.

@@ -14,7 +14,9 @@ use super::connection::ConnectionTask;
 use super::runtime::{GossipRuntime, PeerConnections};
 use super::send_queue::send_queue;
 use crate::net::connection::Connection;
-use crate::net::transport::{LEAVE_TIMEOUT, PeerTransport, Purpose};
+use crate::net::identity::Purpose;
+use crate::net::peers::LEAVE_TIMEOUT;
+use crate::net::transport::PeerTransport;
 use crate::panics::contained;
 
 /// The interval at which the core checks its timers.

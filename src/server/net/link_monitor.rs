@@ -19,9 +19,11 @@ use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, from_payload, to_payload};
 use super::fault::Direction;
+use super::identity::Purpose;
 use super::link_responder::LARGE_LEN;
 use super::link_table::{LinkTable, Measurement, PeerLinks, ProbeControl};
-use super::transport::{DIAL_TIMEOUT, DialError, PeerTransport, Purpose};
+use super::shared::DialError;
+use super::transport::{DIAL_TIMEOUT, PeerTransport};
 
 /// The shortest pause between two exchanges, probes or attempts to connect.
 const PAUSE: Duration = Duration::from_millis(400);

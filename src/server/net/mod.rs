@@ -20,7 +20,7 @@
 //! - [`rpc`]: requests and responses, multiplexed over one connection
 //! - [`batch_timer`]: when pending requests are sent as one batch
 
-mod advice;
+pub mod advice;
 pub mod batch_timer;
 pub mod cluster_key;
 pub mod connection;
@@ -35,7 +35,7 @@ pub mod link_table;
 pub mod peers;
 pub mod rpc;
 pub mod security;
-mod shared;
+pub mod shared;
 pub mod tls;
 pub mod transport;
 mod unproven;

@@ -17,6 +17,7 @@ use super::connection::Connection;
 use super::dialer::Dialer;
 use super::fault::{Direction, FaultTable};
 use super::handshake::{dial, listener};
+use super::identity::{NodeIdentity, NodeInfo, Purpose};
 use super::incoming::IncomingConnections;
 use super::link_responder;
 use super::link_table::LinkTable;
@@ -25,15 +26,8 @@ use super::peers::{
     Rejections, RemovedNodes,
 };
 use super::security::PeerSecurity;
-use super::shared::Shared;
+use super::shared::{DialError, Shared};
 use crate::env::network::{BoundAddress, Transport};
-
-pub use super::advice::{
-    REPLACE_NODE, choose_history, older_copy, removed_from_cluster, running_twice,
-};
-pub use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
-pub use super::peers::LEAVE_TIMEOUT;
-pub use super::shared::DialError;
 
 /// The timeout of a dial. With TLS, a dial takes three round trips of up to 400 ms.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,7 +119,8 @@ impl PeerTransport {
     }
 
     /// Opens a connection to a peer at a HOST:PORT, or at a newer address if this node knows one.
-    /// With [`NO_ID`], any node may respond. The caller must apply a timeout.
+    /// With [`NO_ID`](super::identity::NO_ID), any node may respond. The caller must apply a
+    /// timeout.
     pub async fn dial(
         &self,
         to: NodeId,

@@ -25,9 +25,11 @@ use super::poll::{InitialMember, Observation, Observations, Round};
 use super::seeds::{
     EmptyNode, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
+use crate::cluster::ClusterMember;
 use crate::env::Env;
-use crate::net::transport::{DialError, NO_ID, PeerTransport};
-use crate::raft::types::ClusterMember;
+use crate::net::identity::NO_ID;
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 
 /// The pause between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(50);

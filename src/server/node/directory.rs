@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::env::Env;
 use crate::env::disk::{Disk, FileId};
-use crate::net::transport::REPLACE_NODE;
+use crate::net::advice::REPLACE_NODE;
 
 /// The file that says which node and cluster the directory belongs to.
 pub const IDENTITY_FILE: &str = "identity.json";

@@ -16,13 +16,14 @@ use tokio::time::sleep;
 
 use super::directory::{COPY_MARK, IDENTITY_FILE as FILE, RESTORE_MARK, has_data};
 use super::starts::StartsFile;
+use crate::cluster::ClusterMember;
 use crate::env::Env;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
-use crate::net::identity::{NO_ID, NodeInfo, RELEASE, Versions};
+use crate::net::advice::REPLACE_NODE;
+use crate::net::identity::{NO_ID, NodeInfo, Purpose, RELEASE, Versions};
 use crate::net::peers::{Admission, AdmissionRule, ForeignMember};
-use crate::net::transport::{Purpose, REPLACE_NODE};
-use crate::raft::types::{ClusterMember, version_of};
+use crate::raft::types::version_of;
 
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 4;

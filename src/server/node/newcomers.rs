@@ -15,13 +15,12 @@ use super::cluster::NodeView;
 use super::flags::{node_name, peer_address};
 use super::identity::ClusterRecord;
 use super::seeds::{JOIN_TIMEOUT, RESPONSE_TIMEOUT, RESTORE, SeedQuestion, SeedResponse, ask};
-use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::cluster::{ClusterMember, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::metrics::AUDIT;
 use crate::net::connection::{Connection, from_payload, to_payload};
 use crate::panics::contained;
 use crate::raft::RaftNode;
 use crate::raft::node::MemberStatus;
-use crate::raft::types::ClusterMember;
 use crate::registry::CommandOptions;
 
 /// How long a member must be unreachable before another node may replace it.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::seeds::{EmptyNode, SeedReply, SeedSurvey};
-use crate::net::transport::DialError;
-use crate::raft::types::ClusterMember;
+use crate::cluster::ClusterMember;
+use crate::net::shared::DialError;
 
 /// The responses to one round of requests.
 ///

@@ -10,8 +10,9 @@ use quorate_api::{NodeId, NodeStatus, PeerState, RelayedBody, write};
 use tokio::time::Instant;
 
 use crate::http::HttpApi;
+use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClients};
-use crate::net::transport::{PeerTransport, Purpose};
+use crate::net::transport::PeerTransport;
 use crate::service::{Principal, Rights};
 
 /// Maximum number of requests that wait for the connection to one member.

@@ -23,6 +23,7 @@ use quorate_api::{LeaseStatus, Page, Query, QueryResult};
 use super::directory::{IDENTITY_FILE, RESTORE_MARK, RESTORED, SURVIVOR_COPY};
 use super::flags::{default_name, host_name};
 use super::identity::{self, IdentityError, StoredIdentity};
+use crate::cluster::ClusterMember;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{PROTOCOL_VERSION_MIN, Versions};
@@ -30,7 +31,6 @@ use crate::raft::RaftStartError;
 use crate::raft::storage::backup::{self, BackupError, BackupHead, Survivor};
 use crate::raft::storage::log::durable::DataOwner;
 use crate::raft::table::Table;
-use crate::raft::types::ClusterMember;
 
 /// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
 /// leaves room for 7 * 10^12 changes.

@@ -20,8 +20,11 @@ use super::seeds::{
     RESPONSE_TIMEOUT, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
 use crate::env::Env;
+use crate::net::advice::running_twice;
+use crate::net::identity::NodeInfo;
 use crate::net::peers::ForeignMember;
-use crate::net::transport::{DialError, NodeInfo, PeerTransport, running_twice};
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 
 /// The pause between two rounds in a cluster of one, and after the first round in a larger cluster.
 const PAUSE_MIN: Duration = Duration::from_millis(500);

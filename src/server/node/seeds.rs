@@ -12,7 +12,9 @@ use tokio::time::timeout;
 use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord};
 use crate::net::connection::{from_payload, to_payload};
-use crate::net::transport::{DialError, NO_ID, PeerTransport, Purpose};
+use crate::net::identity::{NO_ID, Purpose};
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 
 /// The time for a dial and a request, which take five round trips with TLS.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

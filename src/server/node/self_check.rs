@@ -14,7 +14,8 @@ use tokio::time::{Instant, timeout_at};
 use super::cp_slot::CpSlot;
 use crate::env::Env;
 use crate::net::link_table::Measurement;
-use crate::net::transport::{DialError, PeerTransport};
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 use crate::registry::{CommandOptions, Registry};
 
 /// The time limit of a check, in election timeouts. One timeout is at least one round trip.

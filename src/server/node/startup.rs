@@ -40,8 +40,9 @@ use crate::limits::{BUDGET_MIN, Budget, OpenConnections};
 use crate::metrics::{self, Meter};
 use crate::net::connection::Connection;
 use crate::net::fault::FaultTable;
+use crate::net::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
 use crate::net::security::PeerSecurity;
-use crate::net::transport::{NO_ID, NodeIdentity, NodeInfo, PeerTransport, Purpose};
+use crate::net::transport::PeerTransport;
 use crate::raft::{self, RaftConfig, RaftStartError};
 use crate::service::{Backends, CurrentCredentials, Service, WaitingService};
 

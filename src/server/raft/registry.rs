@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::election::leadership::Leadership;
 use super::handles::RaftHandles;
+use super::proposal::Proposal;
 use super::replication::members::{Decision, MembershipChanger};
 use super::requests::admission::rejected;
 use super::requests::forward::{ForwardReply, ForwardRequest, ForwardResult, unexpected_reply};
@@ -28,7 +29,6 @@ use super::requests::reads::check_disk;
 use super::requests::router::Router;
 use super::state_machine::{PublishedState, StateView};
 use super::storage::log::store::LogStore;
-use super::types::Proposal;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};

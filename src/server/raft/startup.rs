@@ -10,9 +10,10 @@ use openraft::errors::{Fatal, InitializeError, RaftError};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
+use super::election::contacts::Contacts;
 use super::election::driver::Elector;
 use super::election::fitness::{MemberHealth, measure_links};
-use super::election::leadership::{Contacts, Leadership};
+use super::election::leadership::Leadership;
 use super::election::status::{LeaderStatus, update_leader_status};
 use super::handles::RaftHandles;
 use super::lease::expiry::LeaseExpiry;
@@ -44,7 +45,8 @@ use super::storage::trim::Trimmer;
 use super::types::TypeConfig;
 use crate::feed::Feed;
 use crate::net::connection::Connection;
-use crate::net::transport::{PeerTransport, Purpose};
+use crate::net::identity::Purpose;
+use crate::net::transport::PeerTransport;
 
 /// Maximum number of concurrent backups. Each holds a thread and an old version of the table until
 /// its client has read everything.

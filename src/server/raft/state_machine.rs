@@ -43,7 +43,7 @@ pub struct PublishedState {
 
 impl PublishedState {
     /// Returns the term of the last applied entry.
-    pub fn leadership(&self) -> u64 {
+    pub fn applied_term(&self) -> u64 {
         self.applied.map_or(0, |applied| applied.committed_leader_id().term)
     }
 

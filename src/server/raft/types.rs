@@ -7,12 +7,10 @@ use std::ops::Range;
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use quorate_api::NodeId;
 
-pub use crate::cluster::ClusterMember;
+use crate::cluster::ClusterMember;
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::log_command::CommandResult;
-#[cfg(test)]
-pub use crate::raft::proposal::LOG_COMMAND_VERSION;
-pub use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, LOG_COMMAND_LEN_MAX, Proposal};
+use crate::raft::proposal::Proposal;
 
 /// The numbers at the end of a node's name that may become its id.
 const IDS_FROM_NAMES: Range<NodeId> = 1..1_000;

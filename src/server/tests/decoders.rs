@@ -15,9 +15,10 @@ use test_kit::golden::Golden;
 use crate::net::connection::{FRAME_LEN_MAX, read_frame};
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::log_command::LogCommand;
+use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{self, SmallRequest};
 use crate::raft::table::{Events, Table};
-use crate::raft::types::{LogId, Proposal, SnapshotMeta, Vote};
+use crate::raft::types::{LogId, SnapshotMeta, Vote};
 
 #[global_allocator]
 static ALLOCATOR: Recording<MiMalloc> = Recording(MiMalloc);

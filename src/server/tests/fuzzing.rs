@@ -11,12 +11,12 @@ use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::link_table::LinkReport;
 use crate::node::seeds::{SeedQuestion, SeedResponse};
 use crate::raft::log_command::LogCommand;
+use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{decode_request, decode_response};
 use crate::raft::requests::forward::{decode_requests, decode_results};
 use crate::raft::storage::backup::BackupCheck;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::{Events, Table};
-use crate::raft::types::Proposal;
 
 /// Decodes the bytes as each message between servers, except gossip. A log command that a leader
 /// accepts from a peer must be applicable, also after it was merged with another one.

@@ -3,9 +3,9 @@
 use futures_util::FutureExt;
 
 use super::rpc::transport;
+use crate::net::identity::{NodeInfo, Purpose};
 use crate::net::incoming::IncomingConnections;
 use crate::net::peers::RejectionLog;
-use crate::net::transport::{NodeInfo, Purpose};
 
 /// The handshake of an abandoned connection may finish after that of a newer one.
 #[test]

@@ -6,14 +6,13 @@ use test_kit::golden::Golden;
 use test_kit::variants;
 
 use crate::Versions;
+use crate::cluster::ClusterMember;
 use crate::net::connection::encode_frame;
 use crate::net::handshake::hello::{Hello, HelloReply};
-use crate::net::identity::PROTOCOL_VERSION;
+use crate::net::identity::{NodeIdentity, NodeInfo, PROTOCOL_VERSION, Purpose};
 use crate::net::link_table::{LinkReport, Measurement};
-use crate::net::transport::{NodeIdentity, NodeInfo, Purpose};
 use crate::node::identity::{BootstrapProposal, ClusterRecord};
 use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse};
-use crate::raft::types::ClusterMember;
 
 #[test]
 fn the_handshake_has_its_golden_bytes() {

@@ -7,11 +7,13 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::timeout;
 
+use crate::cluster::ClusterMember;
 use crate::net::connection::Connection;
+use crate::net::identity::{NodeInfo, Purpose};
 use crate::net::peers::{Admission, AdmissionRule};
-use crate::net::transport::{DialError, NodeInfo, PeerTransport, Purpose};
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 use crate::node::identity::{IdentityStore, StoredIdentity, encode_restored};
-use crate::raft::types::ClusterMember;
 use crate::tests::clusters::test_env;
 use crate::tests::clusters::transport::bind;
 

@@ -10,8 +10,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::connection::{Connection, FRAME_LEN_MAX};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
+use crate::net::identity::{NodeIdentity, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError};
-use crate::net::transport::{NodeIdentity, PeerTransport, Purpose};
+use crate::net::transport::PeerTransport;
 use crate::tests::clusters::test_env;
 
 /// The time limit for something that must happen. It is generous, because the machine may be busy.

@@ -13,9 +13,11 @@ use crate::net::cluster_key::ClusterKeys;
 use crate::net::connection::{encode_frame, from_payload, read_frame, to_payload};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
 use crate::net::handshake::hello::{Hello, HelloReply};
+use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
 use crate::net::security::PeerSecurity;
+use crate::net::shared::DialError;
 use crate::net::tls::{PeerTls, certificate_name};
-use crate::net::transport::{DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose};
+use crate::net::transport::PeerTransport;
 use crate::tests::clusters::test_env;
 use crate::trust::Trusted;
 

@@ -12,7 +12,9 @@ use crate::Versions;
 use crate::gossip::{self, GossipConfig};
 use crate::net::connection::Connection;
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
-use crate::net::transport::{DialError, NodeIdentity, NodeInfo, PeerTransport, Purpose};
+use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 use crate::tests::clusters::test_env;
 
 /// The time limit for something that must happen.

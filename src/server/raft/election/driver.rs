@@ -26,7 +26,9 @@ use super::machine::{
     PreVoteDecision, ProbeResult,
 };
 use crate::env::Env;
-use crate::net::transport::{DialError, PeerTransport, Purpose};
+use crate::net::identity::Purpose;
+use crate::net::shared::DialError;
+use crate::net::transport::PeerTransport;
 use crate::raft::handles::RaftHandles;
 use crate::raft::replication::members::MembershipChanger;
 use crate::raft::replication::message::Candidacy;

@@ -14,8 +14,7 @@ use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub use super::contacts::Contacts;
-use super::contacts::ElectedLeader;
+use super::contacts::{Contacts, ElectedLeader};
 use super::disk_lag::DiskLag;
 use crate::raft::replication::message::LeaderReport;
 use crate::raft::replication::progress::ReplicationProgress;

@@ -73,7 +73,7 @@ impl LeaseExpiry {
         term: u64,
         role_changes: &mut watch::Receiver<()>,
     ) -> bool {
-        let applied = self.view.wait_until(|state| state.leadership() == term);
+        let applied = self.view.wait_until(|state| state.applied_term() == term);
         tokio::pin!(applied);
 
         loop {

@@ -14,7 +14,8 @@ use tokio::time::timeout;
 use super::message::{self, RaftResponse};
 use super::validate;
 use crate::net::connection::Connection;
-use crate::net::transport::{DIAL_TIMEOUT, PeerTransport, Purpose};
+use crate::net::identity::Purpose;
+use crate::net::transport::{DIAL_TIMEOUT, PeerTransport};
 use crate::raft::election::contacts::Contacts;
 use crate::raft::types::{TypeConfig, Vote};
 

@@ -18,7 +18,7 @@ use super::plan::{
     Changes, Plan, Planned, plan_addition, plan_promotion, plan_removal, plan_transfer,
     plan_upgrade,
 };
-use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::cluster::{ClusterMember, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::net::transport::PeerTransport;
 use crate::raft::election::fitness::MemberHealth;
 use crate::raft::election::leadership::{KnownLeader, Leadership, Timing};
@@ -26,9 +26,7 @@ use crate::raft::handles::RaftHandles;
 use crate::raft::requests::reads::Reads;
 use crate::raft::requests::router::Router;
 use crate::raft::state_machine::{Raft, StateView};
-use crate::raft::types::{
-    ClusterMember, LogId, Membership, RaftMembership, StoredMembership, TypeConfig,
-};
+use crate::raft::types::{LogId, Membership, RaftMembership, StoredMembership, TypeConfig};
 use crate::registry::{CommandFailure, QueryOptions};
 
 /// The polling interval during a leadership transfer or a membership change.

@@ -25,13 +25,16 @@ use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
 use super::pool::{PeerPool, SharedConnections, lock_within};
 use super::validate;
 use super::window::{REQUESTS_MAX, SendWindow, SentAppend};
+use crate::cluster::ClusterMember;
+use crate::net::advice::older_copy;
 use crate::net::fault::Direction;
-use crate::net::transport::{PeerTransport, Purpose, older_copy};
+use crate::net::identity::Purpose;
+use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
 use crate::raft::election::leadership::DISK_TIMEOUT;
 use crate::raft::storage::snapshot::{Snapshot, SnapshotData};
 use crate::raft::storage::trim::SlowFollowers;
-use crate::raft::types::{ClusterMember, LogId, TypeConfig, Vote};
+use crate::raft::types::{LogId, TypeConfig, Vote};
 
 /// The timeout of AppendEntries. It must outlast a slow `fdatasync`, because a follower responds
 /// only once the entries are on its disk. With a shorter timeout, a slow follower would look dead,

@@ -16,10 +16,10 @@ use openraft::ChangeMembers;
 use quorate_api::{NodeId, Role};
 
 use crate::cluster::{
-    MembershipOutcome, MembershipRejection, one_more_raises_quorum, promotion_waits,
+    ClusterMember, MembershipOutcome, MembershipRejection, one_more_raises_quorum, promotion_waits,
 };
 use crate::raft::election::fitness::MemberHealth;
-use crate::raft::types::{ClusterMember, Membership};
+use crate::raft::types::Membership;
 
 /// A plan, or the reason why the change is not allowed.
 pub(super) type Planned = Result<Plan, MembershipRejection>;

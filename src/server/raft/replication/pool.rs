@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::connection::{CallError, PeerConnection, timed_out};
 use super::message::RaftResponse;
 use super::window::RoundTrip;
-use crate::net::transport::{PeerTransport, Purpose};
+use crate::net::identity::Purpose;
+use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
 use crate::raft::types::Vote;
 

@@ -20,9 +20,10 @@ use super::message::{
     encode_response,
 };
 use super::validate::{LogProgress, check_request, term};
+use crate::net::advice::choose_history;
 use crate::net::connection::Connection;
 use crate::net::fault::Direction;
-use crate::net::transport::{PeerTransport, choose_history};
+use crate::net::transport::PeerTransport;
 use crate::panics::contained;
 use crate::raft::election::contacts::Contacts;
 use crate::raft::election::driver::Elector;

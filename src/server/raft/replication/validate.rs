@@ -5,9 +5,8 @@ use openraft::raft::AppendEntriesRequest;
 use quorate_api::NodeId;
 
 use super::message::{AppendResponse, RaftRequest, RaftResponse, SmallRequest};
-use crate::raft::types::{
-    LOG_COMMAND_LEN_MAX, LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote,
-};
+use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
+use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote};
 
 /// How far a peer's term may be ahead of this node's term. No real cluster has that many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 40;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::raft::types::{LOG_COMMAND_LEN_MAX, LogId, Vote};
+use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
+use crate::raft::types::{LogId, Vote};
 
 /// Maximum number of requests in flight. Their responses fit into any socket buffer, so a follower
 /// never blocks on a leader that is blocked in sending.

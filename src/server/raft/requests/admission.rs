@@ -16,11 +16,12 @@ use crate::limits::{
 };
 use crate::net::identity::PROTOCOL_VERSION_MIN;
 use crate::raft::election::leadership::Leadership;
+use crate::raft::proposal::{LOG_COMMAND_LEN_MAX, Proposal};
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::cache::ENTRY_OVERHEAD_BYTES;
 use crate::raft::table::GROWTH_FACTOR_MAX;
-use crate::raft::types::{LOG_COMMAND_LEN_MAX, Proposal, version_of};
+use crate::raft::types::version_of;
 use crate::registry::CommandFailure;
 
 /// Maximum number of forwarded commands in flight, in case a peer ignores the limits on its

@@ -19,11 +19,12 @@ use super::batcher::{BatchLimits, Batcher};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::net::batch_timer::BatchTimer;
 use crate::net::connection::Connection;
+use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
-use crate::net::transport::{DIAL_TIMEOUT, PeerTransport, Purpose};
-use crate::raft::election::leadership::Contacts;
+use crate::net::transport::{DIAL_TIMEOUT, PeerTransport};
+use crate::raft::election::contacts::Contacts;
 use crate::raft::log_command::CommandResult;
-use crate::raft::types::{COMMANDS_WEIGHT_MAX, Proposal};
+use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::registry::{CommandFailure, KeepAlive};
 
 /// Maximum number of queued requests for one peer. Further requests are rejected as overloaded.

@@ -15,8 +15,8 @@ use super::forward::NOT_LEADER;
 use crate::limits::ProposalPermit;
 use crate::raft::election::leadership::Leadership;
 use crate::raft::log_command::{CommandResult, LogCommand};
+use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::raft::state_machine::Raft;
-use crate::raft::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::registry::{CommandFailure, limit_rejected_metas};
 
 /// The results of a log entry's commands, or one failure for all.

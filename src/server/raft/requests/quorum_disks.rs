@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use quorate_api::NodeId;
 
-use crate::raft::election::leadership::{Contacts, KnownLeader, Leadership};
+use crate::raft::election::contacts::Contacts;
+use crate::raft::election::leadership::{KnownLeader, Leadership};
 use crate::raft::state_machine::StateView;
 use crate::raft::storage::disk_budget::{DiskBudget, DiskCapacity};
 

@@ -19,13 +19,12 @@ use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use super::log::store::{LogLimits, LogStore};
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
+use crate::cluster::ClusterMember;
 use crate::env::Env;
 use crate::feed::Feed;
 use crate::raft::state_machine::{StateMachine, StateView};
 use crate::raft::table::Table;
-use crate::raft::types::{
-    ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote,
-};
+use crate::raft::types::{LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
 /// The size of the header's length and checksum.
@@ -360,7 +359,7 @@ async fn replay(
 
     let vote_term = log.read_vote().await?.map_or(0, |vote| vote.leader_id().term);
     let table = view.now().table.clone();
-    let applied_term = view.now().leadership();
+    let applied_term = view.now().applied_term();
     Ok(Survivor { table, term: vote_term.max(applied_term) })
 }
 

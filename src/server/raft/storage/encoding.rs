@@ -14,9 +14,8 @@ use quorate_api::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::raft::types::{
-    ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote,
-};
+use crate::cluster::ClusterMember;
+use crate::raft::types::{LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 
 /// An error for corrupt data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

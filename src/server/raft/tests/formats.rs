@@ -26,10 +26,11 @@ use test_kit::{text, variants};
 use test_support::temporary;
 
 use super::log_helpers::{all, close, open, open_with};
-use crate::cluster::{MembershipOutcome, MembershipRejection};
+use crate::cluster::{ClusterMember, MembershipOutcome, MembershipRejection};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
 use crate::raft::log_command::LogCommand;
+use crate::raft::proposal::{LOG_COMMAND_VERSION, Proposal};
 use crate::raft::replication::message::{
     self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
@@ -43,10 +44,7 @@ use crate::raft::storage::log::wal::Wal;
 use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::storage::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use crate::raft::table::{Events, Table};
-use crate::raft::types::{
-    ClusterMember, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,
-    StoredMembership, Vote,
-};
+use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::registry::{CommandFailure, KeepAlive};
 use crate::tests::clusters::test_env;
 

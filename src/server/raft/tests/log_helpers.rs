@@ -14,9 +14,10 @@ use test_support::temporary;
 
 use crate::env::disk::DiskFile;
 use crate::raft::RaftStartError;
+use crate::raft::proposal::Proposal;
 use crate::raft::storage::log::durable::{Barrier, Fdatasync};
 use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
-use crate::raft::types::{LogEntry, LogId, Proposal};
+use crate::raft::types::{LogEntry, LogId};
 use crate::tests::clusters::test_env;
 
 /// Creates a temporary directory, which is deleted when the result is dropped.

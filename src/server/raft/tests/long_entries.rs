@@ -14,12 +14,13 @@ use super::log_helpers::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
 };
 use crate::env::system_disk::SystemDisk;
+use crate::raft::proposal::Proposal;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::storage::log::durable::{Fdatasync, SledDatabase};
 use crate::raft::storage::log::layout::{PURGED, chunk_key, piece_key};
 use crate::raft::storage::log::store::{LogLimits, LogStore};
 use crate::raft::storage::log::wal;
-use crate::raft::types::{LogEntry, LogId, Proposal};
+use crate::raft::types::{LogEntry, LogId};
 use crate::tests::clusters::test_env;
 
 /// Returns an entry of `len` bytes, which takes several values in sled if it is long.

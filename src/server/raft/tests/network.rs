@@ -10,15 +10,17 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
+use crate::cluster::ClusterMember;
 use crate::net::connection::Connection;
 use crate::net::fault::{Direction, InjectedFault};
+use crate::net::identity::Purpose;
 use crate::net::tests::rpc::transport;
-use crate::net::transport::{PeerTransport, Purpose};
-use crate::raft::election::leadership::Contacts;
+use crate::net::transport::PeerTransport;
+use crate::raft::election::contacts::Contacts;
 use crate::raft::replication::inbox::RequestInbox;
 use crate::raft::replication::message::{self, AppendResponse, RaftRequest, RaftResponse};
 use crate::raft::replication::network::{NetworkFactory, PeerClient};
-use crate::raft::types::{ClusterMember, LogEntry, LogId, TypeConfig, Vote};
+use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 
 /// A timeout that only a hanging test reaches, even on a busy machine.
 const SOON: Duration = Duration::from_secs(20);

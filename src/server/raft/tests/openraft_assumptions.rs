@@ -18,13 +18,16 @@ use tempfile::TempDir;
 use test_support::temporary;
 use tokio::sync::{mpsc, watch};
 
-use crate::cluster::MembershipChange;
+use crate::cluster::{ClusterMember, MembershipChange};
 use crate::feed::Feed;
 use crate::net::fault::FaultTable;
-use crate::net::transport::{NodeIdentity, PeerTransport};
-use crate::raft::election::leadership::{Contacts, watch_role};
+use crate::net::identity::NodeIdentity;
+use crate::net::transport::PeerTransport;
+use crate::raft::election::contacts::Contacts;
+use crate::raft::election::leadership::watch_role;
 use crate::raft::log_command::LogCommand;
 use crate::raft::node::end_node_when_raft_fails;
+use crate::raft::proposal::Proposal;
 use crate::raft::replication::network::NetworkFactory;
 use crate::raft::requests::forward::NOT_LEADER;
 use crate::raft::requests::propose::propose_internal;
@@ -32,9 +35,7 @@ use crate::raft::state_machine::{Raft, StateMachine};
 use crate::raft::storage::log::durable::Fdatasync;
 use crate::raft::storage::log::store::{LogLimits, LogStore};
 use crate::raft::storage::snapshot::{Snapshot, SnapshotData, SnapshotStore};
-use crate::raft::types::{
-    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
-};
+use crate::raft::types::{LogEntry, LogId, RaftMembership, TypeConfig, Vote};
 use crate::tests::clusters::raft::{Cluster, addition, change_members};
 use crate::tests::clusters::test_env;
 

@@ -8,12 +8,14 @@ use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use quorate_api::{Command, Consistency, LeaseId, NodeId, UnixMillis};
 
+use crate::cluster::ClusterMember;
 use crate::net::connection::FRAME_LEN_MAX;
-use crate::net::identity::NextVersion;
+use crate::net::identity::{NextVersion, Purpose};
 use crate::net::tests::rpc::transport;
-use crate::net::transport::{PeerTransport, Purpose};
-use crate::raft::election::leadership::Contacts;
+use crate::net::transport::PeerTransport;
+use crate::raft::election::contacts::Contacts;
 use crate::raft::log_command::LogCommand;
+use crate::raft::proposal::{LOG_COMMAND_LEN_MAX, LOG_COMMAND_VERSION, Proposal};
 use crate::raft::replication::message::{
     self, AppendResponse, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
@@ -24,8 +26,7 @@ use crate::raft::requests::forward::{self, ForwardReply, ForwardRequest, Forward
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{
-    ClusterMember, LOG_COMMAND_LEN_MAX, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal,
-    RaftMembership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+    LogEntry, LogId, RaftMembership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
 use crate::registry::{CommandFailure, KeepAlive};
 use crate::tests::clusters::raft::Cluster;

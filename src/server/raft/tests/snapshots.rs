@@ -19,13 +19,14 @@ use super::log_helpers::{self, Gate, as_killed, directory, entries};
 use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
 use crate::raft::log_command::LogCommand;
+use crate::raft::proposal::Proposal;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::storage::backup::read_survivor;
 use crate::raft::storage::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::Events;
-use crate::raft::types::{LogEntry, LogId, Proposal, SnapshotMeta, Vote};
+use crate::raft::types::{LogEntry, LogId, SnapshotMeta, Vote};
 use crate::tests::clusters::raft::Cluster;
 use crate::tests::clusters::test_env;
 

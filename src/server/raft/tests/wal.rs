@@ -19,11 +19,12 @@ use super::log_helpers::{
 };
 use crate::env::disk::DiskFile;
 use crate::env::system_disk::SystemDisk;
+use crate::raft::proposal::Proposal;
 use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};
 use crate::raft::storage::log::layout::{DATA_FORMAT, META, WAL_FILE};
 use crate::raft::storage::log::store::LogStore;
 use crate::raft::storage::log::wal;
-use crate::raft::types::{LogEntry, LogId, Proposal, Vote};
+use crate::raft::types::{LogEntry, LogId, Vote};
 
 /// The vote and the entries of a log, which is all that the crash test compares.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -8,7 +8,8 @@ use std::io;
 use super::cache;
 use super::durable::SledDatabase;
 use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
-use crate::raft::types::{LOG_COMMAND_LEN_MAX, LogEntry};
+use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
+use crate::raft::types::LogEntry;
 
 /// Maximum number of keys that a purge deletes between two checkpoints.
 const PURGE_KEYS_MAX: usize = 1024;

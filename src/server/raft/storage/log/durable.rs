@@ -15,7 +15,7 @@ use quorate_api::NodeId;
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::env::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, advice, is_damage};
 use crate::env::sled::SEGMENT_LEN;
-use crate::net::transport::REPLACE_NODE;
+use crate::net::advice::REPLACE_NODE;
 
 /// The bytes that sled fills before it reuses purged segments.
 pub const SLACK_LEN: u64 = 8 * SEGMENT_LEN as u64;

@@ -21,8 +21,9 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 
 use crate::env::disk::DatabaseRow;
+use crate::raft::proposal::Proposal;
 use crate::raft::storage::encoding::{Damage, Encodable};
-use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
+use crate::raft::types::{LogEntry, LogId, RaftMembership};
 
 /// The version of everything that `cp` stores in a data directory. Other versions are rejected.
 pub const DATA_FORMAT: u8 = 7;

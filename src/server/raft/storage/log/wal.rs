@@ -189,7 +189,8 @@ mod tests {
 
     use super::*;
     use crate::env::system_disk::SystemDisk;
-    use crate::raft::types::{LogId, Proposal};
+    use crate::raft::proposal::Proposal;
+    use crate::raft::types::LogId;
 
     fn entry(index: u64, content: &[u8]) -> LogEntry {
         let proposal = Proposal::from_bytes(Bytes::copy_from_slice(content));
