@@ -52,7 +52,14 @@ fn check_ready(world: &World, insight: &RaftInsight, server: NodeId) -> anyhow::
 
 fn check_status(world: &World, insight: &RaftInsight, response: &Response) -> anyhow::Result<()> {
     let status = serde_json::from_slice::<ClusterStatus>(&response.content.body)?;
-    let voters = Vec::from_iter(status.voters().map(|voter| voter.id));
+
+    // A new node lists no voters until its log has a membership. It may already hear the leader,
+    // and have a quorum through it, so its claims are compared with the cluster's real voters.
+    let mut voters = Vec::from_iter(status.voters().map(|voter| voter.id));
+    if voters.is_empty() {
+        voters = world.raft.latest_voters();
+    }
+
     let heard = heard_voters(world, response.request.server, &voters);
     let spare = heard.checked_sub(quorum_of(voters.len()));
     ensure!(!status.quorum || spare.is_some(), "only {heard} voters can be heard");

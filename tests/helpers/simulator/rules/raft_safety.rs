@@ -39,6 +39,12 @@ impl RaftSafety {
         self.seen.remove(&member);
     }
 
+    /// Returns the voters as of the highest index that any member has applied.
+    pub fn latest_voters(&self) -> Vec<NodeId> {
+        let Some((_, insight)) = self.applied.values().next_back() else { return Vec::new() };
+        insight.membership.stored.voter_ids().collect()
+    }
+
     pub fn observe(&mut self, member: NodeId, insight: &RaftInsight) -> Result<(), String> {
         if self.is_disabled {
             return Ok(());
