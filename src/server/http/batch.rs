@@ -3,15 +3,15 @@
 use axum::body::Bytes;
 use quorate_api::{
     Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, DeletePrefixBody, DeletedPageBody,
-    IDENT_LEN_MAX, META_LEN_MAX, PAGE_BYTES_MAX, batch, write,
+    IDENT_LEN_MAX, META_LEN_MAX, PAGE_BYTES_MAX, batch,
 };
 
 use super::endpoint::take_or_reject;
 use super::params::WRITE_OPTIONS;
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
-use super::response::json;
-use super::route::{FAILURES, HandlerResult, Route};
+use super::response::{Retry, json, ok_json};
+use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
 use crate::limits::{Resource, SMALL_COMMAND_BYTES};
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
 
@@ -34,7 +34,7 @@ fn apply_route() -> Route {
         .params(WRITE_OPTIONS)
         .body::<BatchBody>()
         .json_response::<BatchResultsBody>(200, "One result for each command, in order.")
-        .command_problems(&[FAILURES, &[Code::Full]])
+        .command_problems(&[REGISTRY_FAILURES, &[Code::Full]])
 }
 
 async fn apply(request: HttpRequest) -> HandlerResult {
@@ -56,8 +56,9 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     }
 
     // A batch is never idempotent, because one command may have deleted what another registered.
-    Ok(request
-        .respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
+    Ok(request.command_response_with(result, Retry::Unsafe, |outcomes, revision| {
+        json(200, batch::results(outcomes, revision))
+    }))
 }
 
 /// Parses and checks the commands of a batch, and reserves the memory for its response.
@@ -107,7 +108,7 @@ fn delete_prefix_route() -> Route {
             200,
             "The number of entries on this page, and the cursor of the next one.",
         )
-        .command_problems(&[FAILURES, &[Code::Full]])
+        .command_problems(&[REGISTRY_FAILURES, &[Code::Full]])
 }
 
 async fn delete_prefix(request: HttpRequest) -> HandlerResult {
@@ -130,5 +131,5 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         request.service().delete_prefix(request.caller(), request.mode, &deletion, options).await?;
 
     // A retry could delete entries that were registered in the meantime.
-    Ok(request.respond(result, false, |page, _| json(200, write::bytes(128, page))))
+    Ok(request.command_response_with(result, Retry::Unsafe, |page, _| ok_json(page)))
 }

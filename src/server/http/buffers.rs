@@ -38,19 +38,29 @@ pub(super) struct ConnectionBuffers {
     pub response_len: AtomicUsize,
 }
 
+/// What a connection reports to the table of open connections.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Charge {
+    /// The estimated memory, rounded down to a multiple of [`STEP_BYTES`].
+    bytes: usize,
+    /// True if the connection carries a stream whose reader does not keep up. An address loses such
+    /// connections first, because a stream can resume.
+    is_stalled_stream: bool,
+}
+
 impl ConnectionBuffers {
     pub fn new(socket: Socket) -> Self {
         Self { socket, stream: SetOnce::new(), response_len: AtomicUsize::new(0) }
     }
 
     /// Runs a connection, and charges its buffers to its ticket whenever it has to wait.
-    pub async fn charge_during(
+    pub async fn run_and_charge(
         &self,
         mut serving: Pin<&mut impl Future<Output = ()>>,
         ticket: &ConnectionTicket,
         connections: &OpenConnections,
     ) {
-        let mut charged = (0, false);
+        let mut charged = Charge::default();
         let mut timer = None::<Pin<Box<Sleep>>>;
         poll_fn(|cx| {
             // Evicted connections have to release their memory before this one takes more. Their
@@ -63,16 +73,20 @@ impl ConnectionBuffers {
             let served = serving.as_mut().poll(cx);
 
             // Only a changed charge takes the lock that all connections share.
-            let bytes = self.measure(served.is_ready()) / STEP_BYTES * STEP_BYTES;
-            let is_stalled_stream = self.socket.is_blocked() && self.stream.initialized();
-            if (bytes, is_stalled_stream) != charged {
-                charged = (bytes, is_stalled_stream);
-                ticket.set_buffered(bytes, is_stalled_stream);
+            let has_ended = served.is_ready();
+            let bytes = self.update_estimate(has_ended);
+            let charge = Charge {
+                bytes: bytes - bytes % STEP_BYTES,
+                is_stalled_stream: self.socket.is_blocked() && self.stream.initialized(),
+            };
+            if charge != charged {
+                charged = charge;
+                ticket.set_buffered(charge.bytes, charge.is_stalled_stream);
             }
 
             // The backlog of a stalled stream grows without waking this task. The loop polls the
             // timer again after a reset, which registers the waker.
-            if is_stalled_stream {
+            if charge.is_stalled_stream {
                 let timer = timer.get_or_insert_with(|| Box::pin(sleep(BACKLOG_PERIOD)));
                 while timer.as_mut().poll(cx).is_ready() {
                     timer.as_mut().reset(Instant::now() + BACKLOG_PERIOD);
@@ -84,7 +98,7 @@ impl ConnectionBuffers {
     }
 
     /// Estimates the bytes that the connection holds beyond those of an idle one.
-    fn measure(&self, has_ended: bool) -> usize {
+    fn update_estimate(&self, has_ended: bool) -> usize {
         let is_blocked = self.socket.is_blocked();
         // A connection that only lingers discards its input, and has no read buffers.
         let has_long_input = self.socket.had_long_input() && !has_ended;

@@ -25,7 +25,7 @@ impl HttpRequest {
     /// Runs work that changes nothing, with a turn for each step. One turn would not do, because a
     /// linearizable read is expensive only after the leader has responded. The last turn also
     /// covers encoding the response.
-    pub async fn read_in_bulk<T>(
+    pub async fn run_as_bulk<T>(
         &self,
         deadline: Instant,
         work: impl Future<Output = T>,
@@ -59,11 +59,11 @@ impl HttpRequest {
     /// Waits until a command may begin. It takes no further bulk turns, because it cannot be
     /// rejected once it has begun.
     pub async fn begin_bulk_command(&self, deadline: Instant) -> Result<(), RequestError> {
-        self.read_in_bulk(deadline, async {}).await
+        self.run_as_bulk(deadline, async {}).await
     }
 
     /// Runs the work for a list: in bulk, unless the list is known to be short.
-    pub async fn read_list<T>(
+    pub async fn run_list_query<T>(
         &self,
         list: &Query,
         deadline: Instant,
@@ -71,15 +71,15 @@ impl HttpRequest {
     ) -> Result<T, RequestError> {
         // The length matters only if there is a queue to bypass.
         let has_queue = self.turns().is_some_and(|turns| turns.has_waiters(WorkClass::Bulk));
-        if has_queue && self.is_short(list.clone(), deadline).await {
+        if has_queue && self.is_short_list(list.clone(), deadline).await {
             return Ok(work.await);
         }
-        self.read_in_bulk(deadline, work).await
+        self.run_as_bulk(deadline, work).await
     }
 
     /// Reads the beginning of a list from the local copy, and returns whether that is all of it.
-    async fn is_short(&self, mut list: Query, deadline: Instant) -> bool {
-        let Some(page) = long_page(&mut list) else { return true };
+    async fn is_short_list(&self, mut list: Query, deadline: Instant) -> bool {
+        let Some(page) = page_if_long(&mut list) else { return true };
         page.limit = SHORT_LIST_LEN;
 
         let consistency = match self.mode {
@@ -101,7 +101,7 @@ impl HttpRequest {
 }
 
 /// Returns the page of a query that may return a long list.
-pub(super) fn long_page(query: &mut Query) -> Option<&mut Page> {
+pub(super) fn page_if_long(query: &mut Query) -> Option<&mut Page> {
     match query {
         Query::Names { page }
         | Query::Members { page, .. }

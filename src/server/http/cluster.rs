@@ -2,15 +2,15 @@
 
 use quorate_api::{
     AcknowledgedBody, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody,
-    FailureOutcome, Faults, LinkFault, RecordId, SelfCheckBody, UsageBody, write,
+    FailureOutcome, Faults, LinkFault, RecordId, SelfCheckBody, UsageBody,
 };
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
 use super::params::{AFTER, Kind, LIMIT, Param, TIMEOUT};
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
-use super::response::{json, node_failure};
-use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, response};
+use super::response::{Retry, node_failure_response, ok_json};
+use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, describe_response};
 
 const RECORD: Param = Param::path("id", Kind::Text, "The record's id.");
 const FAULTS_OFF: &str = "fault injection is disabled; start the server with --enable-faults";
@@ -47,7 +47,7 @@ fn status_route() -> Route {
 async fn status(request: HttpRequest) -> HandlerResult {
     request.check_params()?;
     let status = request.service().status(request.caller())?;
-    Ok(json(200, write::bytes(1_024, &status)))
+    Ok(ok_json(&status))
 }
 
 fn check_self_route() -> Route {
@@ -70,8 +70,8 @@ fn check_self_route() -> Route {
 async fn check_self(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
     match request.service().check_self(request.caller(), deadline).await? {
-        Ok(body) => Ok(json(200, write::bytes(256, &body))),
-        Err(reason) => Ok(node_failure(&reason)),
+        Ok(body) => Ok(ok_json(&body)),
+        Err(reason) => Ok(node_failure_response(&reason)),
     }
 }
 
@@ -88,7 +88,7 @@ fn credential_route() -> Route {
 
 async fn credential(request: HttpRequest) -> HandlerResult {
     request.check_params()?;
-    Ok(json(200, write::bytes(256, &request.caller().describe()?)))
+    Ok(ok_json(&request.caller().describe()?))
 }
 
 fn usage_route() -> Route {
@@ -112,9 +112,10 @@ async fn usage(request: HttpRequest) -> HandlerResult {
 
     // The scan reads both registries completely, so it queues as bulk work (protocol M6).
     let scan = request.service().usage(request.caller(), deadline);
-    match request.read_in_bulk(deadline, scan).await?? {
-        Ok(usage) => Ok(json(200, write::bytes(1_024, &usage))),
-        Err(reason) => Ok(node_failure(&reason)),
+    let scanned = request.run_as_bulk(deadline, scan).await?;
+    match scanned? {
+        Ok(usage) => Ok(ok_json(&usage)),
+        Err(reason) => Ok(node_failure_response(&reason)),
     }
 }
 
@@ -132,14 +133,16 @@ fn conflicts_route() -> Route {
 
 async fn conflicts(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
-    params.deadline()?;
+
+    // This handler never waits, but an invalid `timeout_ms` is still an error.
+    let _deadline = params.deadline()?;
     let limit = params.limit()?;
     let after = params.parsed(&AFTER, str::parse::<RecordId>)?;
 
     // One record more than the limit shows whether there is a next page.
     let mut records = match request.service().conflicts(request.caller(), after, limit + 1)? {
         Ok(records) => records,
-        Err(reason) => return Ok(node_failure(&reason)),
+        Err(reason) => return Ok(node_failure_response(&reason)),
     };
 
     let has_more = records.len() > limit;
@@ -147,7 +150,7 @@ async fn conflicts(request: HttpRequest) -> HandlerResult {
     let next = if has_more { records.last().map(|record| record.id.to_string()) } else { None };
 
     let conflicts = records.iter().map(ConflictBody::of).collect();
-    Ok(json(200, write::bytes(1_024, &ConflictsBody { conflicts, next })))
+    Ok(ok_json(&ConflictsBody { conflicts, next }))
 }
 
 fn acknowledge_route() -> Route {
@@ -164,15 +167,17 @@ fn acknowledge_route() -> Route {
 
 async fn acknowledge(request: HttpRequest) -> HandlerResult {
     request.check_params()?;
-    let id = request.segment(&RECORD)?;
+    let id = request.path_param(&RECORD)?;
 
     match request.service().acknowledge_conflict(request.caller(), &id)? {
-        Ok(true) => Ok(json(200, write::bytes(32, &AcknowledgedBody { acknowledged: true }))),
+        Ok(true) => Ok(ok_json(&AcknowledgedBody { acknowledged: true })),
         Ok(false) => Err(RequestError {
             code: Code::NotFound,
             detail: "this server has no conflict record with that id".into(),
         }),
-        Err(reason) => Ok(request.failure(&reason, Some(FailureOutcome::NotApplied), true)),
+        Err(reason) => {
+            Ok(request.failure_response(&reason, Some(FailureOutcome::NotApplied), Retry::Safe))
+        }
     }
 }
 
@@ -186,7 +191,7 @@ fn faults_route() -> Route {
 
 async fn faults(request: HttpRequest) -> HandlerResult {
     request.check_params()?;
-    Ok(json(200, write::bytes(256, &active_faults(&request)?)))
+    Ok(ok_json(&active_faults(&request)?))
 }
 
 fn set_faults_route() -> Route {
@@ -200,12 +205,12 @@ fn set_faults_route() -> Route {
 
 async fn set_faults(request: HttpRequest) -> HandlerResult {
     // A server without fault injection rejects the request before it looks at the parameters.
-    active_faults(&request)?;
+    check_faults_enabled(&request)?;
     let deadline = request.deadline()?;
     request.caller().check_admin()?;
 
     let faults = parse_json(&request.read_body(deadline).await?)?;
-    check_faults(&faults)?;
+    check_fault_ranges(&faults)?;
     activate_faults(&request, &faults)
 }
 
@@ -229,21 +234,26 @@ fn probe_route() -> Route {
     Route::get("/v1/faults/probe", probe)
         .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")
         .params(&[TIMEOUT])
-        .response(200, response("Whether each peer responded, by node id.", JSON, probes))
+        .response(200, describe_response("Whether each peer responded, by node id.", JSON, probes))
         .problems(&[&[Code::NoSuchRoute]])
 }
 
 async fn probe(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
-    active_faults(&request)?;
+    check_faults_enabled(&request)?;
 
     let responded = request.service().probe(request.caller(), deadline).await?;
-    Ok(json(200, write::bytes(256, &responded)))
+    Ok(ok_json(&responded))
 }
 
 /// Returns the faults, or rejects the request on a server without fault injection.
 fn active_faults(request: &HttpRequest) -> Result<Faults, RequestError> {
     request.service().faults(request.caller())?.ok_or(RequestError::not_enabled(FAULTS_OFF))
+}
+
+fn check_faults_enabled(request: &HttpRequest) -> Result<(), RequestError> {
+    active_faults(request)?;
+    Ok(())
 }
 
 /// Replaces the active faults, and responds with the new ones.
@@ -252,11 +262,11 @@ fn activate_faults(request: &HttpRequest, faults: &Faults) -> HandlerResult {
     if !is_enabled {
         return Err(RequestError::not_enabled(FAULTS_OFF));
     }
-    Ok(json(200, write::bytes(256, faults)))
+    Ok(ok_json(faults))
 }
 
 /// Rejects a delay or a rate of loss that is out of range.
-fn check_faults(faults: &Faults) -> Result<(), RequestError> {
+fn check_fault_ranges(faults: &Faults) -> Result<(), RequestError> {
     if faults.disk.sync_delay_ms > DELAY_MS_MAX {
         return Err(RequestError::wrong_shape("sync_delay_ms must be at most 60,000"));
     }

@@ -16,7 +16,8 @@ use super::request::{HttpRequest, parse_optional_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{
-    ENTRY_REJECTIONS, FAILURES, HandlerResult, JSON, LEASE_REJECTIONS, Route, reference, response,
+    ENTRY_REJECTIONS, HandlerResult, JSON, LEASE_REJECTIONS, REGISTRY_FAILURES, Route,
+    describe_response, schema_ref,
 };
 use crate::limits::{Permit, Resource};
 use crate::registry::{QueryFailure, QueryOptions};
@@ -60,7 +61,7 @@ fn list_route() -> Route {
         .params(&[PREFIX, LIMIT, AFTER])
         .params(LIST_OPTIONS)
         .json_response::<GroupsBody>(200, "One page.")
-        .problems(&[FAILURES])
+        .problems(&[REGISTRY_FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
@@ -75,12 +76,12 @@ fn members_route() -> Route {
         .params(&[GROUP, LIMIT, AFTER, NODE])
         .params(ENTRY_OPTIONS)
         .json_response::<MembersBody>(200, "One page.")
-        .problems(&[FAILURES])
+        .problems(&[REGISTRY_FAILURES])
 }
 
 async fn members(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    let group = request.segment(&GROUP)?;
+    let group = request.path_param(&GROUP)?;
     let node = params.parsed(&NODE, |text| parse_node(text, request.context().state.node))?;
     request.query(Query::Members { group, page: params.page()?, node }, &options).await
 }
@@ -99,17 +100,17 @@ fn membership_route() -> Route {
         .params(&[
             GROUP,
             MEMBER,
-            TOKEN.described("Fail with 412 unless this fencing token is current."),
+            TOKEN.with_description("Fail with 412 unless this fencing token is current."),
         ])
         .params(ENTRY_OPTIONS)
-        .entry(200, MEMBERSHIP, "The membership.")
-        .problems(&[FAILURES, ENTRY_REJECTIONS])
+        .entry_response(200, MEMBERSHIP, "The membership.")
+        .problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
 
 async fn membership(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    let group = request.segment(&GROUP)?;
-    let member = request.segment(&MEMBER)?;
+    let group = request.path_param(&GROUP)?;
+    let member = request.path_param(&MEMBER)?;
     request.query(Query::Membership { group, member, token: params.token()? }, &options).await
 }
 
@@ -123,15 +124,15 @@ fn join_route() -> Route {
         .params(&[GROUP, MEMBER])
         .params(WRITE_OPTIONS)
         .optional_body::<JoinBody>()
-        .entry(201, MEMBERSHIP, "A new membership.")
-        .entry(200, MEMBERSHIP, "The member had already joined.")
-        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::MemberLeased, Code::Full]])
+        .entry_response(201, MEMBERSHIP, "A new membership.")
+        .entry_response(200, MEMBERSHIP, "The member had already joined.")
+        .command_problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS, &[Code::MemberLeased, Code::Full]])
 }
 
 async fn join(request: HttpRequest) -> HandlerResult {
     let (options, _, body) = request.read_command().await?;
-    let group = request.segment(&GROUP)?;
-    let member = request.segment(&MEMBER)?;
+    let group = request.path_param(&GROUP)?;
+    let member = request.path_param(&MEMBER)?;
 
     let join = parse_optional_json::<JoinBody>(&body)?;
     let ttl_ms = join.ttl_ms;
@@ -145,21 +146,25 @@ fn leave_route() -> Route {
             "With a fencing token, deletes only the membership that has this token. Otherwise \
              deletes the current membership.",
         )
-        .params(&[GROUP, MEMBER, TOKEN.described("The fencing token of the membership to delete.")])
+        .params(&[
+            GROUP,
+            MEMBER,
+            TOKEN.with_description("The fencing token of the membership to delete."),
+        ])
         .params(WRITE_OPTIONS)
         .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[FAILURES, ENTRY_REJECTIONS])
+        .command_problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
 
 async fn leave(request: HttpRequest) -> HandlerResult {
     let (options, mut params, _) = request.read_command().await?;
-    let group = request.segment(&GROUP)?;
-    let member = request.segment(&MEMBER)?;
+    let group = request.path_param(&GROUP)?;
+    let member = request.path_param(&MEMBER)?;
     request.execute(Action::Leave { group, member, token: params.token()? }, options).await
 }
 
 fn http_sd_route() -> Route {
-    let targets = Array::new(reference::<PrometheusTargetGroup>());
+    let targets = Array::new(schema_ref::<PrometheusTargetGroup>());
 
     Route::get("/groups/{group}/http_sd", http_sd)
         .named(
@@ -176,8 +181,8 @@ fn http_sd_route() -> Route {
         .params(ENTRY_OPTIONS)
         .params(&[ALLOW_UNSURE])
         .schema::<PrometheusTargetGroup>()
-        .response(200, response("The members, grouped by metadata.", JSON, targets))
-        .problems(&[FAILURES, &[Code::Unsure]])
+        .response(200, describe_response("The members, grouped by metadata.", JSON, targets))
+        .problems(&[REGISTRY_FAILURES, &[Code::Unsure]])
 }
 
 async fn http_sd(request: HttpRequest) -> HandlerResult {
@@ -188,16 +193,17 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
             "allow_unsure= is only valid in ap: cp is never unsure",
         ));
     }
-    let group = request.segment::<Group>(&GROUP)?;
+    let group = request.path_param::<Group>(&GROUP)?;
 
     // The query only serves to find out whether the list is short, and may bypass the bulk queue.
     let list = Query::Members { group: group.clone(), page: Page::default(), node: None };
-    let reading = all_targets(&request, group, &options);
-    let result = request.read_list(&list, options.deadline, reading).await??;
+    let reading = read_all_targets(&request, group, &options);
+    let permitted = request.run_list_query(&list, options.deadline, reading).await?;
+    let result = permitted?;
 
     // Prometheus keeps its targets after an error, but drops those that a list is missing.
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
-    Ok(request.found(result, |targets, _| {
+    Ok(request.query_response_with(result, |targets, _| {
         if is_unsure && !allow_unsure {
             let error = RequestError { code: Code::Unsure, detail: UNSURE_DETAIL.into() };
             return error.respond(&Method::GET);
@@ -208,7 +214,7 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
 
 /// Reads all pages of a group's members. Fails if any page fails, because Prometheus would drop the
 /// missing targets. The list has the revision of the first page, and is sure only if every page is.
-async fn all_targets(
+async fn read_all_targets(
     request: &HttpRequest,
     group: Group,
     options: &QueryOptions,
@@ -233,8 +239,10 @@ async fn all_targets(
         };
 
         // The list has no limit on its length, so its memory is charged as it grows.
-        let added_bytes =
-            entries.iter().map(|entry| targets.add(entry.holder_text(), &entry.meta)).sum();
+        let mut added_bytes = 0;
+        for entry in &entries {
+            added_bytes += targets.add(entry.holder_text(), &entry.meta);
+        }
         if !permit.take(Resource::ResponseBytes, added_bytes) {
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }

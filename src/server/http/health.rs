@@ -2,14 +2,14 @@
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response};
-use quorate_api::{Code, FailureReason, Mode, ReadyBody, write};
+use quorate_api::{Code, FailureReason, Mode, ReadyBody};
 
 use super::auth::{AuthError, bearer_token};
 use super::params::{Kind, Param, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
-use super::response::{json, node_failure, typed};
-use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_schema};
+use super::response::{node_failure_response, ok_json, typed_response};
+use super::route::{HandlerResult, NODE_FAILURES, Route, describe_response, text_schema};
 use super::streams::StreamKind;
 use crate::limits::Resource;
 use crate::metrics::exposition::{CONTENT_TYPE, HttpLoad, Scrape, WaitingScrape};
@@ -38,7 +38,7 @@ fn livez_route() -> Route {
 }
 
 async fn livez(request: HttpRequest) -> HandlerResult {
-    ready(&request)
+    ready_response(&request)
 }
 
 fn readyz_route() -> Route {
@@ -81,7 +81,7 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
         return Err(not_ready(reason));
     }
 
-    let Err(failure) = service.ready(mode, deadline).await else { return ready(&request) };
+    let Err(failure) = service.ready(mode, deadline).await else { return ready_response(&request) };
 
     // If a peer has rejected the connection, that is the likely cause of a missing quorum, and the
     // peer's message says what to do.
@@ -92,7 +92,7 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
     if lacks_quorum && let Some(reason) = service.any_rejection() {
         return Err(not_ready(reason));
     }
-    Ok(node_failure(&failure))
+    Ok(node_failure_response(&failure))
 }
 
 fn not_ready(reason: String) -> RequestError {
@@ -100,9 +100,9 @@ fn not_ready(reason: String) -> RequestError {
 }
 
 /// Returns the response to a health check that has passed.
-fn ready(request: &HttpRequest) -> HandlerResult {
+fn ready_response(request: &HttpRequest) -> HandlerResult {
     let body = ReadyBody { node: request.context().state.node, ready: true };
-    Ok(json(200, write::bytes(32, &body)))
+    Ok(ok_json(&body))
 }
 
 fn metrics_route() -> Route {
@@ -112,7 +112,7 @@ fn metrics_route() -> Route {
             "Any valid credential is enough, because the metrics contain no names, groups or \
              owners.",
         )
-        .response(200, response("The metrics.", "text/plain", text_schema()))
+        .response(200, describe_response("The metrics.", "text/plain", text_schema()))
 }
 
 async fn metrics(request: HttpRequest) -> HandlerResult {
@@ -126,8 +126,8 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
         body_bytes,
         response_bytes,
         bytes_max,
-        watches: context.streams.open(StreamKind::Watch),
-        inboxes: context.streams.open(StreamKind::Inbox),
+        watches: context.streams.open_count(StreamKind::Watch),
+        inboxes: context.streams.open_count(StreamKind::Inbox),
         streams_max: context.state.max_streams,
     };
 
@@ -137,14 +137,14 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
         requests: context.requests.clone(),
         load,
     };
-    Ok(typed(200, CONTENT_TYPE, scrape.text()))
+    Ok(typed_response(200, CONTENT_TYPE, scrape.text()))
 }
 
 /// Serves `/metrics` on a node whose API has not started yet.
 pub(super) fn waiting_metrics(service: &WaitingService, headers: &HeaderMap) -> Response<Body> {
     let token = bearer_token(headers);
     if let Some(meter) = service.meter(token.as_ref().ok().copied()) {
-        return typed(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text());
+        return typed_response(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text());
     }
 
     // The access token is missing or malformed, or else the service does not know it.

@@ -16,7 +16,7 @@ const NOTABLE_LAG: Duration = Duration::from_millis(500);
 /// Inserts heartbeats into the events of a watch, beginning with one.
 pub(super) fn with_heartbeats(
     events: impl Stream<Item = Bytes> + Send,
-    lag: WatchLag,
+    measure_lag: WatchLag,
 ) -> impl Stream<Item = Bytes> + Send {
     let began = Instant::now();
     let mut events = Box::pin(events);
@@ -28,16 +28,17 @@ pub(super) fn with_heartbeats(
         // the socket was blocked.
         let next = events.poll_next_unpin(context);
 
-        let is_due = timer.as_mut().poll(context).is_ready() || is_due_early(reported_lag, &lag);
+        let is_due =
+            timer.as_mut().poll(context).is_ready() || is_due_early(reported_lag, &measure_lag);
         if !is_due || next == Poll::Ready(None) {
             return next;
         }
 
         timer.as_mut().reset(Instant::now() + HeartbeatBody::PERIOD);
-        let heartbeat = HeartbeatBody {
-            elapsed_ms: began.elapsed().as_millis() as u64,
-            lag_ms: reported_lag.insert(lag()).as_millis() as u64,
-        };
+        let elapsed_ms = began.elapsed().as_millis() as u64;
+        let current_lag = measure_lag();
+        reported_lag = Some(current_lag);
+        let heartbeat = HeartbeatBody { elapsed_ms, lag_ms: current_lag.as_millis() as u64 };
 
         // An event that has already been taken from the watch follows in the same chunk.
         let mut bytes = sse::event(HeartbeatBody::EVENT, None, &heartbeat);
@@ -50,10 +51,10 @@ pub(super) fn with_heartbeats(
 
 /// Returns whether a heartbeat is due before its period is over: as the first event of the stream,
 /// or because a reported backlog has ended.
-fn is_due_early(reported_lag: Option<Duration>, lag: &WatchLag) -> bool {
+fn is_due_early(reported_lag: Option<Duration>, measure_lag: &WatchLag) -> bool {
     match reported_lag {
         None => true,
-        Some(reported) => reported > NOTABLE_LAG && lag().is_zero(),
+        Some(reported) => reported > NOTABLE_LAG && measure_lag().is_zero(),
     }
 }
 

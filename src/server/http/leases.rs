@@ -8,7 +8,7 @@ use quorate_api::{
     Action, Code, CreateLeaseBody, EndedBody, FailureOutcome, ID_LEN_MAX, IdentError,
     KEEP_ALIVE_LEN_MAX, KeepAliveBody, KeepAliveEachBody, KeepAliveReply, KeptAliveBody,
     KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Rejection,
-    Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
+    Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease,
 };
 
 use super::params::{
@@ -16,8 +16,8 @@ use super::params::{
 };
 use super::request::{HttpRequest, parse_json, parse_optional_json};
 use super::request_error::RequestError;
-use super::response::json;
-use super::route::{FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
+use super::response::{Retry, json, ok_json};
+use super::route::{HandlerResult, LEASE_REJECTIONS, REGISTRY_FAILURES, Route};
 use crate::limits::{WindowKind, WorkClass};
 use crate::registry::KeepAlive;
 use crate::service::WriteOptions;
@@ -31,7 +31,7 @@ const LEASE: Param = Param::path(
 const CREDENTIAL: Param =
     Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
 
-const HELD_TOKEN: Param = TOKEN.described(
+const HELD_TOKEN: Param = TOKEN.with_description(
     "Fail with 412 unless the lease still holds the entry with this fencing token. The lease is \
      renewed in either case.",
 );
@@ -67,7 +67,7 @@ fn list_route() -> Route {
         .params(&[LIMIT, AFTER])
         .params(LIST_OPTIONS)
         .json_response::<LeasesBody>(200, "One page.")
-        .problems(&[FAILURES])
+        .problems(&[REGISTRY_FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
@@ -90,7 +90,7 @@ fn create_route() -> Route {
         .body::<CreateLeaseBody>()
         .json_response::<LeaseBody>(201, "A new lease.")
         .json_response::<LeaseBody>(200, "The lease already existed, and was kept alive.")
-        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::LeaseTaken, Code::Full]])
+        .command_problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS, &[Code::LeaseTaken, Code::Full]])
 }
 
 async fn create(request: HttpRequest) -> HandlerResult {
@@ -100,17 +100,17 @@ async fn create(request: HttpRequest) -> HandlerResult {
     let lease = lease.map(|id| id.parse()).transpose()?;
 
     let action = Action::CreateLease { lease, ttl_ms, credential: None };
-    let retry_is_safe = action.retry_is_safe();
+    let retry = Retry::for_action(&action);
     match request.service().execute(request.caller(), request.mode, action, options).await? {
         // Only a keep-alive reports the remaining time of an existing lease.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
-            let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
-            renew_one(&request, keep, options, |kept| {
+            let renewal = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
+            renew_one(&request, renewal, options, |kept| {
                 json(200, lease::created(&lease, ttl_ms, kept.expires_in_ms))
             })
             .await
         }
-        result => Ok(request.outcome(result, retry_is_safe)),
+        result => Ok(request.command_response(result, retry)),
     }
 }
 
@@ -133,12 +133,12 @@ fn status_route() -> Route {
         )
         .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])
         .json_response::<LeaseStatusBody>(200, "The lease.")
-        .problems(&[FAILURES, LEASE_REJECTIONS])
+        .problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS])
 }
 
 async fn status(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    let query = Query::Lease { lease: request.segment(&LEASE)?, page: params.page()? };
+    let query = Query::Lease { lease: request.path_param(&LEASE)?, page: params.page()? };
     request.query(query, &options).await
 }
 
@@ -152,12 +152,12 @@ fn revoke_route() -> Route {
         .params(&[LEASE])
         .params(WRITE_OPTIONS)
         .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[FAILURES, LEASE_REJECTIONS])
+        .command_problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS])
 }
 
 async fn revoke(request: HttpRequest) -> HandlerResult {
     let (options, ..) = request.read_command().await?;
-    let action = Action::RevokeLease { lease: request.segment(&LEASE)?, by: None };
+    let action = Action::RevokeLease { lease: request.path_param(&LEASE)?, by: None };
     request.execute(action, options).await
 }
 
@@ -173,19 +173,19 @@ fn revoke_all_route() -> Route {
             200,
             "The page is revoked. Repeat the request until `next` is null.",
         )
-        .command_problems(&[FAILURES])
+        .command_problems(&[REGISTRY_FAILURES])
 }
 
 async fn revoke_all(request: HttpRequest) -> HandlerResult {
     let (options, mut params, _) = request.read_page_command().await?;
-    let credential = request.segment(&CREDENTIAL)?;
+    let credential = request.path_param(&CREDENTIAL)?;
     let after = params.take(&AFTER).map(String::from);
 
     let result = request
         .service()
         .revoke_leases_of(request.caller(), request.mode, credential, after, options.deadline)
         .await?;
-    Ok(request.respond(result, true, |revoked, _| json(200, write::bytes(64, revoked))))
+    Ok(request.command_response_with(result, Retry::Safe, |revoked, _| ok_json(revoked)))
 }
 
 fn keep_alive_route() -> Route {
@@ -202,19 +202,19 @@ fn keep_alive_route() -> Route {
         .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
         .optional_body::<KeepAliveBody>()
         .json_response::<KeptAliveBody>(200, "The lease was renewed.")
-        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::TokenStale]])
+        .command_problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS, &[Code::TokenStale]])
 }
 
 async fn keep_alive(request: HttpRequest) -> HandlerResult {
-    let (options, mut params, body) = request.read_unlogged().await?;
-    reserve_ids(&request, &body, options).await?;
+    let (options, mut params, body) = request.read_unlogged_write().await?;
+    limit_keep_alive(&request, &body, options).await?;
 
     // The fencing token in the URL is checked together with those in the body.
     let KeepAliveBody { tokens, seen } = parse_optional_json(&body)?;
     let required = params.token()?;
     let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
     tokens.extend(required);
-    let leases = vec![request.segment(&LEASE)?];
+    let leases = vec![request.path_param(&LEASE)?];
     let seen = parse_list("seen", &seen, str::parse)?;
 
     renew_one(&request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
@@ -222,7 +222,7 @@ async fn keep_alive(request: HttpRequest) -> HandlerResult {
         if let Some(token) = required
             && (kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
         {
-            return request.rejected(&Rejection::TokenStale { current: None }, None);
+            return request.rejection_response(&Rejection::TokenStale { current: None }, None);
         }
         json(200, lease::kept_alive(kept))
     })
@@ -240,40 +240,40 @@ fn keep_alive_each_route() -> Route {
         .params(&[TIMEOUT, FORWARD])
         .body::<KeepAliveEachBody>()
         .json_response::<KeptAliveEachBody>(200, "The result for each lease.")
-        .command_problems(&[FAILURES])
+        .command_problems(&[REGISTRY_FAILURES])
 }
 
 async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
-    let (options, _, body) = request.read_unlogged().await?;
-    reserve_ids(&request, &body, options).await?;
+    let (options, _, body) = request.read_unlogged_write().await?;
+    limit_keep_alive(&request, &body, options).await?;
 
     let KeepAliveEachBody { leases, seen } = parse_json(&body)?;
     if leases.is_empty() {
         return Err(RequestError::malformed("leases must contain at least one id"));
     }
     let leases = parse_list("leases", &leases, str::parse::<LeaseId>)?;
-    let keep = KeepAlive {
+    let renewal = KeepAlive {
         leases: leases.clone(),
         seen: parse_list("seen", &seen, str::parse)?,
         ..KeepAlive::default()
     };
 
     let result =
-        request.service().keep_alive(request.caller(), request.mode, keep, options).await?;
-    Ok(request.respond(result, true, |results, _| {
+        request.service().keep_alive(request.caller(), request.mode, renewal, options).await?;
+    Ok(request.command_response_with(result, Retry::Safe, |results, _| {
         json(200, lease::kept_alive_each(request.mode, &leases, results))
     }))
 }
 
 /// Reserves room for the ids in the body of a keep-alive (protocol M7).
-async fn reserve_ids(
+async fn limit_keep_alive(
     request: &HttpRequest,
     body: &[u8],
     options: WriteOptions,
 ) -> Result<(), RequestError> {
     // Counting commas gives an upper bound. Parsing the body would make a rejection expensive.
-    let ids = 1 + body.iter().filter(|byte| **byte == b',').count();
-    if ids <= FEW_IDS {
+    let id_count = 1 + body.iter().filter(|byte| **byte == b',').count();
+    if id_count <= FEW_IDS {
         return Ok(());
     }
 
@@ -282,7 +282,7 @@ async fn reserve_ids(
     if request.turns().is_some_and(|turns| turns.has_backlog(WorkClass::Request, BACKLOG_AGE_MAX)) {
         return Err(RequestError::congested());
     }
-    request.reserve_room(WindowKind::KeepAliveIds, ids, options.deadline).await
+    request.reserve_in_window(WindowKind::KeepAliveIds, id_count, options.deadline).await
 }
 
 /// Parses a list in the body of a keep-alive.
@@ -302,15 +302,17 @@ fn parse_list<T>(
 /// Renews a single lease. The closure builds the response if the lease is alive.
 async fn renew_one(
     request: &HttpRequest,
-    keep: KeepAlive,
+    renewal: KeepAlive,
     options: WriteOptions,
     respond: impl FnOnce(&KeepAliveReply) -> Response<Body>,
 ) -> HandlerResult {
     let result =
-        request.service().keep_alive(request.caller(), request.mode, keep, options).await?;
-    Ok(request.respond(result, true, |results, _| match results.first() {
+        request.service().keep_alive(request.caller(), request.mode, renewal, options).await?;
+    Ok(request.command_response_with(result, Retry::Safe, |results, _| match results.first() {
         Some(Ok(kept)) => respond(kept),
-        Some(Err(rejection)) => request.rejected(rejection, Some(FailureOutcome::NotApplied)),
+        Some(Err(rejection)) => {
+            request.rejection_response(rejection, Some(FailureOutcome::NotApplied))
+        }
         None => unreachable!("one result for each lease"),
     }))
 }

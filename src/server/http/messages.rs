@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
     Code, FailureOutcome, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody,
-    Recipient, Rejection, SentBody, portable_json, sse, write,
+    Recipient, Rejection, SentBody, portable_json, sse,
 };
 use serde_json::value::RawValue;
 
@@ -12,8 +12,8 @@ use super::openapi::InboxEventSchema;
 use super::params::{FORWARD, GROUP, IDENT, NAME, Param, TIMEOUT};
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
-use super::response::json;
-use super::route::{FAILURES, HandlerResult, Route};
+use super::response::{Retry, ok_json};
+use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
 use super::streams::StreamKind;
 use crate::messages::{Delivery, InboxReader};
 
@@ -37,11 +37,11 @@ fn send_route() -> Route {
         .params(&[NAME, TIMEOUT, FORWARD])
         .body::<MessageBody>()
         .json_response::<SentBody>(200, "Sent, possibly to no open inbox.")
-        .command_problems(&[FAILURES, &[Code::NotFound]])
+        .command_problems(&[REGISTRY_FAILURES, &[Code::NotFound]])
 }
 
 async fn send(request: HttpRequest) -> HandlerResult {
-    send_to(&request, || request.segment(&NAME).map(Recipient::Name)).await
+    send_to(&request, || request.path_param(&NAME).map(Recipient::Name)).await
 }
 
 fn publish_route() -> Route {
@@ -51,11 +51,11 @@ fn publish_route() -> Route {
         .params(&[GROUP, TIMEOUT, FORWARD])
         .body::<MessageBody>()
         .json_response::<SentBody>(200, "Published, possibly to no open inbox.")
-        .command_problems(&[FAILURES])
+        .command_problems(&[REGISTRY_FAILURES])
 }
 
 async fn publish(request: HttpRequest) -> HandlerResult {
-    send_to(&request, || request.segment(&GROUP).map(Recipient::Group)).await
+    send_to(&request, || request.path_param(&GROUP).map(Recipient::Group)).await
 }
 
 /// Sends the message in the body. The recipient is parsed only after the options and the body have
@@ -64,7 +64,7 @@ async fn send_to(
     request: &HttpRequest,
     recipient: impl FnOnce() -> Result<Recipient, RequestError>,
 ) -> HandlerResult {
-    let (options, _, body) = request.read_unlogged().await?;
+    let (options, _, body) = request.read_unlogged_write().await?;
     let to = recipient()?;
 
     let MessageBody { message } = parse_json(&body)?;
@@ -79,9 +79,9 @@ async fn send_to(
         request.service().send(request.caller(), request.mode, to, text, options.deadline).await?;
 
     // A retry is not safe, because it could deliver the message twice.
-    Ok(request.respond(result, false, |receivers, _| match receivers {
-        Some(receivers) => json(200, write::bytes(32, &SentBody { receivers: *receivers })),
-        None => request.rejected(&Rejection::NotFound, Some(FailureOutcome::NotApplied)),
+    Ok(request.command_response_with(result, Retry::Unsafe, |receivers, _| match receivers {
+        Some(receivers) => ok_json(&SentBody { receivers: *receivers }),
+        None => request.rejection_response(&Rejection::NotFound, Some(FailureOutcome::NotApplied)),
     }))
 }
 
@@ -94,24 +94,24 @@ fn inbox_route() -> Route {
              that is too slow loses messages, and gets a `gap` event in their place.",
         )
         .params(&[OWNER, TIMEOUT])
-        .events::<InboxEventSchema>(
+        .event_response::<InboxEventSchema>(
             "The stream: events `message` (InboxMessageBody) and `gap` (GapBody).",
         )
 }
 
 async fn inbox(request: HttpRequest) -> HandlerResult {
     request.check_params()?;
-    let owner = request.segment(&OWNER)?;
+    let owner = request.path_param(&OWNER)?;
 
     let permit = request.context().streams.acquire(StreamKind::Inbox, request.caller())?;
     let inbox = request.service().open_inbox(request.caller(), request.mode, &owner)?;
 
     let backlog = inbox.backlog();
-    Ok(request.event_stream(permit, Some(backlog), events(inbox).map(Bytes::from)))
+    Ok(request.event_stream(permit, Some(backlog), encode_events(inbox).map(Bytes::from)))
 }
 
 /// Writes the deliveries to an inbox as events. The stream never ends by itself.
-fn events(inbox: InboxReader) -> impl Stream<Item = Vec<u8>> + Send {
+fn encode_events(inbox: InboxReader) -> impl Stream<Item = Vec<u8>> + Send {
     stream::unfold(inbox, |mut inbox| async move {
         let event = match inbox.next().await {
             Delivery::Gap(lost) => sse::event("gap", None, &GapBody { lost }),

@@ -44,7 +44,7 @@ pub(super) async fn admit_and_count(
     };
 
     // A rejected request, or its handler, may leave a part of the body unread.
-    let unread = UnreadBody::of(&mut request);
+    let unread = UnreadBody::share(&mut request);
 
     let mut response = match endpoint.admit(&request, known_origin.is_some()) {
         Ok((caller, permit)) => {
@@ -62,7 +62,7 @@ pub(super) async fn admit_and_count(
             // Release the request's permit first. A batch has reserved room for its response,
             // which must not count twice.
             drop(admitted);
-            endpoint.complete(response, &method, &caller)
+            endpoint.complete_response(response, &method, &caller)
         }
         Err(rejected) => *rejected,
     };
@@ -72,7 +72,7 @@ pub(super) async fn admit_and_count(
         unread.discard(&mut response).await;
     }
     if let Some(origin) = &known_origin {
-        origins::share_with(response.headers_mut(), origin);
+        origins::add_cors_headers(response.headers_mut(), origin);
     }
     response.headers_mut().insert(NODE, context.node.clone());
 
@@ -99,10 +99,10 @@ impl Endpoint {
         // A browser sends its preflight without an access token, so origins are handled first.
         if headers.contains_key(ORIGIN) {
             if !origin_is_known {
-                return Err(reject(origins::foreign_origin()));
+                return Err(reject(origins::foreign_origin_error()));
             }
             if method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
-                return Err(Box::new(origins::preflight()));
+                return Err(Box::new(origins::preflight_response()));
             }
         }
 
@@ -125,7 +125,7 @@ impl Endpoint {
         };
 
         let tenant = caller.tenant();
-        if !self.has_room_for_body(request, &tenant) {
+        if !self.has_memory_for_body(request, &tenant) {
             service.connections().note_rejection(&tenant);
             let mut response = reject(RequestError::overloaded(
                 "this client's connections have no memory left for a long request; try again in a \
@@ -137,7 +137,7 @@ impl Endpoint {
         }
 
         let permit = Permit::new(&self.context.limits, caller.usage());
-        if let Err(error) = self.check_load(&permit, source, &tenant) {
+        if let Err(error) = self.charge_request(&permit, source, &tenant) {
             service.connections().note_rejection(&tenant);
             return Err(reject(error));
         }
@@ -152,7 +152,7 @@ impl Endpoint {
     }
 
     /// Returns whether the connection's buffers may grow for the declared body (protocol M5).
-    fn has_room_for_body(&self, request: &Request, tenant: &Tenant) -> bool {
+    fn has_memory_for_body(&self, request: &Request, tenant: &Tenant) -> bool {
         request.body().size_hint().lower() <= SHORT_BODY_LEN
             || is_unlimited(&self.template)
             || self.context.state.service.connections().has_room_to_grow(tenant)
@@ -160,7 +160,7 @@ impl Endpoint {
 
     /// Charges a request to its tenant. Rejects the request if the tenant has used up its share of
     /// connections or requests (protocol M5), or of the CPU (protocol M6).
-    fn check_load(
+    fn charge_request(
         &self,
         permit: &Permit,
         source: Option<&Arc<RequestSource>>,
@@ -168,7 +168,7 @@ impl Endpoint {
     ) -> Result<(), RequestError> {
         // A request to an unlimited path is charged too, but proceeds even if that fails.
         let ticket = source.map(|source| &source.ticket);
-        if let Err(error) = take_request(permit, ticket, tenant)
+        if let Err(error) = take_connection_and_request(permit, ticket, tenant)
             && !is_unlimited(&self.template)
         {
             return Err(error);
@@ -177,14 +177,21 @@ impl Endpoint {
         // A request from within the process takes no turns.
         let Some(source) = source else { return Ok(()) };
         source.turns.attribute_to(tenant);
-        if source.turns.is_congested(WorkClass::Request) && may_shed(&self.template) {
+        if source.turns.is_congested(WorkClass::Request)
+            && is_rejected_when_congested(&self.template)
+        {
             return Err(RequestError::congested());
         }
         Ok(())
     }
 
     /// Turns a handler's response into the one that the client gets.
-    fn complete(&self, mut response: Response, method: &Method, caller: &Principal) -> Response {
+    fn complete_response(
+        &self,
+        mut response: Response,
+        method: &Method,
+        caller: &Principal,
+    ) -> Response {
         // A handler's error is only a placeholder so far, because its body depends on the method.
         if let Some(error) = response.extensions().get::<RequestError>() {
             response = error.respond(method);
@@ -193,7 +200,7 @@ impl Endpoint {
             response.headers_mut().insert(MODE, HeaderValue::from_static(mode.as_str()));
         }
 
-        let response = self.limit_response(response, method, caller);
+        let response = self.charge_response(response, method, caller);
 
         // Admission control has noted its own rejections, but not those of the handler.
         let service = &self.context.state.service;
@@ -206,7 +213,7 @@ impl Endpoint {
     }
 
     /// Charges a long response to its client until it is sent. Rejects a query if there is no room.
-    fn limit_response(&self, response: Response, method: &Method, caller: &Principal) -> Response {
+    fn charge_response(&self, response: Response, method: &Method, caller: &Principal) -> Response {
         // A stream has no exact length, and is charged to its connection instead.
         let Some(len) = response.body().size_hint().exact() else { return response };
 
@@ -217,8 +224,8 @@ impl Endpoint {
 
         // A command may have been applied, so its response is sent even if there is no room.
         let permit = Permit::new(&self.context.limits, caller.usage());
-        let has_room = permit.take(Resource::ResponseBytes, len as usize);
-        if !has_room && !is_command(method) {
+        let is_charged = permit.take(Resource::ResponseBytes, len as usize);
+        if !is_charged && !is_command(method) {
             let detail =
                 "too many responses are waiting to be read by clients; try again in a moment";
             return RequestError::overloaded(detail).respond(method);
@@ -233,7 +240,7 @@ impl Endpoint {
 }
 
 /// Attributes the connection to a tenant, and charges one request to it (protocol M5).
-fn take_request(
+fn take_connection_and_request(
     permit: &Permit,
     ticket: Option<&ConnectionTicket>,
     tenant: &Tenant,
@@ -265,7 +272,7 @@ fn is_unlimited(path: &str) -> bool {
 
 /// Returns whether requests to a path are rejected while their client has too many that wait for
 /// the CPU. Rejecting the others would do more harm than letting them wait.
-fn may_shed(path: &str) -> bool {
+fn is_rejected_when_congested(path: &str) -> bool {
     let is_exempt = matches!(path, "/livez" | "/readyz" | "/v1/faults")
         || path.ends_with("/keepalive")
         || path.ends_with("/watch");

@@ -2,7 +2,7 @@
 
 use quorate_api::{
     Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition,
-    NameSelection, NamesBody, Query, RegisterBody, write,
+    NameSelection, NamesBody, Query, RegisterBody,
 };
 
 use super::openapi::NAME_ENTRY;
@@ -12,13 +12,13 @@ use super::params::{
 };
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
-use super::response::json;
-use super::route::{ENTRY_REJECTIONS, FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
+use super::response::ok_json;
+use super::route::{ENTRY_REJECTIONS, HandlerResult, LEASE_REJECTIONS, REGISTRY_FAILURES, Route};
 
 const TAKEOVER: Param =
     Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");
 
-const IF_TOKEN: Param = TOKEN.described(
+const IF_TOKEN: Param = TOKEN.with_description(
     "Only if this is still the current fencing token. With a different owner or lease, the name is \
      handed over.",
 );
@@ -49,7 +49,7 @@ fn list_route() -> Route {
         .params(&[PREFIX, LIMIT, AFTER])
         .params(ENTRY_OPTIONS)
         .json_response::<NamesBody>(200, "One page.")
-        .problems(&[FAILURES])
+        .problems(&[REGISTRY_FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
@@ -62,13 +62,13 @@ fn whereis_route() -> Route {
         .named("names", "whereis", "Returns the owner of a name.")
         .params(&[NAME, TOKEN])
         .params(ENTRY_OPTIONS)
-        .entry(200, NAME_ENTRY, "The name and its owner.")
-        .problems(&[FAILURES, ENTRY_REJECTIONS])
+        .entry_response(200, NAME_ENTRY, "The name and its owner.")
+        .problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
 
 async fn whereis(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    let query = Query::Whereis { name: request.segment(&NAME)?, token: params.token()? };
+    let query = Query::Whereis { name: request.path_param(&NAME)?, token: params.token()? };
     request.query(query, &options).await
 }
 
@@ -85,14 +85,19 @@ fn register_route() -> Route {
         .params(WRITE_OPTIONS)
         .params(&[IF_MATCH, IF_NONE_MATCH])
         .body::<RegisterBody>()
-        .entry(201, NAME_ENTRY, "A new registration.")
-        .entry(200, NAME_ENTRY, "The same owner and lease already held the name.")
-        .command_problems(&[FAILURES, LEASE_REJECTIONS, CONDITION_REJECTIONS, &[Code::Full]])
+        .entry_response(201, NAME_ENTRY, "A new registration.")
+        .entry_response(200, NAME_ENTRY, "The same owner and lease already held the name.")
+        .command_problems(&[
+            REGISTRY_FAILURES,
+            LEASE_REJECTIONS,
+            CONDITION_REJECTIONS,
+            &[Code::Full],
+        ])
 }
 
 async fn register(request: HttpRequest) -> HandlerResult {
     let (options, mut params, body) = request.read_command().await?;
-    let name = request.segment(&NAME)?;
+    let name = request.path_param(&NAME)?;
     let condition = read_condition(&request, &mut params)?;
 
     let registration = parse_json::<RegisterBody>(&body)?;
@@ -112,7 +117,7 @@ fn read_condition(request: &HttpRequest, params: &mut Params) -> Result<Conditio
     let fields = ConditionFields { takeover, token, if_match, if_none_match };
     fields.parse(request.mode).map_err(|error| match error {
         InvalidCondition::Token(reason) => {
-            params::invalid(&IF_TOKEN, token.unwrap_or_default(), reason)
+            params::invalid_value(&IF_TOKEN, token.unwrap_or_default(), reason)
         }
         InvalidCondition::IfMatch(reason) => {
             RequestError::malformed(format!("If-Match: {}: {reason}", tag.unwrap_or_default()))
@@ -146,15 +151,15 @@ fn unregister_route() -> Route {
             "With a fencing token, deletes only the registration that has this token. Otherwise \
              deletes the current registration.",
         )
-        .params(&[NAME, TOKEN.described("The fencing token of the registration to delete.")])
+        .params(&[NAME, TOKEN.with_description("The fencing token of the registration to delete.")])
         .params(WRITE_OPTIONS)
         .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[FAILURES, ENTRY_REJECTIONS])
+        .command_problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
 
 async fn unregister(request: HttpRequest) -> HandlerResult {
     let (options, mut params, _) = request.read_command().await?;
-    let action = Action::Unregister { name: request.segment(&NAME)?, token: params.token()? };
+    let action = Action::Unregister { name: request.path_param(&NAME)?, token: params.token()? };
     request.execute(action, options).await
 }
 
@@ -168,7 +173,7 @@ fn changed_route() -> Route {
         .params(&[ONE_NAME, PREFIX, SINCE])
         .params(LIST_OPTIONS)
         .json_response::<ChangedBody>(200, "The result, and the position for the next check.")
-        .problems(&[FAILURES])
+        .problems(&[REGISTRY_FAILURES])
 }
 
 async fn changed(request: HttpRequest) -> HandlerResult {
@@ -187,5 +192,5 @@ async fn changed(request: HttpRequest) -> HandlerResult {
         .service()
         .changed(request.caller(), request.mode, &names, since.as_ref(), &options)
         .await?;
-    Ok(request.found(result, |body, _| json(200, write::bytes(128, body))))
+    Ok(request.query_response_with(result, |body, _| ok_json(body)))
 }

@@ -8,15 +8,17 @@ use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
     Code, FailureOutcome, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody,
-    UpgradeBody, header, write,
+    UpgradeBody, header,
 };
 use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
 use super::params::{Kind, Param, TIMEOUT};
 use super::request::{HttpRequest, parse_optional_json};
 use super::request_error::RequestError;
-use super::response::{json, node_failure};
-use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, text_schema};
+use super::response::{Retry, node_failure_response, ok_json};
+use super::route::{
+    HandlerResult, NODE_FAILURES, Route, describe_response, text_header, text_schema,
+};
 use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::registry::CommandFailure;
 
@@ -24,7 +26,7 @@ pub(super) const NODE: Param =
     Param::path("id", Kind::Number { max: u64::MAX }, "The server's id.");
 
 /// The advice that ends an error about a server that may be unreachable.
-const SEE_LINKS: &str = "`quorate cluster` shows its state and its broken links";
+const LINKS_HINT: &str = "`quorate cluster` shows its state and its broken links";
 
 const BINARY: &str = "application/octet-stream";
 
@@ -57,7 +59,7 @@ fn upgrade_route() -> Route {
              start.",
         )
         .params(&[TIMEOUT])
-        .reads_body()
+        .body_problems()
         .json_response::<UpgradeBody>(200, "The resulting cluster version.")
         .command_problems(&[
             NODE_FAILURES,
@@ -66,7 +68,7 @@ fn upgrade_route() -> Route {
 }
 
 async fn upgrade(request: HttpRequest) -> HandlerResult {
-    change(&request, |_| Ok(MembershipChange::Upgrade)).await
+    apply_change(&request, |_| Ok(MembershipChange::Upgrade)).await
 }
 
 fn promote_route() -> Route {
@@ -77,7 +79,7 @@ fn promote_route() -> Route {
             "Promotes a learner that has caught up to a voter. Idempotent.",
         )
         .params(&[NODE, TIMEOUT])
-        .reads_body()
+        .body_problems()
         .json_response::<MemberBody>(200, "The server is a voter.")
         .command_problems(&[
             NODE_FAILURES,
@@ -88,7 +90,8 @@ fn promote_route() -> Route {
 }
 
 async fn promote(request: HttpRequest) -> HandlerResult {
-    change(&request, |_| Ok(MembershipChange::Promote { node: path_id(&request)? })).await
+    apply_change(&request, |_| Ok(MembershipChange::Promote { node: node_id_in_path(&request)? }))
+        .await
 }
 
 fn remove_route() -> Route {
@@ -108,7 +111,8 @@ fn remove_route() -> Route {
 }
 
 async fn remove(request: HttpRequest) -> HandlerResult {
-    change(&request, |_| Ok(MembershipChange::Remove { node: path_id(&request)? })).await
+    apply_change(&request, |_| Ok(MembershipChange::Remove { node: node_id_in_path(&request)? }))
+        .await
 }
 
 fn transfer_route() -> Route {
@@ -129,7 +133,7 @@ fn transfer_route() -> Route {
 }
 
 async fn transfer(request: HttpRequest) -> HandlerResult {
-    change(&request, |body| {
+    apply_change(&request, |body| {
         let TransferBody { to } = parse_optional_json(body)?;
         Ok(MembershipChange::Lead { node: to.map(check_id).transpose()? })
     })
@@ -153,17 +157,22 @@ async fn snapshot(request: HttpRequest) -> HandlerResult {
     match request.service().take_snapshot(request.caller(), deadline).await? {
         Ok(index) => {
             let body = SnapshotBody { node: request.context().state.node, index };
-            Ok(json(200, write::bytes(64, &body)))
+            Ok(ok_json(&body))
         }
         // The snapshot may still be written, which does no harm.
-        Err(reason) => Ok(request.failure(&reason, Some(FailureOutcome::Unknown), true)),
+        Err(reason) => {
+            Ok(request.failure_response(&reason, Some(FailureOutcome::Unknown), Retry::Safe))
+        }
     }
 }
 
 fn backup_route() -> Route {
     let bytes = text_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)));
-    let file =
-        response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
+    let file = describe_response(
+        "The backup file. It can be checked for completeness on its own.",
+        BINARY,
+        bytes,
+    );
 
     Route::get("/v1/cluster/backup", backup)
         .named(
@@ -183,11 +192,12 @@ async fn backup(request: HttpRequest) -> HandlerResult {
     let Backup { revision, len, mut pieces } =
         match request.service().backup(request.caller(), deadline).await? {
             Ok(backup) => backup,
-            Err(reason) => return Ok(node_failure(&reason)),
+            Err(reason) => return Ok(node_failure_response(&reason)),
         };
 
     let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
-    let mut response = request.stream(BINARY, Body::from_stream(pieces), request.stream_handle());
+    let mut response =
+        request.stream_response(BINARY, Body::from_stream(pieces), request.stream_handle());
 
     // The length lets the client notice a download that ends early.
     let headers = response.headers_mut();
@@ -196,50 +206,49 @@ async fn backup(request: HttpRequest) -> HandlerResult {
     Ok(response)
 }
 
-/// Applies the membership change that `read` parses from the request body.
-async fn change(
+/// Applies the membership change that `parse` reads from the request body.
+async fn apply_change(
     request: &HttpRequest,
-    read: impl FnOnce(&[u8]) -> Result<MembershipChange, RequestError>,
+    parse: impl FnOnce(&[u8]) -> Result<MembershipChange, RequestError>,
 ) -> HandlerResult {
     let deadline = request.deadline()?;
 
     // The permission is checked before the body uses any memory.
     request.caller().check_admin()?;
     let body = request.read_body(deadline).await?;
-    let change = read(&body)?;
+    let change = parse(&body)?;
 
     let result = request.service().change_membership(request.caller(), change, deadline).await?;
     let (reason, outcome) = match result {
-        Ok(Ok(outcome)) => return Ok(outcome_response(outcome)),
-        Ok(Err(rejection)) => return Err(rejected(&rejection)),
+        Ok(Ok(outcome)) => return Ok(change_response(outcome)),
+        Ok(Err(rejection)) => return Err(rejection_error(&rejection)),
         Err(CommandFailure::NotApplied(reason)) => (reason, FailureOutcome::NotApplied),
         Err(CommandFailure::Unknown(reason)) => (reason, FailureOutcome::Unknown),
     };
 
     // Every membership change may be retried.
-    Ok(request.failure(&reason, Some(outcome), true))
+    Ok(request.failure_response(&reason, Some(outcome), Retry::Safe))
 }
 
 /// Returns the response to a membership change that has succeeded.
-fn outcome_response(outcome: MembershipOutcome) -> Response<Body> {
-    let body = match outcome {
+fn change_response(outcome: MembershipOutcome) -> Response<Body> {
+    match outcome {
         MembershipOutcome::Member { node, peer, role, .. } => {
-            write::bytes(64, &MemberBody { id: node, peer, role: role.as_str().to_owned() })
+            ok_json(&MemberBody { id: node, peer, role: role.as_str().to_owned() })
         }
         MembershipOutcome::Version { version, now } => {
-            write::bytes(64, &UpgradeBody { cluster_version: version, raised: now })
+            ok_json(&UpgradeBody { cluster_version: version, raised: now })
         }
         MembershipOutcome::Removed { node, now } => {
             let removed = if now { "now" } else { "before" };
-            write::bytes(64, &RemovedBody { id: node, removed: removed.to_owned() })
+            ok_json(&RemovedBody { id: node, removed: removed.to_owned() })
         }
-        MembershipOutcome::Leads { node } => write::bytes(64, &LeaderBody { leader: node }),
-    };
-    json(200, body)
+        MembershipOutcome::Leads { node } => ok_json(&LeaderBody { leader: node }),
+    }
 }
 
 /// Returns the error for a rejected membership change, with an explanation for the operator.
-fn rejected(rejection: &MembershipRejection) -> RequestError {
+fn rejection_error(rejection: &MembershipRejection) -> RequestError {
     let code = match rejection {
         MembershipRejection::Unknown { .. } => Code::NodeUnknown,
         MembershipRejection::Removed { .. } => Code::NodeRemoved,
@@ -257,15 +266,15 @@ fn explain(rejection: &MembershipRejection) -> String {
         MembershipRejection::Unknown { node } => format!("there is no server {node}"),
         MembershipRejection::Removed { node } => format!("server {node} was removed"),
         MembershipRejection::Unfit { reason } => reason.clone(),
-        MembershipRejection::Behind { node, entries } => {
-            format!("server {node} is {entries} log entries behind, or is unreachable: {SEE_LINKS}")
-        }
+        MembershipRejection::Behind { node, entries } => format!(
+            "server {node} is {entries} log entries behind, or is unreachable: {LINKS_HINT}"
+        ),
         MembershipRejection::QuorumAtRisk { voters, in_reach } => format!(
             "only {in_reach} of {voters} voters would be reachable, which is not a majority: first \
              bring the other servers back, or remove those that are gone"
         ),
         MembershipRejection::CannotLead { node: Some(node) } => {
-            format!("server {node} is not a voter, is unreachable, or is behind: {SEE_LINKS}")
+            format!("server {node} is not a voter, is unreachable, or is behind: {LINKS_HINT}")
         }
         MembershipRejection::CannotLead { node: None } => {
             "there is no other voter to take over".to_owned()
@@ -277,8 +286,8 @@ fn explain(rejection: &MembershipRejection) -> String {
 }
 
 /// Parses the node id in the path. Only the canonical form is accepted: 7, but not +7 or 07.
-pub(super) fn path_id(request: &HttpRequest) -> Result<NodeId, RequestError> {
-    let text = request.quoted_segment(&NODE).unwrap_or_default();
+pub(super) fn node_id_in_path(request: &HttpRequest) -> Result<NodeId, RequestError> {
+    let text = request.raw_path_param(&NODE).unwrap_or_default();
     match text.parse::<NodeId>() {
         Ok(id) if id.to_string() == text => check_id(id),
         _ => Err(invalid_id()),

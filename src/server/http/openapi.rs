@@ -20,11 +20,12 @@ use utoipa::openapi::{Components, InfoBuilder, OpenApiBuilder, Paths, Ref, RefOr
 use utoipa::{PartialSchema, ToSchema};
 
 use super::auth::is_public;
-use super::params::{Kind, Param, Place};
+use super::params::{Kind, Location, Param};
 use super::request::HttpRequest;
-use super::response::typed;
+use super::response::typed_response;
 use super::route::{
-    HandlerResult, JSON, Route, Schemas, add_schema, reference, response, text_header, text_schema,
+    HandlerResult, JSON, Route, Schemas, add_schema, describe_response, schema_ref, text_header,
+    text_schema,
 };
 
 /// The name of the schema of an [`EntryBody`] that is a name.
@@ -45,7 +46,7 @@ const BEARER: &str = "bearer";
 const MODE: Param = Param::path("mode", Kind::OneOf(&["cp", "ap"]), "The registry to use.");
 
 /// The errors of admission control, which every route can return.
-const ADMISSION: &[Code] = &[
+const ADMISSION_PROBLEMS: &[Code] = &[
     Code::Malformed,
     Code::Unauthorized,
     Code::Forbidden,
@@ -57,8 +58,8 @@ const ADMISSION: &[Code] = &[
 ];
 
 /// Serves the description to anybody.
-pub async fn show(request: HttpRequest) -> HandlerResult {
-    Ok(typed(200, JSON, request.context().description.clone()))
+pub async fn serve_description(request: HttpRequest) -> HandlerResult {
+    Ok(typed_response(200, JSON, request.context().description.clone()))
 }
 
 /// Builds the OpenAPI document from the per-mode routes and the node's routes.
@@ -70,11 +71,15 @@ pub(super) fn describe(mode_routes: &[Route], node_routes: &[Route]) -> Bytes {
         for route in routes {
             // Client generators turn each id into the name of a function.
             let is_new_id = ids.insert(&route.operation.operation_id);
-            assert!(is_new_id, "{} has an id of its own", route.path);
+            assert!(is_new_id, "{} reuses the id of another route", route.path);
 
             let prefix = if has_mode { "/v1/{mode}" } else { "" };
             let path = format!("{prefix}{}", route.path);
-            paths.add_path_operation(path, vec![method(&route.method)], operation(route, has_mode));
+            paths.add_path_operation(
+                path,
+                vec![openapi_method(&route.method)],
+                describe_operation(route, has_mode),
+            );
             schemas.extend(route.schemas.iter().cloned());
         }
     }
@@ -83,12 +88,14 @@ pub(super) fn describe(mode_routes: &[Route], node_routes: &[Route]) -> Bytes {
         .title("Quorate")
         .version(env!("CARGO_PKG_VERSION"))
         .description(Some(INTRODUCTION));
-    // The empty requirement is for servers without credentials.
-    let security = [SecurityRequirement::new(BEARER, [""; 0]), SecurityRequirement::default()];
+
+    // A client has to meet either requirement. The empty one is for servers without credentials.
+    let no_scopes: [&str; 0] = [];
+    let security = [SecurityRequirement::new(BEARER, no_scopes), SecurityRequirement::default()];
     let document = OpenApiBuilder::new()
         .info(info)
         .paths(paths)
-        .components(Some(components(schemas)))
+        .components(Some(describe_components(schemas)))
         .security(Some(security))
         .build();
 
@@ -97,7 +104,7 @@ pub(super) fn describe(mode_routes: &[Route], node_routes: &[Route]) -> Bytes {
 }
 
 /// Returns the definitions that the operations refer to: their schemas, and the security scheme.
-fn components(mut schemas: Schemas) -> Components {
+fn describe_components(mut schemas: Schemas) -> Components {
     add_schema::<ProblemBody>(&mut schemas);
 
     let mut components = Components::new();
@@ -107,7 +114,7 @@ fn components(mut schemas: Schemas) -> Components {
     components
 }
 
-fn method(method: &Method) -> HttpMethod {
+fn openapi_method(method: &Method) -> HttpMethod {
     match *method {
         Method::GET => HttpMethod::Get,
         Method::PUT => HttpMethod::Put,
@@ -118,12 +125,12 @@ fn method(method: &Method) -> HttpMethod {
 }
 
 /// Completes a route's description with its parameters, errors and common headers.
-fn operation(route: &Route, has_mode: bool) -> Operation {
+fn describe_operation(route: &Route, has_mode: bool) -> Operation {
     let mut operation = route.operation.clone();
 
     let mode: &[Param] = if has_mode { &[MODE] } else { &[] };
     let params = mode.iter().chain(&route.params);
-    let parameters = params.map(|param| RefOr::T(parameter(param))).collect::<Vec<_>>();
+    let parameters = params.map(|param| RefOr::T(describe_parameter(param))).collect::<Vec<_>>();
     if !parameters.is_empty() {
         operation.parameters = Some(parameters);
     }
@@ -135,11 +142,14 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
 
     // An unknown mode in the path results in `no_such_route`.
     let unknown_mode: &[Code] = if has_mode { &[Code::NoSuchRoute] } else { &[] };
-    let codes = [ADMISSION, unknown_mode, &route.problems].concat();
-    for (status, sentences) in by_status(&codes, route.may_be_unknown) {
+    let codes = [ADMISSION_PROBLEMS, unknown_mode, &route.problems].concat();
+    for (status, sentences) in problems_by_status(&codes, route.is_command) {
         let description = sentences.join(" ");
-        let problem =
-            response(&description, "application/problem+json", reference::<ProblemBody>());
+        let problem = describe_response(
+            &description,
+            "application/problem+json",
+            schema_ref::<ProblemBody>(),
+        );
         operation.responses.responses.insert(status.to_string(), problem.build().into());
     }
 
@@ -192,8 +202,7 @@ fn common_headers(
         ),
     ]);
 
-    let is_write = route.may_be_unknown;
-    if is_write {
+    if route.is_command {
         headers.push((
             "Quorate-Reserved",
             "`ap`, if a name was granted: `false` if its arbiter did not confirm that it was free, \
@@ -210,16 +219,16 @@ fn common_headers(
 }
 
 /// Translates one of our parameter declarations into utoipa's.
-fn parameter(param: &Param) -> Parameter {
-    let (place, required) = match param.place {
-        Place::Path => (ParameterIn::Path, Required::True),
-        Place::Query => (ParameterIn::Query, Required::False),
-        Place::Header => (ParameterIn::Header, Required::False),
+fn describe_parameter(param: &Param) -> Parameter {
+    let (location, required) = match param.location {
+        Location::Path => (ParameterIn::Path, Required::True),
+        Location::Query => (ParameterIn::Query, Required::False),
+        Location::Header => (ParameterIn::Header, Required::False),
     };
 
     ParameterBuilder::new()
         .name(param.name)
-        .parameter_in(place)
+        .parameter_in(location)
         .required(required)
         .description(Some(param.description))
         .schema(Some(value_schema(param.kind)))
@@ -249,11 +258,11 @@ fn value_schema(kind: Kind) -> RefOr<Schema> {
 }
 
 /// Returns the statuses that these codes have, each with a sentence for each of its codes.
-fn by_status(codes: &[Code], may_be_unknown: bool) -> BTreeMap<u16, Vec<String>> {
+fn problems_by_status(codes: &[Code], is_command: bool) -> BTreeMap<u16, Vec<String>> {
     let mut sentences = BTreeMap::<u16, Vec<String>>::new();
     for code in codes {
         let mut statuses = BTreeSet::new();
-        if may_be_unknown {
+        if is_command {
             statuses.insert(code.status(FailureOutcome::NotApplied));
             statuses.insert(code.status(FailureOutcome::Unknown));
         } else {
@@ -320,18 +329,19 @@ fn split_entries(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
 
 /// Adds the schema of one kind of entry, and makes the schema of its page refer to it.
 fn add_entry_kind(schemas: &mut BTreeMap<String, RefOr<Schema>>, kind: &EntryKind) {
-    let (RefOr::T(Schema::Object(mut entry)), Some(RefOr::T(Schema::Object(page)))) =
-        (EntryBody::schema(), schemas.get_mut(&*kind.page))
-    else {
-        unreachable!("entries and pages are objects");
+    let Some(RefOr::T(Schema::Object(page))) = schemas.get_mut(&*kind.page) else {
+        unreachable!("a page is an object");
     };
-
     let list = Array::new(Ref::from_schema_name(kind.name));
     page.properties.insert(kind.list_field.to_owned(), list.into());
 
+    let RefOr::T(Schema::Object(mut entry)) = EntryBody::schema() else {
+        unreachable!("an entry is an object");
+    };
     entry.description = Some(kind.description.to_owned());
     entry.properties.retain(|field, _| !kind.absent.contains(&field.as_str()));
-    entry.required.splice(0..0, kind.required.iter().map(ToString::to_string));
+    let own_fields = kind.required.iter().map(ToString::to_string);
+    entry.required = own_fields.chain(entry.required).collect();
     schemas.insert(kind.name.to_owned(), entry.into());
 }
 
@@ -343,15 +353,15 @@ pub(super) struct InboxEventSchema;
 
 impl PartialSchema for WatchEventSchema {
     fn schema() -> RefOr<Schema> {
-        one_of(
+        one_of_events(
             "One event of a watch. Its `id` is the position from which to resume.",
             &[
-                event::<StateBody>(&["state"]),
-                event::<ChangesBody>(&["change"]),
-                event::<PositionBody>(&[
+                event_schema::<StateBody>(&["state"]),
+                event_schema::<ChangesBody>(&["change"]),
+                event_schema::<PositionBody>(&[
                     "synced", "progress", "stalled", "sure", "unsure", "resync", "overflow",
                 ]),
-                event::<HeartbeatBody>(&[HeartbeatBody::EVENT]),
+                event_schema::<HeartbeatBody>(&[HeartbeatBody::EVENT]),
             ],
         )
     }
@@ -372,9 +382,9 @@ impl ToSchema for WatchEventSchema {
 
 impl PartialSchema for InboxEventSchema {
     fn schema() -> RefOr<Schema> {
-        one_of(
+        one_of_events(
             "One event of an inbox.",
-            &[event::<InboxMessageBody>(&["message"]), event::<GapBody>(&["gap"])],
+            &[event_schema::<InboxMessageBody>(&["message"]), event_schema::<GapBody>(&["gap"])],
         )
     }
 }
@@ -391,7 +401,7 @@ impl ToSchema for InboxEventSchema {
 }
 
 /// Returns a schema of several kinds of events. utoipa has no type for it.
-fn one_of(description: &str, events: &[Value]) -> RefOr<Schema> {
+fn one_of_events(description: &str, events: &[Value]) -> RefOr<Schema> {
     let extensions = Extensions::from_iter([("oneOf", json!(events))]);
     ObjectBuilder::new()
         .schema_type(Type::Object)
@@ -401,8 +411,8 @@ fn one_of(description: &str, events: &[Value]) -> RefOr<Schema> {
 }
 
 /// Returns the schema of the events with one of these names, whose `data` is a `T` in JSON.
-fn event<T: ToSchema>(names: &[&str]) -> Value {
-    let data = serde_json::to_value(reference::<T>()).expect("a reference is plain data");
+fn event_schema<T: ToSchema>(names: &[&str]) -> Value {
+    let data = serde_json::to_value(schema_ref::<T>()).expect("a reference is plain data");
     json!({
         "required": ["event", "data"],
         "properties": {

@@ -46,7 +46,7 @@ fn is_same_origin(url: &str, origin: &str) -> bool {
 }
 
 /// Rejects a request from a web page whose origin is not allowed.
-pub(super) fn foreign_origin() -> RequestError {
+pub(super) fn foreign_origin_error() -> RequestError {
     let detail = "start the server with --allow-origin to allow requests from that origin";
     RequestError { code: Code::ForeignOrigin, detail: detail.into() }
 }
@@ -86,7 +86,7 @@ fn requested_host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Option<&'a str> {
 }
 
 /// Responds to a CORS preflight request.
-pub(super) fn preflight() -> Response<Body> {
+pub(super) fn preflight_response() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
@@ -106,33 +106,41 @@ pub(super) fn preflight() -> Response<Body> {
 }
 
 /// Adds the CORS headers that let pages from this origin read the response.
-pub(super) fn share_with(headers: &mut HeaderMap, origin: &HeaderValue) {
+pub(super) fn add_cors_headers(headers: &mut HeaderMap, origin: &HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));
     headers.append(VARY, HeaderValue::from_static("Origin"));
 }
 
-/// Returns the scheme, host and port of a URL. The port may be empty.
-fn split_url(url: &str) -> Option<(&str, &str, &str)> {
+/// The parts of a URL that make up its origin.
+struct UrlParts<'a> {
+    scheme: &'a str,
+    host: &'a str,
+    /// Empty if the URL has no port.
+    port: &'a str,
+}
+
+fn split_url(url: &str) -> Option<UrlParts<'_>> {
     let (scheme, rest) = url.split_once("://")?;
     let authority = rest.split('/').next()?;
     let host = without_port(authority);
-    Some((scheme, host, authority[host.len()..].trim_start_matches(':')))
+    let port = authority[host.len()..].trim_start_matches(':');
+    Some(UrlParts { scheme, host, port })
 }
 
 fn has_host(url: &str, host: &str) -> bool {
-    split_url(url).is_some_and(|(_, known, _)| is_same_name(known, host))
+    split_url(url).is_some_and(|parts| is_same_name(parts.host, host))
 }
 
 fn is_loopback(url: &str) -> bool {
-    split_url(url).is_some_and(|(_, host, _)| LOOPBACK.contains(&host))
+    split_url(url).is_some_and(|parts| LOOPBACK.contains(&parts.host))
 }
 
 /// Returns the origin of a URL, with its host replaced.
 fn with_host(url: &str, host: &str) -> String {
     match split_url(url) {
-        Some((scheme, _, "")) => format!("{scheme}://{host}"),
-        Some((scheme, _, port)) => format!("{scheme}://{host}:{port}"),
+        Some(UrlParts { scheme, port: "", .. }) => format!("{scheme}://{host}"),
+        Some(UrlParts { scheme, port, .. }) => format!("{scheme}://{host}:{port}"),
         None => String::new(),
     }
 }

@@ -61,7 +61,7 @@ fn security_policy(script: &str, style: &str, control: Option<SocketAddr>) -> St
 }
 
 /// Serves the page without authentication, because it contains no secrets.
-pub async fn show(request: HttpRequest) -> HandlerResult {
+pub async fn serve_page(request: HttpRequest) -> HandlerResult {
     let page = &request.context().page;
 
     // The page may connect to the other nodes, so the policy has to allow their addresses.
@@ -69,7 +69,7 @@ pub async fn show(request: HttpRequest) -> HandlerResult {
         request
             .service()
             .node_urls()
-            .filter_map(|(_, url)| source(&url))
+            .filter_map(|(_, url)| policy_source(&url))
             .map(|source| format!(" {source}"))
             .collect()
     } else {
@@ -92,7 +92,7 @@ pub async fn show(request: HttpRequest) -> HandlerResult {
 }
 
 /// Formats a node's address as a source in a Content-Security-Policy.
-fn source(url: &str) -> Option<String> {
+fn policy_source(url: &str) -> Option<String> {
     let url = url.parse::<Uri>().ok()?;
     let scheme = url.scheme_str()?;
     let authority = url.authority()?;
@@ -121,7 +121,7 @@ mod tests {
             ("", None),
         ];
         for (url, expected) in sources {
-            assert_eq!(source(url).as_deref(), expected, "{url}");
+            assert_eq!(policy_source(url).as_deref(), expected, "{url}");
         }
     }
 }

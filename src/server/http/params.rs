@@ -19,14 +19,14 @@ use crate::service::WriteOptions;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Param {
     pub name: &'static str,
-    pub place: Place,
+    pub location: Location,
     pub kind: Kind,
     pub description: &'static str,
 }
 
 /// The part of a request that carries a parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Location {
     Path,
     Query,
     Header,
@@ -52,19 +52,19 @@ pub(super) enum Kind {
 
 impl Param {
     pub const fn path(name: &'static str, kind: Kind, description: &'static str) -> Self {
-        Self { name, place: Place::Path, kind, description }
+        Self { name, location: Location::Path, kind, description }
     }
 
     pub const fn query(name: &'static str, kind: Kind, description: &'static str) -> Self {
-        Self { name, place: Place::Query, kind, description }
+        Self { name, location: Location::Query, kind, description }
     }
 
     pub const fn header(name: &'static str, description: &'static str) -> Self {
-        Self { name, place: Place::Header, kind: Kind::Text, description }
+        Self { name, location: Location::Header, kind: Kind::Text, description }
     }
 
     /// Returns the same parameter with a route-specific description.
-    pub const fn described(self, description: &'static str) -> Self {
+    pub const fn with_description(self, description: &'static str) -> Self {
         Self { description, ..self }
     }
 }
@@ -171,7 +171,7 @@ pub(super) struct Params<'q> {
 }
 
 /// Returns the timeout of a request to any route, without checking its other parameters.
-pub(super) fn timeout_in(query: Option<&str>) -> Duration {
+pub(super) fn timeout_in_query(query: Option<&str>) -> Duration {
     // Each pair is parsed alone, because the parser would reject the others as unknown.
     for pair in query.unwrap_or_default().split('&') {
         if let Ok(mut params) = Params::parse(Some(pair), &[TIMEOUT], Mode::Cp)
@@ -199,8 +199,8 @@ impl<'q> Params<'q> {
 
             // If a misspelt `token=` were ignored, the request would be applied unconditionally.
             let name = unquote_parameter(name).map_err(unreadable)?;
-            let Some(param) = in_query(declared).find(|param| param.name == name) else {
-                return Err(unknown(&name, declared));
+            let Some(param) = query_params(declared).find(|param| param.name == name) else {
+                return Err(unknown_param(&name, declared));
             };
             let value = unquote_parameter(value).map_err(unreadable)?;
 
@@ -237,7 +237,7 @@ impl<'q> Params<'q> {
         let Some(text) = self.take(param) else { return Ok(None) };
         match parse(&text) {
             Ok(value) => Ok(Some(value)),
-            Err(error) => Err(invalid(param, &text, error)),
+            Err(error) => Err(invalid_value(param, &text, error)),
         }
     }
 
@@ -322,7 +322,7 @@ impl<'q> Params<'q> {
 
         Ok(WriteOptions {
             deadline: self.deadline()?,
-            forward: self.forward()?,
+            forward: self.may_forward()?,
             acks: acks.map_or(1, |acks| acks as usize),
             reserves: reserves.unwrap_or(true),
         })
@@ -333,7 +333,7 @@ impl<'q> Params<'q> {
         Ok(QueryOptions {
             deadline: self.deadline()?,
             consistency: self.consistency()?,
-            forward: self.forward()?,
+            forward: self.may_forward()?,
             min_revision: self.position(&MIN_REVISION)?,
             include_hidden: self.include_hidden()?,
         })
@@ -380,7 +380,7 @@ impl<'q> Params<'q> {
     }
 
     /// Returns whether this node may forward the request to the leader.
-    fn forward(&mut self) -> Result<bool, RequestError> {
+    fn may_forward(&mut self) -> Result<bool, RequestError> {
         match (self.mode, self.take(&FORWARD).as_deref()) {
             (_, None) => Ok(true),
             (Mode::Cp, Some("redirect")) => Ok(false),
@@ -393,18 +393,18 @@ impl<'q> Params<'q> {
 }
 
 /// Returns the declared parameters that belong in the query string.
-pub(super) fn in_query(declared: &[Param]) -> impl Iterator<Item = &Param> {
-    declared.iter().filter(|param| param.place == Place::Query)
+pub(super) fn query_params(declared: &[Param]) -> impl Iterator<Item = &Param> {
+    declared.iter().filter(|param| param.location == Location::Query)
 }
 
 /// Rejects a query parameter that the route has not declared, and lists the declared ones.
-fn unknown(name: &str, declared: &[Param]) -> RequestError {
-    let known = in_query(declared).map(|param| param.name).collect::<Vec<_>>().join(", ");
+fn unknown_param(name: &str, declared: &[Param]) -> RequestError {
+    let known = query_params(declared).map(|param| param.name).collect::<Vec<_>>().join(", ");
     RequestError::malformed(format!("unknown parameter {name:?}; this path accepts: {known}"))
 }
 
 /// Rejects the value of a query parameter.
-pub(super) fn invalid(param: &Param, value: &str, reason: impl Display) -> RequestError {
+pub(super) fn invalid_value(param: &Param, value: &str, reason: impl Display) -> RequestError {
     RequestError::malformed(format!("{}={value}: {reason}", param.name))
 }
 

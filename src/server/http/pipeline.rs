@@ -5,11 +5,12 @@ use axum::body::Bytes;
 use quorate_api::path::unquote;
 use quorate_api::{Action, Consistency, Query, Revision};
 
-use super::bulk::long_page;
+use super::bulk::page_if_long;
 use super::leases::check_ttl;
 use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
+use super::response::Retry;
 use super::route::HandlerResult;
 use crate::limits::WindowKind;
 use crate::registry::QueryOptions;
@@ -36,7 +37,7 @@ impl HttpRequest {
     }
 
     /// Reads a keep-alive or a message, neither of which enters the log.
-    pub async fn read_unlogged(&self) -> Result<WriteInput<'_>, RequestError> {
+    pub async fn read_unlogged_write(&self) -> Result<WriteInput<'_>, RequestError> {
         self.read_write(None).await
     }
 
@@ -49,25 +50,25 @@ impl HttpRequest {
         let mut params = self.params()?;
         let options = params.write_options()?;
 
-        self.check_key()?;
+        self.check_key_permission()?;
         let body = self.read_body(options.deadline).await?;
 
         // The leader's queues know no tenants, so a command first waits in its tenant's window.
         if let Some(logged_bytes) = logged_bytes {
             let bytes = logged_bytes + body.len();
-            self.reserve_room(WindowKind::of_command(bytes), bytes, options.deadline).await?;
+            self.reserve_in_window(WindowKind::of_command(bytes), bytes, options.deadline).await?;
         }
         Ok((options, params, body))
     }
 
     /// Checks the write permission for the name or group in the path, before the body uses any
     /// memory. The service checks it again.
-    fn check_key(&self) -> Result<(), RequestError> {
+    fn check_key_permission(&self) -> Result<(), RequestError> {
         if self.caller().is_admin() {
             return Ok(());
         }
 
-        let quoted = self.quoted_segment(&NAME).or_else(|| self.quoted_segment(&GROUP));
+        let quoted = self.raw_path_param(&NAME).or_else(|| self.raw_path_param(&GROUP));
         let Some(quoted) = quoted else { return Ok(()) };
 
         // The handler rejects a malformed path.
@@ -77,9 +78,9 @@ impl HttpRequest {
 
     /// Executes a command, and returns the response.
     pub async fn execute(&self, action: Action, options: WriteOptions) -> HandlerResult {
-        let retry_is_safe = action.retry_is_safe();
+        let retry = Retry::for_action(&action);
         let result = self.service().execute(self.caller(), self.mode, action, options).await?;
-        Ok(self.outcome(result, retry_is_safe))
+        Ok(self.command_response(result, retry))
     }
 
     /// Executes a registration or a join. With `ttl_ms`, the entry gets a new lease.
@@ -105,12 +106,12 @@ impl HttpRequest {
             action,
             ttl_ms,
             options,
-            self.take_room(),
+            self.take_window_permit(),
         ))
         .await?;
 
         // A retry is not safe, because it would create another lease.
-        Ok(self.outcome(result, false))
+        Ok(self.command_response(result, Retry::Unsafe))
     }
 
     /// Reads a request that changes nothing: its options, and the other parameters.
@@ -143,7 +144,7 @@ impl HttpRequest {
 
         let reason =
             format!("not a revision of {}: use a revision from a response or an event", self.mode);
-        Err(params::invalid(param, &revision.to_string(), reason))
+        Err(params::invalid_value(param, &revision.to_string(), reason))
     }
 
     /// Executes a query, and returns the response.
@@ -156,14 +157,14 @@ impl HttpRequest {
 
         // A list that may be long must not delay the client's other requests (protocol M6).
         let read = |query| self.service().query(self.caller(), self.mode, query, options);
-        let result = match long_page(&mut query) {
+        let may_be_long = page_if_long(&mut query).is_some();
+        let result = if may_be_long {
             // Boxed, so that the future of a lookup does not grow.
-            Some(_) => {
-                Box::pin(self.read_list(&query, options.deadline, read(query.clone()))).await??
-            }
-            None => read(query).await?,
+            Box::pin(self.run_list_query(&query, options.deadline, read(query.clone()))).await?
+        } else {
+            read(query).await
         };
 
-        Ok(self.query_response(group.as_ref(), result))
+        Ok(self.query_response(group.as_ref(), result?))
     }
 }

@@ -11,14 +11,14 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::uri::PathAndQuery;
-use quorate_api::{Code, NodeId, RelayedBody, write};
+use quorate_api::{Code, NodeId, RelayedBody};
 use tokio::time::Instant;
 
-use super::nodes::{NODE, path_id};
-use super::params::{Kind, Param, TIMEOUT, timeout_in};
+use super::nodes::{NODE, node_id_in_path};
+use super::params::{Kind, Param, TIMEOUT, timeout_in_query};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
-use super::response::{json, node_failure};
+use super::response::{node_failure_response, ok_json};
 use super::route::{HandlerResult, NODE_FAILURES, Route};
 use crate::limits::WindowKind;
 use crate::service::RelayedRequest;
@@ -27,7 +27,7 @@ use crate::service::RelayedRequest;
 const REQUEST_BYTES_MIN: usize = 4 * 1024;
 
 /// The time that a response may take beyond the other server's timeout.
-const TRAVEL_TIME: Duration = Duration::from_secs(1);
+const NETWORK_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// The paths that may be relayed. The first one is the default.
 const PATHS: [&str; 4] = ["/v1/cluster", "/v1/cluster/self-check", "/readyz", "/v1/ap/groups"];
@@ -53,7 +53,7 @@ fn relay_route() -> Route {
 }
 
 async fn relay(request: HttpRequest) -> HandlerResult {
-    let node = path_id(&request)?;
+    let node = node_id_in_path(&request)?;
     let mut params = request.params()?;
     let deadline = params.deadline()?;
     let path = params.take(&PATH).unwrap_or(PATHS[0].into());
@@ -66,17 +66,18 @@ async fn relay(request: HttpRequest) -> HandlerResult {
     let window = WindowKind::RelayedBytes { to: node };
     let bytes = path.len().max(REQUEST_BYTES_MIN);
     let windows = &request.context().windows;
-    let room = windows.reserve(window, request.caller().tenant(), bytes, deadline).await;
-    let room = room.ok_or_else(RequestError::congested)?;
+    let permit = windows.reserve(window, request.caller().tenant(), bytes, deadline).await;
+    let permit = permit.ok_or_else(RequestError::congested)?;
 
     // An overdue response can close the connection that all clients share. The response is
     // therefore not due before the other server's own timeout, however short this request's
     // deadline is.
-    let due = deadline.max(Instant::now() + timeout_in(inner.uri().query()) + TRAVEL_TIME);
-    let relayed = RelayedRequest { to: node, path: path.into_owned(), due, room };
+    let due =
+        deadline.max(Instant::now() + timeout_in_query(inner.uri().query()) + NETWORK_ALLOWANCE);
+    let relayed = RelayedRequest { to: node, path: path.into_owned(), due, room: permit };
     match request.service().relay(request.caller(), relayed, deadline).await? {
-        Ok(response) => Ok(json(200, write::bytes(1_024, &response))),
-        Err(reason) => Ok(node_failure(&reason)),
+        Ok(response) => Ok(ok_json(&response)),
+        Err(reason) => Ok(node_failure_response(&reason)),
     }
 }
 
@@ -114,7 +115,7 @@ mod tests {
     #[test]
     fn the_timeout_is_read_as_the_other_server_reads_it() {
         for (query, seconds) in [("", 2), ("r=1&timeout_ms=9000", 9), ("timeout%5fms=%39000", 9)] {
-            assert_eq!(timeout_in(Some(query)), Duration::from_secs(seconds), "{query}");
+            assert_eq!(timeout_in_query(Some(query)), Duration::from_secs(seconds), "{query}");
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::ApiContext;
 use super::endpoint::{Admitted, RequestSource, take_or_reject};
-use super::params::{Param, Params, in_query};
+use super::params::{Param, Params, query_params};
 use super::request_error::RequestError;
 use crate::limits::{ConnectionTurns, Permit, Resource, WindowKind, WindowPermit};
 use crate::service::{Principal, Service};
@@ -48,7 +48,7 @@ pub(super) struct HttpRequest {
     /// The lock lets handlers share the request across an `await`, which `Body` does not allow.
     body: Mutex<Option<Body>>,
     /// The request's room in a window of its tenant.
-    room: Mutex<Option<WindowPermit>>,
+    window_permit: Mutex<Option<WindowPermit>>,
 }
 
 impl<S: Sync> FromRequest<S> for HttpRequest {
@@ -67,8 +67,13 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
         let is_probe = !is_for_registry && head.method.is_safe();
         let has_stray_body = !endpoint.takes_body && !is_probe && !body.is_end_stream();
 
-        let request =
-            Self { head, mode, admitted, body: Mutex::new(Some(body)), room: Mutex::default() };
+        let request = Self {
+            head,
+            mode,
+            admitted,
+            body: Mutex::new(Some(body)),
+            window_permit: Mutex::default(),
+        };
         request.reject_undeclared_conditions()?;
         if has_stray_body {
             // Boxed, so that the future of an ordinary request does not grow.
@@ -83,10 +88,10 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
 impl Drop for HttpRequest {
     fn drop(&mut self) {
         if self.mode == Mode::Ap
-            && let Ok(room) = self.room.get_mut()
-            && let Some(room) = room.take()
+            && let Ok(held) = self.window_permit.get_mut()
+            && let Some(permit) = held.take()
         {
-            self.service().release_when_replicated(self.mode, room);
+            self.service().release_when_replicated(self.mode, permit);
         }
     }
 }
@@ -137,7 +142,7 @@ impl HttpRequest {
     fn unexpected_body(&self) -> RequestError {
         let declared = &self.admitted.endpoint.params;
         let accepted =
-            in_query(declared).map(|param| format!("?{}=", param.name)).collect::<Vec<_>>();
+            query_params(declared).map(|param| format!("?{}=", param.name)).collect::<Vec<_>>();
 
         let mut detail = format!("{} takes no body here", self.head.method);
         if !accepted.is_empty() {
@@ -171,7 +176,7 @@ impl HttpRequest {
 
     /// Waits for room in a window of the tenant, and keeps it until the request ends. `ap` does
     /// its work within the request's own turn, so it needs room only to replicate a large write.
-    pub async fn reserve_room(
+    pub async fn reserve_in_window(
         &self,
         kind: WindowKind,
         amount: usize,
@@ -184,19 +189,19 @@ impl HttpRequest {
         };
 
         let windows = &self.context().windows;
-        let room = windows.reserve(kind, self.caller().tenant(), amount, deadline).await;
-        let room = room.ok_or_else(RequestError::congested)?;
+        let permit = windows.reserve(kind, self.caller().tenant(), amount, deadline).await;
+        let permit = permit.ok_or_else(RequestError::congested)?;
 
-        let mut held = self.room.lock().expect("no panic while held");
+        let mut held = self.window_permit.lock().expect("no panic while held");
         debug_assert!(held.is_none(), "a request to {} reserves room twice", self.head.uri.path());
-        *held = Some(room);
+        *held = Some(permit);
         Ok(())
     }
 
     /// Takes the request's room, for work of `cp` that may continue after the response.
-    pub fn take_room(&self) -> Option<WindowPermit> {
+    pub fn take_window_permit(&self) -> Option<WindowPermit> {
         match self.mode {
-            Mode::Cp => self.room.lock().expect("no panic while held").take(),
+            Mode::Cp => self.window_permit.lock().expect("no panic while held").take(),
             Mode::Ap => None,
         }
     }
@@ -226,7 +231,7 @@ impl HttpRequest {
     ///
     /// The router's decoding is not used, because it treats an invalid escape as plain text, which
     /// would let two URLs name the same key.
-    pub fn quoted_segment(&self, param: &Param) -> Option<&str> {
+    pub fn raw_path_param(&self, param: &Param) -> Option<&str> {
         let is_wanted = |part: &str| {
             part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name)
         };
@@ -238,9 +243,12 @@ impl HttpRequest {
     }
 
     /// Parses a parameter of the path.
-    pub fn segment<T: FromStr<Err = IdentError>>(&self, param: &Param) -> Result<T, RequestError> {
+    pub fn path_param<T: FromStr<Err = IdentError>>(
+        &self,
+        param: &Param,
+    ) -> Result<T, RequestError> {
         let quoted =
-            self.quoted_segment(param).expect("a handler reads the parameters of its own path");
+            self.raw_path_param(param).expect("a handler reads the parameters of its own path");
         let text = unquote(quoted).map_err(|error| {
             RequestError::malformed(format!("the path cannot be read: {error}"))
         })?;
@@ -248,8 +256,9 @@ impl HttpRequest {
     }
 
     /// Returns a header that may be given once, without the space around it.
-    pub fn header(&self, Param { name, .. }: &Param) -> Result<Option<&str>, RequestError> {
-        let mut values = self.head.headers.get_all(*name).iter();
+    pub fn header(&self, param: &Param) -> Result<Option<&str>, RequestError> {
+        let name = param.name;
+        let mut values = self.head.headers.get_all(name).iter();
         let Some(value) = values.next() else { return Ok(None) };
         if values.next().is_some() {
             return Err(RequestError::malformed(format!("{name} is given twice")));
@@ -274,8 +283,10 @@ impl HttpRequest {
             return Err(too_large());
         }
 
-        let whole = timeout_at(deadline, collect_body(body, self.permit())).await;
-        let whole = whole.map_err(|_| RequestError::body_late())??;
+        let Ok(collected) = timeout_at(deadline, collect_body(body, self.permit())).await else {
+            return Err(RequestError::body_late());
+        };
+        let whole = collected?;
 
         // A client could delay its body until after its access token has been revoked.
         if self.service().is_revoked(self.caller()) {

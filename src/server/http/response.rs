@@ -6,9 +6,11 @@ use axum::http::header::{
 };
 use axum::http::{Method, Response, StatusCode, Uri};
 use quorate_api::{
-    Code, Entry, FailureOutcome, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
-    QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease, outcome_status, write,
+    Action, Code, Entry, FailureOutcome, FailureReason, Group, NodeId, Outcome, Problem,
+    Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
+    outcome_status, write,
 };
+use serde::Serialize;
 
 use super::request::HttpRequest;
 use super::request_error::RequestError;
@@ -21,13 +23,34 @@ const ACKS: HeaderName = HeaderName::from_static(header::ACKS);
 const RESERVED: HeaderName = HeaderName::from_static(header::RESERVED);
 const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 
+/// The initial size of the buffer for a JSON body, in bytes. A longer body grows the buffer.
+const JSON_CAPACITY: usize = 1_024;
+
+/// Whether a client may repeat a failed request that might have been applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retry {
+    /// Applying the request twice does no harm.
+    Safe,
+    /// A repetition could, for example, deliver a message twice.
+    Unsafe,
+}
+
+impl Retry {
+    pub fn for_action(action: &Action) -> Self {
+        if action.retry_is_safe() { Self::Safe } else { Self::Unsafe }
+    }
+}
+
 impl RequestError {
     /// Returns the response to a request of this method.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let outcome = is_command(method).then_some(FailureOutcome::NotApplied);
-        let mut response = problem(&Problem {
+
+        // Nothing was applied, so the code alone decides whether a retry makes sense.
+        let is_idempotent = false;
+        let mut response = problem_response(&Problem {
             detail: Some(&self.detail),
-            retryable: self.code.retryable(FailureOutcome::NotApplied, false),
+            retryable: self.code.retryable(FailureOutcome::NotApplied, is_idempotent),
             ..Problem::of(self.code, outcome)
         });
 
@@ -49,7 +72,12 @@ pub(super) fn is_command(method: &Method) -> bool {
 
 /// Returns a response with a JSON body.
 pub(super) fn json(status: u16, body: impl Into<Vec<u8>>) -> Response<Body> {
-    typed(status, "application/json", with_newline(body.into()))
+    typed_response(status, "application/json", with_newline(body.into()))
+}
+
+/// Returns a 200 response with a value as its JSON body.
+pub(super) fn ok_json(value: &impl Serialize) -> Response<Body> {
+    json(200, write::bytes(JSON_CAPACITY, value))
 }
 
 /// Appends a newline, so that a shell prompt after `curl` starts on a new line.
@@ -59,9 +87,12 @@ fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns an error response in the format of RFC 9457.
-fn problem(problem: &Problem) -> Response<Body> {
-    let mut response =
-        typed(problem.status, "application/problem+json", with_newline(write::problem(problem)));
+fn problem_response(problem: &Problem) -> Response<Body> {
+    let mut response = typed_response(
+        problem.status,
+        "application/problem+json",
+        with_newline(write::problem(problem)),
+    );
 
     // The metrics count responses by code.
     response.extensions_mut().insert(problem.code);
@@ -74,7 +105,7 @@ fn problem(problem: &Problem) -> Response<Body> {
 }
 
 /// Returns a response with a content type.
-pub(super) fn typed(
+pub(super) fn typed_response(
     status: u16,
     content_type: &'static str,
     body: impl Into<Body>,
@@ -97,62 +128,62 @@ pub(super) fn close_after(response: &mut Response<Body>) {
 impl HttpRequest {
     /// Returns the response to a command. `retry_is_safe` says whether the client may repeat the
     /// command even if it was applied.
-    pub fn outcome(
+    pub fn command_response(
         &self,
         result: Result<Reply<Outcome>, CommandFailure>,
-        retry_is_safe: bool,
+        retry: Retry,
     ) -> Response<Body> {
-        self.respond(result, retry_is_safe, |outcome, _| {
+        self.command_response_with(result, retry, |outcome, _| {
             let status = outcome_status(outcome);
             match outcome {
                 Outcome::Granted { entry, hides } => {
-                    entity(status, entry, write::entry(entry, hides.as_ref()))
+                    entry_response(status, entry, write::entry(entry, hides.as_ref()))
                 }
-                Outcome::Held { entry } => entity(status, entry, write::entry(entry, None)),
+                Outcome::Held { entry } => entry_response(status, entry, write::entry(entry, None)),
                 Outcome::Ended(ended) => json(status, write::ended(*ended)),
                 Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
                     json(status, lease::created(lease, *ttl_ms, *ttl_ms))
                 }
                 Outcome::Rejected(rejection) => {
-                    self.rejected(rejection, Some(FailureOutcome::NotApplied))
+                    self.rejection_response(rejection, Some(FailureOutcome::NotApplied))
                 }
             }
         })
     }
 
     /// Returns the response to a write request. `write` builds the body on success.
-    pub fn respond<T>(
+    pub fn command_response_with<T>(
         &self,
         result: Result<Reply<T>, CommandFailure>,
-        retry_is_safe: bool,
-        write: impl FnOnce(&T, &Revision) -> Response<Body>,
+        retry: Retry,
+        build: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
         let (reason, outcome) = match result {
-            Ok(reply) => return self.success(&reply, write),
+            Ok(reply) => return self.success_response(&reply, build),
             Err(CommandFailure::NotApplied(reason)) => (reason, FailureOutcome::NotApplied),
             Err(CommandFailure::Unknown(reason)) => (reason, FailureOutcome::Unknown),
         };
-        self.failure(&reason, Some(outcome), retry_is_safe)
+        self.failure_response(&reason, Some(outcome), retry)
     }
 
     /// Returns the response to a request that the registry has rejected, for example because a name
     /// is taken.
-    pub fn rejected(
+    pub fn rejection_response(
         &self,
         rejection: &Rejection,
         outcome: Option<FailureOutcome>,
     ) -> Response<Body> {
-        problem(&Problem::rejected(rejection, outcome).of_mode(self.mode))
+        problem_response(&Problem::rejected(rejection, outcome).of_mode(self.mode))
     }
 
     /// Returns the response to a watch that could not begin.
-    pub fn watch_failure(&self, failure: &WatchFailure) -> Response<Body> {
+    pub fn watch_failure_response(&self, failure: &WatchFailure) -> Response<Body> {
         match failure {
-            WatchFailure::Compacted { oldest } => problem(&Problem {
+            WatchFailure::Compacted { oldest } => problem_response(&Problem {
                 oldest: Some(oldest),
                 ..Problem::of(Code::RevisionCompacted, None)
             }),
-            WatchFailure::Failed(reason) => self.failure(reason, None, true),
+            WatchFailure::Failed(reason) => self.failure_response(reason, None, Retry::Safe),
         }
     }
 
@@ -162,8 +193,8 @@ impl HttpRequest {
         group: Option<&Group>,
         result: Result<Reply<QueryResult>, QueryFailure>,
     ) -> Response<Body> {
-        self.found(result, |value, revision| match (value, group) {
-            (QueryResult::Entry(entry), _) => entity(200, entry, write::entry(entry, None)),
+        self.query_response_with(result, |value, revision| match (value, group) {
+            (QueryResult::Entry(entry), _) => entry_response(200, entry, write::entry(entry, None)),
             (QueryResult::Entries { entries, next }, Some(group)) => {
                 json(200, write::members(group, entries, next.as_deref(), revision))
             }
@@ -177,69 +208,69 @@ impl HttpRequest {
             (QueryResult::Leases { leases, next }, _) => {
                 json(200, lease::list(leases, next.as_deref(), revision))
             }
-            (QueryResult::Rejected(rejection), _) => self.rejected(rejection, None),
+            (QueryResult::Rejected(rejection), _) => self.rejection_response(rejection, None),
         })
     }
 
     /// Returns the response to a query. `write` builds the body on success.
-    pub fn found<T>(
+    pub fn query_response_with<T>(
         &self,
         result: Result<Reply<T>, QueryFailure>,
-        write: impl FnOnce(&T, &Revision) -> Response<Body>,
+        build: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
         match result {
-            Ok(reply) => self.success(&reply, write),
-            Err(QueryFailure(reason)) => self.failure(&reason, None, true),
+            Ok(reply) => self.success_response(&reply, build),
+            Err(QueryFailure(reason)) => self.failure_response(&reason, None, Retry::Safe),
         }
     }
 
     /// Builds the response with `write`, and adds the reply's revision and provenance as headers.
-    fn success<T>(
+    fn success_response<T>(
         &self,
         reply: &Reply<T>,
-        write: impl FnOnce(&T, &Revision) -> Response<Body>,
+        build: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
-        let mut response = write(&reply.value, &reply.revision);
+        let mut response = build(&reply.value, &reply.revision);
         let headers = response.headers_mut();
         headers.insert(REVISION, revision_value(&reply.revision));
 
         let Provenance { peers, is_sure, acks, staleness_ms, is_reserved } = &reply.provenance;
         if let Some(peers) = peers {
-            headers.insert(PEERS, fraction(*peers));
+            headers.insert(PEERS, fraction_value(*peers));
         }
         if let Some(is_sure) = is_sure {
-            headers.insert(SURE, flag(*is_sure));
+            headers.insert(SURE, flag_value(*is_sure));
         }
         if let Some(is_reserved) = is_reserved {
-            headers.insert(RESERVED, flag(*is_reserved));
+            headers.insert(RESERVED, flag_value(*is_reserved));
         }
         if let Some(acks) = acks {
-            headers.insert(ACKS, fraction(*acks));
+            headers.insert(ACKS, fraction_value(*acks));
         }
         if let Some(staleness_ms) = staleness_ms {
-            headers.insert(STALENESS_MS, number(*staleness_ms));
+            headers.insert(STALENESS_MS, number_value(*staleness_ms));
         }
         response
     }
 
     /// Returns the response to a request that failed. `outcome` is `None` for queries.
-    pub fn failure(
+    pub fn failure_response(
         &self,
         reason: &FailureReason,
         outcome: Option<FailureOutcome>,
-        retry_is_safe: bool,
+        retry: Retry,
     ) -> Response<Body> {
         let code = reason_code(reason);
 
         // Some reasons add a field to the body.
         let mut leader = None;
         let mut applied = None;
-        let mut limit = None;
+        let mut exceeded_limit = None;
         match reason {
             FailureReason::NotLeader { leader: known } => leader = *known,
             FailureReason::Behind { applied: reached } => applied = Some(reached),
-            FailureReason::Internal(what) => tracing::error!(what, "a request failed"),
-            FailureReason::Full => limit = self.service().explain_full(self.mode),
+            FailureReason::Internal(message) => tracing::error!(what = message, "a request failed"),
+            FailureReason::Full => exceeded_limit = self.service().explain_full(self.mode),
             FailureReason::NoLeader
             | FailureReason::NoQuorum
             | FailureReason::Starting
@@ -252,7 +283,7 @@ impl HttpRequest {
         let leader_http = leader.and_then(|leader| self.url_of(leader));
         let may_redirect = outcome != Some(FailureOutcome::Unknown);
         let location = match &leader_http {
-            Some(base) if may_redirect => location(base, &self.head.uri),
+            Some(base) if may_redirect => redirect_url(base, &self.head.uri),
             _ => None,
         };
         let status = match (&location, outcome) {
@@ -261,9 +292,10 @@ impl HttpRequest {
             (None, None) => code.query_status(),
         };
 
-        let mut response = problem(&Problem {
+        let retry_is_safe = retry == Retry::Safe;
+        let mut response = problem_response(&Problem {
             status,
-            detail: limit.as_deref().or(detail(reason)),
+            detail: exceeded_limit.as_deref().or(reason_detail(reason)),
             retryable: code.retryable(outcome.unwrap_or(FailureOutcome::NotApplied), retry_is_safe),
             leader,
             leader_http: leader_http.as_deref(),
@@ -288,14 +320,14 @@ impl HttpRequest {
 }
 
 /// Returns an entry with its revision as the ETag.
-fn entity(status: u16, entry: &Entry, body: Vec<u8>) -> Response<Body> {
+fn entry_response(status: u16, entry: &Entry, body: Vec<u8>) -> Response<Body> {
     let mut response = json(status, body);
 
     let tag = match &entry.revision {
         Revision::Cp(revision) => ["\"", itoa::Buffer::new().format(*revision), "\""].concat(),
         Revision::Ap(text) => ["\"", text, "\""].concat(),
     };
-    response.headers_mut().insert(ETAG, ascii(tag));
+    response.headers_mut().insert(ETAG, ascii_value(tag));
     response
 }
 
@@ -315,48 +347,48 @@ fn reason_code(reason: &FailureReason) -> Code {
 }
 
 /// Returns the URL of the same request at another node.
-fn location(base: &str, uri: &Uri) -> Option<HeaderValue> {
+fn redirect_url(base: &str, uri: &Uri) -> Option<HeaderValue> {
     let path = uri.path_and_query()?;
     HeaderValue::from_str(&format!("{}{path}", base.trim_end_matches('/'))).ok()
 }
 
 fn revision_value(revision: &Revision) -> HeaderValue {
     match revision {
-        Revision::Cp(revision) => number(*revision),
+        Revision::Cp(revision) => number_value(*revision),
         Revision::Ap(text) => HeaderValue::from_str(text).expect("a revision is visible ASCII"),
     }
 }
 
 /// Formats a header value such as `2/3`.
-fn fraction((part, total): (usize, usize)) -> HeaderValue {
-    ascii([itoa::Buffer::new().format(part), "/", itoa::Buffer::new().format(total)].concat())
+fn fraction_value((part, total): (usize, usize)) -> HeaderValue {
+    ascii_value([itoa::Buffer::new().format(part), "/", itoa::Buffer::new().format(total)].concat())
 }
 
-fn flag(is_set: bool) -> HeaderValue {
+fn flag_value(is_set: bool) -> HeaderValue {
     HeaderValue::from_static(if is_set { "true" } else { "false" })
 }
 
-fn number(number: u64) -> HeaderValue {
+fn number_value(number: u64) -> HeaderValue {
     HeaderValue::from_str(itoa::Buffer::new().format(number)).expect("digits are visible ASCII")
 }
 
-fn ascii(text: String) -> HeaderValue {
+fn ascii_value(text: String) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(text)).expect("the text is visible ASCII")
 }
 
 /// Returns the response to a failed query about a node as a whole.
-pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
+pub(super) fn node_failure_response(reason: &FailureReason) -> Response<Body> {
     let code = reason_code(reason);
-    problem(&Problem {
+    problem_response(&Problem {
         status: code.query_status(),
-        detail: detail(reason),
+        detail: reason_detail(reason),
         retryable: true,
         ..Problem::of(code, None)
     })
 }
 
 /// Returns an explanation for the reasons whose code alone does not say enough.
-fn detail(reason: &FailureReason) -> Option<&str> {
+fn reason_detail(reason: &FailureReason) -> Option<&str> {
     match reason {
         FailureReason::Internal(message) => Some(message),
         FailureReason::Full => Some(

@@ -31,10 +31,10 @@ use super::request_error::RequestError;
 pub const JSON: &str = "application/json";
 
 /// Errors about the request body.
-const BODY: &[Code] = &[Code::BodyLate, Code::TooLarge, Code::WrongShape];
+const BODY_PROBLEMS: &[Code] = &[Code::BodyLate, Code::TooLarge, Code::WrongShape];
 
 /// Failures of a registry.
-pub const FAILURES: &[Code] =
+pub const REGISTRY_FAILURES: &[Code] =
     &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Behind, Code::NotLeader, Code::Timeout];
 
 /// Failures of a node as a whole.
@@ -69,7 +69,7 @@ pub(super) struct Route {
     /// The errors of this route, in addition to those of all routes.
     pub problems: Vec<Code>,
     /// True if a failure may leave the outcome unknown, which has a status of its own.
-    pub may_be_unknown: bool,
+    pub is_command: bool,
 }
 
 impl Route {
@@ -101,7 +101,7 @@ impl Route {
             operation: Operation::new(),
             schemas: Vec::new(),
             problems: Vec::new(),
-            may_be_unknown: false,
+            is_command: false,
         }
     }
 
@@ -137,33 +137,33 @@ impl Route {
     }
 
     fn with_body<T: ToSchema>(mut self, required: Required) -> Self {
-        let content = Content::new(Some(reference::<T>()));
+        let content = Content::new(Some(schema_ref::<T>()));
         let body = RequestBodyBuilder::new().content(JSON, content).required(Some(required));
         self.operation.request_body = Some(body.build().into());
-        self.schema::<T>().reads_body()
+        self.schema::<T>().body_problems()
     }
 
     /// Adds the errors of reading a body, without declaring one.
-    pub fn reads_body(self) -> Self {
-        self.problems(&[BODY])
+    pub fn body_problems(self) -> Self {
+        self.problems(&[BODY_PROBLEMS])
     }
 
     /// Describes a response with a JSON body.
     pub fn json_response<T: ToSchema>(self, status: u16, description: &str) -> Self {
-        self.schema::<T>().response(status, response(description, JSON, reference::<T>()))
+        self.schema::<T>().response(status, describe_response(description, JSON, schema_ref::<T>()))
     }
 
     /// Describes a response that is one entry, by the name of its schema.
-    pub fn entry(self, status: u16, schema: &str, description: &str) -> Self {
+    pub fn entry_response(self, status: u16, schema: &str, description: &str) -> Self {
         let etag = text_header("The revision of the entry, in double quotes.");
-        let entry = response(description, JSON, Ref::from_schema_name(schema));
+        let entry = describe_response(description, JSON, Ref::from_schema_name(schema));
         self.response(status, entry.header("ETag", etag))
     }
 
     /// Describes a stream of server-sent events.
-    pub fn events<T: ToSchema>(self, description: &str) -> Self {
+    pub fn event_response<T: ToSchema>(self, description: &str) -> Self {
         self.schema::<T>()
-            .response(200, response(description, "text/event-stream", reference::<T>()))
+            .response(200, describe_response(description, "text/event-stream", schema_ref::<T>()))
     }
 
     /// Describes any other response. The types that it refers to need [`Route::schema`].
@@ -185,13 +185,14 @@ impl Route {
     }
 
     /// Adds errors of a command, whose outcome may be unknown.
-    pub fn command_problems(self, codes: &[&[Code]]) -> Self {
-        Self { may_be_unknown: true, ..self.problems(codes) }
+    pub fn command_problems(mut self, codes: &[&[Code]]) -> Self {
+        self.is_command = true;
+        self.problems(codes)
     }
 }
 
 /// Begins the description of a response with one content type.
-pub(super) fn response(
+pub(super) fn describe_response(
     description: &str,
     content_type: &str,
     schema: impl Into<RefOr<Schema>>,
@@ -202,7 +203,7 @@ pub(super) fn response(
 }
 
 /// Returns a reference to the schema of a type, which [`add_schema`] has to add to the document.
-pub(super) fn reference<T: ToSchema>() -> Ref {
+pub(super) fn schema_ref<T: ToSchema>() -> Ref {
     Ref::from_schema_name(T::name())
 }
 

@@ -33,10 +33,10 @@ pub fn router(state: HttpState) -> HttpApi {
     let description = openapi::describe(&mode_routes, &node_routes);
 
     // These two routes are served, but are not part of the description.
-    node_routes.push(Route::get("/", page::show));
-    node_routes.push(Route::get("/openapi.json", openapi::show));
+    node_routes.push(Route::get("/", page::serve_page));
+    node_routes.push(Route::get("/openapi.json", openapi::serve_description));
 
-    let paths = by_path(&mode_routes, &node_routes, state.default_mode);
+    let paths = group_by_path(&mode_routes, &node_routes, state.default_mode);
     let context = Arc::new(ApiContext::new(state, paths.keys().cloned().collect(), description));
     let router = build_router(&context, &paths);
     HttpApi { context, router }
@@ -66,7 +66,7 @@ type RoutesByPath<'a> = BTreeMap<String, Vec<(&'a Route, Option<Mode>)>>;
 
 /// Groups the routes by their full paths. A route of a mode gets three paths: one for each mode,
 /// and one for the default mode.
-fn by_path<'a>(
+fn group_by_path<'a>(
     mode_routes: &'a [Route],
     node_routes: &'a [Route],
     default_mode: Mode,
@@ -231,7 +231,7 @@ impl HttpApi {
     }
 
     pub(super) fn end_streams(&self) {
-        self.context.streams.end();
+        self.context.streams.end_all();
     }
 
     /// Rejects a Host that is not a name of this server. With credentials any name is accepted,

@@ -46,7 +46,7 @@ const HEAD_LEN_MAX: usize = 32 * 1024;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for a connection's last response after the CA of its client has been removed.
-const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
+const DISTRUST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after `accept` has failed, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -100,8 +100,8 @@ pub async fn serve_with(
 
     // The scheduler's task is in a set of its own, which aborts it when this function ends.
     let scheduler = CpuScheduler::new(api.connections.meter().cpu_waits.clone());
-    let mut rounds = JoinSet::new();
-    rounds.spawn(scheduler.clone().run_rounds());
+    let mut scheduler_task = JoinSet::new();
+    scheduler_task.spawn(scheduler.clone().run_rounds());
 
     let server = ServerContext { scheduler, api, options: Arc::new(options), stopping };
     tokio::select! {
@@ -147,7 +147,7 @@ async fn accept_forever(
         };
         let stream = match accepted {
             Ok(stream) => stream,
-            Err(error) if ends_one_connection(&error) => continue,
+            Err(error) if concerns_only_one_client(&error) => continue,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
                 sleep(ACCEPT_PAUSE).await;
@@ -166,7 +166,7 @@ async fn accept_forever(
 }
 
 /// Returns whether an error of `accept` concerns only that client, and not the listener.
-fn ends_one_connection(error: &io::Error) -> bool {
+fn concerns_only_one_client(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
@@ -218,7 +218,7 @@ async fn serve_connection(
         tokio::select! {
             biased;
             () = poll_when_woken(aborted) => Closing::Reset,
-            () = buffers.charge_during(serving, ticket, &api.connections) => {
+            () = buffers.run_and_charge(serving, ticket, &api.connections) => {
                 // After a write has timed out, only a reset frees the kernel's buffer.
                 if buffers.socket.is_blocked() { Closing::Reset } else { Closing::Graceful }
             }
@@ -252,7 +252,7 @@ async fn until_stream_is_aborted(socket: &Socket, last_response: &SetOnce<Stream
     // The end of the input does not prove that the reader is gone, because it may have closed only
     // its write side. Only a write can show that, so the stream is asked to send something.
     let read_failed = async {
-        while socket.discard().await? {}
+        while socket.discard_input().await? {}
         stream.probe.notify_one();
         pending::<io::Result<()>>().await
     };
@@ -348,7 +348,7 @@ impl HttpConnection<'_> {
             request.extensions_mut().insert(self.source.clone());
 
             let mut response = self.api.respond(request, encryption).await;
-            self.finish(&mut response);
+            self.finish_response(&mut response);
             Ok::<_, Infallible>(response)
         });
 
@@ -363,7 +363,9 @@ impl HttpConnection<'_> {
         // When the server stops, a request in progress still gets its response.
         let served = {
             let mut connection = pin!(server.serve_connection(TokioIo::new(&mut stream), service));
-            let stopped = pin!(async { drop(stopping.wait_for(|stop| *stop).await) });
+            let stopped = pin!(async {
+                let _ = stopping.wait_for(|stop| *stop).await;
+            });
             tokio::select! {
                 biased;
                 served = &mut connection => served,
@@ -383,7 +385,7 @@ impl HttpConnection<'_> {
     }
 
     /// Notes the memory of a response, and decides whether the connection ends after it.
-    fn finish(&self, response: &mut Response<Body>) {
+    fn finish_response(&self, response: &mut Response<Body>) {
         let response_len = response.body().size_hint().lower() as usize;
         self.buffers.response_len.store(response_len, Ordering::Relaxed);
 
@@ -424,6 +426,6 @@ impl HttpConnection<'_> {
 
         // In a rotation, an honest client may have a request in progress.
         self.is_distrusted.store(true, Ordering::Relaxed);
-        sleep(WITHDRAWAL_TIMEOUT).await;
+        sleep(DISTRUST_TIMEOUT).await;
     }
 }

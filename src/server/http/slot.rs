@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock};
 
 use axum::body::Body;
 use axum::http::{Request, Response};
-use quorate_api::{Code, NodeId, ReadyBody, write};
+use quorate_api::{Code, NodeId, ReadyBody};
 use tokio::sync::watch;
 
 use super::cluster_id::ClusterIdHeader;
 use super::health::waiting_metrics;
 use super::request_error::RequestError;
-use super::response::{close_after, json};
+use super::response::{close_after, ok_json};
 use super::router::HttpApi;
 use super::unread_body::UnreadBody;
 use crate::limits::OpenConnections;
@@ -39,7 +39,7 @@ pub(super) enum Encryption {
 pub struct ApiSlot {
     node: NodeId,
     /// The reason why the node does not serve, in one line. Empty while the node serves.
-    waiting: watch::Receiver<String>,
+    unready_reason: watch::Receiver<String>,
     /// Serves `/metrics` until the slot is filled.
     service: Arc<WaitingService>,
     pub(super) connections: Arc<OpenConnections>,
@@ -52,13 +52,13 @@ impl ApiSlot {
     /// Creates an empty slot.
     pub fn new(
         node: NodeId,
-        waiting: watch::Receiver<String>,
+        unready_reason: watch::Receiver<String>,
         service: WaitingService,
         connections: Arc<OpenConnections>,
     ) -> Self {
         Self {
             node,
-            waiting,
+            unready_reason,
             service: Arc::new(service),
             connections,
             api: Arc::default(),
@@ -97,7 +97,7 @@ impl ApiSlot {
                 {
                     *response = error.respond(request.method());
                 }
-                if let Some(unread) = UnreadBody::of(&mut request) {
+                if let Some(unread) = UnreadBody::share(&mut request) {
                     unread.discard(&mut response).await;
                 }
                 *response
@@ -109,7 +109,7 @@ impl ApiSlot {
         }
 
         // A pooled connection to a stopping node would break in the middle of a later request.
-        if self.is_waiting() {
+        if self.is_starting_or_stopping() {
             close_after(&mut response);
         }
         response
@@ -137,8 +137,8 @@ impl ApiSlot {
 
         // Fail the readiness check, so that load balancers drain a stopping node while it still
         // serves requests.
-        if request.uri().path() == "/readyz" && self.is_waiting() {
-            return Err(Box::new(self.not_serving(request)));
+        if request.uri().path() == "/readyz" && self.is_starting_or_stopping() {
+            return Err(Box::new(self.reject_as_unready(request)));
         }
         Ok(api)
     }
@@ -146,20 +146,20 @@ impl ApiSlot {
     /// Responds to a request that arrives before the slot is filled.
     fn respond_while_starting(&self, request: &Request<Body>) -> Response<Body> {
         match request.uri().path() {
-            "/livez" => json(200, write::bytes(32, &ReadyBody { node: self.node, ready: true })),
+            "/livez" => ok_json(&ReadyBody { node: self.node, ready: true }),
             "/metrics" => waiting_metrics(&self.service, request.headers()),
-            _ => self.not_serving(request),
+            _ => self.reject_as_unready(request),
         }
     }
 
     /// Returns whether the node is starting or stopping.
-    fn is_waiting(&self) -> bool {
-        !self.waiting.borrow().is_empty()
+    fn is_starting_or_stopping(&self) -> bool {
+        !self.unready_reason.borrow().is_empty()
     }
 
     /// Rejects a request with the reason why the node does not serve.
-    fn not_serving(&self, request: &Request<Body>) -> Response<Body> {
-        let detail = self.waiting.borrow().clone().into();
+    fn reject_as_unready(&self, request: &Request<Body>) -> Response<Body> {
+        let detail = self.unready_reason.borrow().clone().into();
         RequestError { code: Code::Starting, detail }.respond(request.method())
     }
 
@@ -175,8 +175,8 @@ impl ApiSlot {
 impl From<HttpApi> for ApiSlot {
     fn from(api: HttpApi) -> Self {
         // The node id and the service are used only while a slot is empty.
-        let never_waiting = watch::Sender::default().subscribe();
-        let slot = Self::new(0, never_waiting, WaitingService::default(), api.connections());
+        let always_ready = watch::Sender::default().subscribe();
+        let slot = Self::new(0, always_ready, WaitingService::default(), api.connections());
         slot.set(api);
         slot
     }

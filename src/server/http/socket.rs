@@ -64,7 +64,7 @@ impl Socket {
     }
 
     /// Records whether a write was blocked, and passes its result on.
-    fn note_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.is_blocked.store(result.is_pending(), Ordering::Relaxed);
 
         // A write ends the input of one request, so many short requests do not add up to a long
@@ -83,7 +83,7 @@ impl Socket {
     }
 
     /// Drops the next bytes that arrive. Returns false if the client sends no more.
-    pub async fn discard(&self) -> io::Result<bool> {
+    pub async fn discard_input(&self) -> io::Result<bool> {
         poll_fn(|cx| {
             // The buffer is inside the closure, so that it is on the stack and not in the future.
             let mut bytes = [MaybeUninit::uninit(); 16 * 1024];
@@ -100,7 +100,7 @@ impl Socket {
         let _ = poll_fn(|cx| Pin::new(&mut *self.stream()).poll_shutdown(cx)).await;
 
         // A client that pauses, or whose connection fails, is not waited for.
-        while let Ok(Ok(has_more)) = timeout(LINGER_TIMEOUT, self.discard()).await {
+        while let Ok(Ok(has_more)) = timeout(LINGER_TIMEOUT, self.discard_input()).await {
             if !has_more {
                 return;
             }
@@ -136,7 +136,7 @@ impl AsyncWrite for &Socket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.note_write(Pin::new(&mut *self.stream()).poll_write(cx, bytes))
+        self.record_write(Pin::new(&mut *self.stream()).poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -144,7 +144,7 @@ impl AsyncWrite for &Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.note_write(Pin::new(&mut *self.stream()).poll_write_vectored(cx, slices))
+        self.record_write(Pin::new(&mut *self.stream()).poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -214,7 +214,7 @@ pub(super) struct WriteTimeout<S> {
     stream: S,
     timeout: Duration,
     /// Present while the other side does not keep up.
-    waiting: Option<SlowWrite>,
+    slow_write: Option<SlowWrite>,
 }
 
 /// The progress of a reader that does not keep up.
@@ -226,26 +226,26 @@ struct SlowWrite {
 
 impl<S> WriteTimeout<S> {
     pub fn new(stream: S, timeout: Duration) -> Self {
-        Self { stream, timeout, waiting: None }
+        Self { stream, timeout, slow_write: None }
     }
 
     /// Passes on the result of a write, unless the time for its portion is up.
-    fn check(
+    fn enforce_deadline(
         &mut self,
         result: Poll<io::Result<usize>>,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        match (&result, &mut self.waiting) {
+        match (&result, &mut self.slow_write) {
             // A reader that keeps up costs no timer.
             (Poll::Ready(_), None) => return result,
             (Poll::Ready(Err(_)), Some(_)) => return result,
 
             // A slow reader earns more time only with a whole portion.
-            (Poll::Ready(Ok(written)), Some(waiting)) => {
-                waiting.written += written;
-                if waiting.written >= PORTION_LEN {
-                    waiting.written = 0;
-                    waiting.deadline.as_mut().reset(Instant::now() + self.timeout);
+            (Poll::Ready(Ok(written)), Some(slow_write)) => {
+                slow_write.written += written;
+                if slow_write.written >= PORTION_LEN {
+                    slow_write.written = 0;
+                    slow_write.deadline.as_mut().reset(Instant::now() + self.timeout);
                     return result;
                 }
             }
@@ -256,10 +256,10 @@ impl<S> WriteTimeout<S> {
         // The first blocked write starts the clock. Polling the deadline also wakes this task if
         // the reader never reads again.
         let timeout = self.timeout;
-        let waiting = self
-            .waiting
+        let slow_write = self
+            .slow_write
             .get_or_insert_with(|| SlowWrite { deadline: Box::pin(sleep(timeout)), written: 0 });
-        match waiting.deadline.as_mut().poll(cx) {
+        match slow_write.deadline.as_mut().poll(cx) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Pending => result,
         }
@@ -283,7 +283,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.check(result, cx)
+        self.enforce_deadline(result, cx)
     }
 
     fn poll_write_vectored(
@@ -292,7 +292,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.check(result, cx)
+        self.enforce_deadline(result, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -304,7 +304,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
 
         // After a flush the kernel has everything, so the reader has caught up.
         if result.is_ready() {
-            self.waiting = None;
+            self.slow_write = None;
         }
         result
     }

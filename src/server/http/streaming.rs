@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::request::HttpRequest;
-use super::response::{close_after, typed};
+use super::response::{close_after, typed_response};
 use super::streams::StreamPermit;
 use crate::registry::StreamBacklog;
 use crate::service::Revocation;
@@ -24,7 +24,7 @@ use crate::service::Revocation;
 const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// Events are coalesced into one write until it reaches this size.
-const GATHERED_LEN_MAX: usize = 16 * 1024;
+const COALESCED_LEN_MAX: usize = 16 * 1024;
 
 /// The number of copies that a watch keeps of each name or prefix in its filter.
 const FILTER_COPIES: usize = 4;
@@ -33,10 +33,10 @@ const FILTER_COPIES: usize = 4;
 const FILTER_ITEM_BYTES: usize = 400;
 
 /// The heartbeat interval of an idle stream, so that each side notices when the other is gone.
-const HEARTBEAT: Duration = Duration::from_secs(5);
+const COMMENT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The first pause between two comments that probe a reader. It doubles up to [`HEARTBEAT`].
-const PROBE_PAUSE: Duration = Duration::from_millis(5);
+/// The first pause between two comments that probe a reader. It doubles up to [`COMMENT_INTERVAL`].
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The beginning of a stream: the time after which a browser reconnects, in milliseconds.
 const PREAMBLE: &[u8] = b"retry: 1000\n\n";
@@ -83,13 +83,13 @@ impl HttpRequest {
     }
 
     /// Returns a streaming response, which is aborted if the client's access token is revoked.
-    pub fn stream(
+    pub fn stream_response(
         &self,
         content_type: &'static str,
         body: Body,
         handle: StreamHandle,
     ) -> Response<Body> {
-        let mut response = typed(200, content_type, body);
+        let mut response = typed_response(200, content_type, body);
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response.headers_mut().insert(PROXY_BUFFERING, HeaderValue::from_static("no"));
 
@@ -118,7 +118,7 @@ impl HttpRequest {
 
         // The connection is charged for a chunk while it waits to be sent (protocol M5).
         let longest_chunk = handle.longest_chunk.clone();
-        let events = gather(events).inspect(move |chunk| {
+        let events = coalesce(events).inspect(move |chunk| {
             longest_chunk.fetch_max(chunk.len(), Ordering::Relaxed);
         });
 
@@ -126,7 +126,7 @@ impl HttpRequest {
             permit,
             events: Box::pin(events),
             probe: handle.probe.clone(),
-            silence_max: HEARTBEAT,
+            silence_max: COMMENT_INTERVAL,
         };
         let chunks = stream::unfold(source, |mut source| async move {
             let chunk = source.next().await?;
@@ -135,7 +135,7 @@ impl HttpRequest {
 
         let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
         let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
-        self.stream("text/event-stream", body, handle)
+        self.stream_response("text/event-stream", body, handle)
     }
 }
 
@@ -144,7 +144,7 @@ struct ChunkSource {
     permit: StreamPermit,
     events: Pin<Box<dyn Stream<Item = Bytes> + Send>>,
     probe: Arc<Notify>,
-    /// The time without an event after which a comment is sent. At most [`HEARTBEAT`].
+    /// The time without an event after which a comment is sent. At most [`COMMENT_INTERVAL`].
     silence_max: Duration,
 }
 
@@ -153,12 +153,12 @@ impl ChunkSource {
     async fn next(&mut self) -> Option<Bytes> {
         tokio::select! {
             biased;
-            () = self.permit.ended() => None,
+            () = self.permit.server_stopped() => None,
 
             event = timeout(self.silence_max, self.events.next()) => match event {
                 Ok(event) => event,
                 Err(_) => {
-                    self.silence_max = HEARTBEAT.min(self.silence_max * 2);
+                    self.silence_max = COMMENT_INTERVAL.min(self.silence_max * 2);
                     Some(Bytes::from_static(COMMENT))
                 }
             },
@@ -166,7 +166,7 @@ impl ChunkSource {
             // The first write to a reader that is gone succeeds, and only causes a reset. A later
             // write fails, so the next comments follow quickly.
             () = self.probe.notified() => {
-                self.silence_max = PROBE_PAUSE;
+                self.silence_max = PROBE_INTERVAL;
                 Some(Bytes::from_static(COMMENT))
             }
         }
@@ -174,7 +174,7 @@ impl ChunkSource {
 }
 
 /// Joins the events that are ready, so that they cost one write. Never waits for another event.
-fn gather(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
+fn coalesce(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
     let mut events = Box::pin(events.fuse());
     stream::poll_fn(move |context| {
         let Some(first) = ready!(events.poll_next_unpin(context)) else { return Poll::Ready(None) };
@@ -182,7 +182,7 @@ fn gather(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
         // A single event is passed on without a copy, so `joined` stays empty until there is a
         // second one.
         let mut joined = Vec::new();
-        while first.len().max(joined.len()) < GATHERED_LEN_MAX
+        while first.len().max(joined.len()) < COALESCED_LEN_MAX
             && let Poll::Ready(Some(next)) = events.poll_next_unpin(context)
         {
             if joined.is_empty() {
@@ -204,8 +204,11 @@ mod tests {
     #[test]
     fn events_that_are_ready_go_into_one_write_and_none_is_waited_for() {
         let events = stream::iter(["a", "b", "c"].map(Bytes::from)).chain(stream::pending());
-        assert_eq!(Box::pin(gather(events)).next().now_or_never(), Some(Some(Bytes::from("abc"))));
-        let endless = Box::pin(gather(stream::repeat(Bytes::from("a")))).next().now_or_never();
-        assert_eq!(endless.flatten().map(|chunk| chunk.len()), Some(GATHERED_LEN_MAX));
+        assert_eq!(
+            Box::pin(coalesce(events)).next().now_or_never(),
+            Some(Some(Bytes::from("abc")))
+        );
+        let endless = Box::pin(coalesce(stream::repeat(Bytes::from("a")))).next().now_or_never();
+        assert_eq!(endless.flatten().map(|chunk| chunk.len()), Some(COALESCED_LEN_MAX));
     }
 }

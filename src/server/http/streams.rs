@@ -64,19 +64,19 @@ impl Streams {
     }
 
     /// Returns the number of open streams of a kind.
-    pub fn open(&self, kind: StreamKind) -> usize {
+    pub fn open_count(&self, kind: StreamKind) -> usize {
         Arc::strong_count(&self.open[kind as usize]) - 1
     }
 
     /// Ends all open streams. Streams that are opened later end immediately.
-    pub fn end(&self) {
+    pub fn end_all(&self) {
         self.stop.send_replace(true);
     }
 }
 
 impl StreamPermit {
     /// Waits until the server stops. Safe to cancel.
-    pub async fn ended(&mut self) {
+    pub async fn server_stopped(&mut self) {
         // An error means that the server is gone.
         let _ = self.stop.wait_for(|stop| *stop).await;
     }

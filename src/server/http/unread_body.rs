@@ -31,7 +31,7 @@ pub(super) struct UnreadBody {
 
 impl UnreadBody {
     /// Shares the body with the request. Returns `None` if the request has no body.
-    pub fn of(request: &mut Request) -> Option<Self> {
+    pub fn share(request: &mut Request) -> Option<Self> {
         if request.body().is_end_stream() {
             return None;
         }
@@ -48,26 +48,29 @@ impl UnreadBody {
             return;
         }
 
-        let mut rest = Limited::new(self.body, BODY_LEN_MAX);
-        let discard = async {
-            while let Some(frame) = rest.frame().await {
-                frame.ok()?;
-            }
-            Some(())
-        };
-
-        let is_whole = if self.expects_continue {
+        let draining = drain(Limited::new(self.body, BODY_LEN_MAX));
+        let is_drained = if self.expects_continue {
             // Waiting for the body would send `100 Continue`, which asks the client to send it.
-            discard.now_or_never().flatten().is_some()
+            draining.now_or_never().unwrap_or(false)
         } else {
             // Boxed, or every request would carry the space for a future that few need.
-            matches!(Box::pin(timeout(DISCARD_TIMEOUT, discard)).await, Ok(Some(())))
+            Box::pin(timeout(DISCARD_TIMEOUT, draining)).await.unwrap_or(false)
         };
 
-        if !is_whole {
+        if !is_drained {
             close_after(response);
         }
     }
+}
+
+/// Reads and drops the rest of a body. Returns false if the body is broken or too long.
+async fn drain(mut body: Limited<SharedBody>) -> bool {
+    while let Some(frame) = body.frame().await {
+        if frame.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 /// A body that both the handler and the [`UnreadBody`] can read, one after the other.

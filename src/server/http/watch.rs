@@ -14,7 +14,7 @@ use super::openapi::WatchEventSchema;
 use super::params::{Kind, Param, Params, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
-use super::route::{FAILURES, HandlerResult, Route};
+use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
 use super::streams::StreamKind;
 use super::wakeups::poll_when_woken;
 use crate::limits::{CpuJob, WorkClass};
@@ -61,7 +61,7 @@ const HEARTBEATS: Param = Param::header(
 
 /// The bytes that a watch sends before other tasks get a turn. Without a limit, a request would
 /// wait until a thousand watchers have each sent their whole backlog.
-const TURN_LEN_MAX: usize = 64 * 1024;
+const YIELD_LEN: usize = 64 * 1024;
 
 /// A state of up to this many bytes does not queue behind larger ones.
 const SMALL_STATE_LEN: usize = 32 * 1024;
@@ -99,12 +99,12 @@ fn watch_route() -> Route {
             LAST_EVENT_ID,
             HEARTBEATS,
         ])
-        .events::<WatchEventSchema>(
+        .event_response::<WatchEventSchema>(
             "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, \
              `progress`, `stalled`, `sure`, `unsure`, `resync`, `overflow` (PositionBody), and on \
              request `heartbeat` (HeartbeatBody).",
         )
-        .problems(&[FAILURES, &[Code::RevisionCompacted]])
+        .problems(&[REGISTRY_FAILURES, &[Code::RevisionCompacted]])
 }
 
 /// Opens a watch, and responds with the stream of its events.
@@ -121,21 +121,21 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     let opened = request.service().watch(request.caller(), request.mode, wanted, deadline).await?;
     let messages = match opened {
         Ok(messages) => messages,
-        Err(failure) => return Ok(request.watch_failure(&failure)),
+        Err(failure) => return Ok(request.watch_failure_response(&failure)),
     };
 
     // Encoding a large state is expensive, so it takes turns in a class of its own (protocol M6).
-    let loading = match request.turns() {
+    let state_jobs = match request.turns() {
         Some(turns) if wants_state => Some(StateJobs {
             beginning: turns.job(WorkClass::Stream),
             rest: turns.job(WorkClass::State),
-            sent_len: 0,
+            encoded_len: 0,
         }),
         Some(_) | None => None,
     };
     let backlog = messages.backlog();
     let lag = messages.lag();
-    let events = events(messages, wants_state, loading);
+    let events = encode_events(messages, wants_state, state_jobs);
 
     let heartbeats = request.head.headers.get(HEARTBEATS.name);
     if heartbeats.is_some_and(|value| value == "true") {
@@ -217,15 +217,23 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError
 }
 
 /// Writes the messages of a watch as events.
-fn events(
+fn encode_events(
     messages: VisibleWatch,
     wants_state: bool,
-    loading: Option<StateJobs>,
+    state_jobs: Option<StateJobs>,
 ) -> impl Stream<Item = Bytes> + Send {
     // Boxed, because the state of the stream is moved for each event.
-    let writer =
-        Box::new(WatchWriter { messages, wants_state, loading, has_ended: false, turn_len: 0 });
-    stream::unfold(writer, |mut writer| async move { Some((writer.next().await?, writer)) })
+    let writer = Box::new(WatchWriter {
+        messages,
+        wants_state,
+        state_jobs,
+        has_ended: false,
+        len_since_yield: 0,
+    });
+    stream::unfold(writer, |mut writer| async move {
+        let event = writer.next().await?;
+        Some((event, writer))
+    })
 }
 
 /// The encoder of a watch's events.
@@ -234,18 +242,18 @@ fn events(
 ///   registered.
 /// - Nothing follows `overflow`. The reader has missed changes, and later events would hide that
 ///   gap.
-/// - The writer yields once it has sent [`TURN_LEN_MAX`] bytes, so that a backlog does not delay
+/// - The writer yields once it has sent [`YIELD_LEN`] bytes, so that a backlog does not delay
 ///   other requests for long.
 struct WatchWriter {
     messages: VisibleWatch,
     /// True until the first `state` event, if the client has asked for the state.
     wants_state: bool,
     /// Present until the whole state has been encoded.
-    loading: Option<StateJobs>,
+    state_jobs: Option<StateJobs>,
     /// True once `overflow` has been sent.
     has_ended: bool,
     /// The bytes that were sent since the watch last yielded.
-    turn_len: usize,
+    len_since_yield: usize,
 }
 
 /// The jobs that encode a watch's state, one page in each turn (protocol M6).
@@ -255,7 +263,7 @@ struct StateJobs {
     /// The job for the further pages, which queue behind the states of older watches.
     rest: CpuJob,
     /// The bytes of the state that have been encoded.
-    sent_len: usize,
+    encoded_len: usize,
 }
 
 impl WatchWriter {
@@ -266,8 +274,8 @@ impl WatchWriter {
         }
 
         // A watch with a backlog always has its next event ready, so it has to yield by itself.
-        if self.turn_len >= TURN_LEN_MAX {
-            self.turn_len = 0;
+        if self.len_since_yield >= YIELD_LEN {
+            self.len_since_yield = 0;
             poll_when_woken(tokio::task::yield_now()).await;
         }
         self.wait_for_turn().await;
@@ -277,14 +285,14 @@ impl WatchWriter {
             WatchItem::Shared(shared) => shared.bytes.clone(),
             WatchItem::Own(message) => self.encode(&message),
         };
-        self.turn_len += bytes.len();
+        self.len_since_yield += bytes.len();
         Some(bytes)
     }
 
     /// Waits until the next page of the state may be encoded. The stream's heartbeats continue.
     async fn wait_for_turn(&mut self) {
-        match &mut self.loading {
-            Some(jobs) if jobs.sent_len <= SMALL_STATE_LEN => jobs.beginning.turn().await,
+        match &mut self.state_jobs {
+            Some(jobs) if jobs.encoded_len <= SMALL_STATE_LEN => jobs.beginning.turn().await,
             Some(jobs) => jobs.rest.turn().await,
             None => {}
         }
@@ -304,14 +312,14 @@ impl WatchWriter {
                     bytes = [event::message(&empty), bytes].concat();
                 }
                 self.wants_state = false;
-                self.loading = None;
+                self.state_jobs = None;
             }
             WatchEvent::Overflow => self.has_ended = true,
             _ => {}
         }
 
-        if let Some(jobs) = &mut self.loading {
-            jobs.sent_len += bytes.len();
+        if let Some(jobs) = &mut self.state_jobs {
+            jobs.encoded_len += bytes.len();
         }
         bytes.into()
     }
