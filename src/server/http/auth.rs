@@ -1,4 +1,9 @@
-//! Authenticates a request by its `Authorization` header.
+//! Authenticates a request by its header `Authorization: Bearer TOKEN`.
+//!
+//! A server that was started with `--credentials` maps each access token to a [`Principal`]: the
+//! client's identity, with its permissions. A server without credentials treats all clients as the
+//! same anonymous principal. This file only finds the principal, and the service checks what that
+//! principal may do.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -13,7 +18,8 @@ const BEARER: &[u8] = b"Bearer ";
 
 /// Returns the principal that sent a request.
 pub(super) fn authenticate(service: &Service, request: &Request) -> Result<Principal, AuthError> {
-    // An in-process request may carry its principal as an extension.
+    // A request that a peer has relayed carries its principal as an extension. A client cannot
+    // forge that, because extensions are not part of HTTP.
     if let Some(principal) = request.extensions().get::<Principal>() {
         return Ok(principal.clone());
     }
@@ -27,7 +33,7 @@ pub(super) fn authenticate(service: &Service, request: &Request) -> Result<Princ
     service.authenticate(token).ok_or(AuthError::Invalid)
 }
 
-/// Returns the request's access token.
+/// Returns the request's access token. Rejects a repeated header, and any scheme but `Bearer`.
 pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let value = values.next().ok_or(AuthError::Missing)?;
@@ -45,7 +51,9 @@ pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
 
 /// The reason why authentication failed.
 pub(super) enum AuthError {
+    /// The request has no `Authorization` header.
     Missing,
+    /// The header is malformed, or its access token is unknown.
     Invalid,
 }
 

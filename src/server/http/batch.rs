@@ -1,4 +1,14 @@
-//! Batches: many commands in one request, which are either listed or selected by a prefix.
+//! Routes that apply many commands in one request.
+//!
+//! `POST /batch` lists its commands in the body. `POST /delete-prefix` names a prefix, and the
+//! server builds the batch that deletes one page of the entries under that prefix.
+//!
+//! A batch can cost a thousand times as much as a single command, so the handlers take two
+//! precautions before they apply anything, while the request can still be rejected:
+//!
+//! - An expensive request waits in the queue for bulk work, where it does not delay the client's
+//!   small requests (protocol M6).
+//! - The request reserves the memory that it will need for its result.
 
 use axum::body::Bytes;
 use quorate_api::{
@@ -40,7 +50,7 @@ fn apply_route() -> Route {
 async fn apply(request: HttpRequest) -> HandlerResult {
     let (options, _, body) = request.read_command().await?;
 
-    // A large batch waits for a bulk turn before it is even parsed (protocol M6).
+    // Parsing a large batch is expensive too, so it queues as bulk work first.
     if body.len() > SMALL_COMMAND_BYTES {
         request.begin_bulk_command(options.deadline).await?;
     }
@@ -49,8 +59,8 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     let mut result =
         request.service().batch(request.caller(), request.mode, actions, options).await?;
 
-    // Each rejection may carry the metadata of another entry, so a short batch could otherwise
-    // cause a huge response.
+    // A command that finds its name taken returns the existing entry with its metadata. Without a
+    // limit, a short batch could cause a huge response.
     if let Ok(reply) = &mut result {
         limit_rejected_metas(&mut reply.value);
     }
@@ -84,7 +94,7 @@ fn read_actions(request: &HttpRequest, body: Bytes) -> Result<Vec<Action>, Reque
         .collect::<Result<Vec<_>, RequestError>>()?;
 
     // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
-    // The response may repeat the request, and the metadata of the entries that were in the way.
+    // The response may be as long as the request, plus the metadata in its rejections.
     let rejected_meta_len = (actions.len() * META_LEN_MAX).min(REJECTED_META_LEN_MAX);
     take_or_reject(request.permit(), Resource::ResponseBytes, body.len() + rejected_meta_len)?;
     Ok(actions)

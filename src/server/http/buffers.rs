@@ -1,7 +1,18 @@
-//! The memory that a connection holds beyond that of an idle one (protocol M5).
+//! Estimates the memory of a connection, so that the server knows which connection to evict when
+//! memory runs out (protocol M5).
 //!
-//! Neither hyper nor rustls reports the size of its buffers. They grow only for long input, or
-//! while the client does not read, so a connection is charged their limits in those two cases.
+//! An idle connection is cheap, but a client can make it expensive: by sending a long request, or
+//! by not reading a response. Neither hyper nor rustls reports the size of its buffers, so the
+//! estimate assumes that a buffer has its maximum size whenever it may have grown:
+//!
+//! | situation | estimate, beyond an idle connection |
+//! |---|---|
+//! | the client has sent a long request | 128 KiB of read buffers |
+//! | a write is blocked | 192 KiB of write buffers, and the response |
+//! | the response is a stream | its unsent chunk, its filter, and its backlog |
+//!
+//! To *charge* a connection is to report this estimate to the server's table of open connections. A
+//! stream's *backlog* is the data that the server retains because the stream's reader lags.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,10 +27,11 @@ use super::socket::Socket;
 use super::streaming::StreamHandle;
 use crate::limits::{ConnectionTicket, OpenConnections};
 
-/// The read buffers of hyper, rustls and the kernel. The first never shrinks again.
+/// The read buffers of hyper, rustls and the kernel. hyper's buffer never shrinks again.
 const LONG_INPUT_BYTES: usize = 128 * 1024;
 
-/// The write buffers of hyper, rustls and the kernel, and the events that a watch has taken.
+/// The write buffers of hyper, rustls and the kernel, and the events that a watch has fetched but
+/// not yet sent.
 const BLOCKED_BYTES: usize = 192 * 1024;
 
 /// The unit of a charge. Smaller changes are not worth the lock that all connections share.
@@ -32,7 +44,8 @@ const BACKLOG_PERIOD: Duration = Duration::from_millis(100);
 /// The parts of a connection that hold memory.
 pub(super) struct ConnectionBuffers {
     pub socket: Socket,
-    /// A stream is the last response on its connection.
+    /// Set when a response is a stream. That happens at most once, because the connection closes
+    /// after a stream.
     pub stream: SetOnce<StreamHandle>,
     /// The length of the latest response, unless that is a stream.
     pub response_len: AtomicUsize,
@@ -53,7 +66,8 @@ impl ConnectionBuffers {
         Self { socket, stream: SetOnce::new(), response_len: AtomicUsize::new(0) }
     }
 
-    /// Runs a connection, and charges its buffers to its ticket whenever it has to wait.
+    /// Runs `serving`, the future that serves the connection's requests, and updates the charge on
+    /// the connection's ticket after each poll.
     pub async fn run_and_charge(
         &self,
         mut serving: Pin<&mut impl Future<Output = ()>>,
@@ -97,10 +111,12 @@ impl ConnectionBuffers {
         .await
     }
 
-    /// Estimates the bytes that the connection holds beyond those of an idle one.
+    /// Estimates the bytes that the connection holds beyond those of an idle one. Also resets the
+    /// stream's `longest_chunk` if the socket has caught up. `has_ended` is true once the
+    /// connection serves no more requests.
     fn update_estimate(&self, has_ended: bool) -> usize {
         let is_blocked = self.socket.is_blocked();
-        // A connection that only lingers discards its input, and has no read buffers.
+        // Once hyper has finished, its read buffers are freed, and further input is discarded.
         let has_long_input = self.socket.had_long_input() && !has_ended;
 
         let mut bytes = 0;

@@ -1,5 +1,13 @@
-//! Requests whose cost grows with the data. They queue apart from their client's other requests,
-//! and the excess is rejected (protocol M6).
+//! Runs *bulk work*: requests whose cost grows with the data, such as long lists and large batches.
+//!
+//! On a busy node, connections queue for *turns* on the CPU. A turn lasts until the request next
+//! has to wait. If there were only one queue, a client's keep-alive could wait behind a thousand of
+//! its own lists, and its lease would expire. Bulk work therefore has a queue of its own, and gets
+//! 429 if it waits there for too long (protocol M6).
+//!
+//! A request for a list does not reveal its cost: a page of up to 100 items may turn out to have 3.
+//! While there is a queue, the node therefore first reads a few items from its local copy, and lets
+//! a short list skip the queue.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -17,20 +25,23 @@ use crate::registry::QueryOptions;
 /// A list with at most this many items costs about as much as any other request.
 const SHORT_LIST_LEN: usize = 32;
 
-/// The shortest timeout for a turn. A query that has used up its time on something else, such as
-/// an election, should report that cause.
+/// The minimum time that a request waits for a turn before it gets 429. A query may have spent its
+/// whole timeout on something else, such as an election. It should still get the turn in which it
+/// reports that cause.
 const WAIT_MIN: Duration = Duration::from_millis(200);
 
 impl HttpRequest {
-    /// Runs work that changes nothing, with a turn for each step. One turn would not do, because a
-    /// linearizable read is expensive only after the leader has responded. The last turn also
-    /// covers encoding the response.
+    /// Runs read-only work, and waits for a bulk turn before each poll. The work is dropped if a
+    /// wait takes too long.
+    ///
+    /// One turn at the start would not do, because a linearizable read becomes expensive only after
+    /// the leader has responded. The caller encodes the response within the last turn.
     pub async fn run_as_bulk<T>(
         &self,
         deadline: Instant,
         work: impl Future<Output = T>,
     ) -> Result<T, RequestError> {
-        // A request from within the process takes no turns.
+        // A request that the node sends to itself has no connection, and does not queue.
         let Some(turns) = self.turns() else { return Ok(work.await) };
         if turns.is_congested(WorkClass::Bulk) {
             return Err(RequestError::congested());
@@ -56,13 +67,14 @@ impl HttpRequest {
         poll_when_woken(steps).await
     }
 
-    /// Waits until a command may begin. It takes no further bulk turns, because it cannot be
-    /// rejected once it has begun.
+    /// Waits for one bulk turn, in which a command may begin. The command takes no further bulk
+    /// turns, because it must not be rejected once it may have been applied.
     pub async fn begin_bulk_command(&self, deadline: Instant) -> Result<(), RequestError> {
         self.run_as_bulk(deadline, async {}).await
     }
 
-    /// Runs the work for a list: in bulk, unless the list is known to be short.
+    /// Runs `work`, which reads the list that `list` describes. It runs as bulk work, unless there
+    /// is a queue and the list turns out to be short.
     pub async fn run_list_query<T>(
         &self,
         list: &Query,
@@ -100,7 +112,8 @@ impl HttpRequest {
     }
 }
 
-/// Returns the page of a query that may return a long list.
+/// Returns the page of a query that asks for more than [`SHORT_LIST_LEN`] items. The page is
+/// mutable so that the caller can shorten it.
 pub(super) fn page_if_long(query: &mut Query) -> Option<&mut Page> {
     match query {
         Query::Names { page }
@@ -113,7 +126,8 @@ pub(super) fn page_if_long(query: &mut Query) -> Option<&mut Page> {
                 None
             }
         }
-        // Only the leader can describe a lease, so there is no cheap way to learn its length.
+        // The first two return one entry. A lease's entries may be many, but only the leader can
+        // list them, so there is no cheap way to learn how many.
         Query::Whereis { .. } | Query::Membership { .. } | Query::Lease { .. } => None,
     }
 }

@@ -1,4 +1,12 @@
-//! Routes for the cluster status, the client's permissions, `ap` conflicts, and injected faults.
+//! Routes that inspect this node and its cluster, in three groups:
+//!
+//! - Reports: the cluster's status, a self-check, the client's own permissions, and who uses how
+//!   much.
+//! - Conflicts: in `ap`, two nodes can grant the same name, for example during a partition. One
+//!   owner later loses the name, and a *conflict record* says so. Clients list these records, and
+//!   acknowledge the ones that they have handled.
+//! - Faults: for tests, a server started with `--enable-faults` can drop or delay its traffic with
+//!   peers, and slow its disk. On other servers, these routes respond as if they did not exist.
 
 use quorate_api::{
     AcknowledgedBody, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody,
@@ -15,7 +23,8 @@ use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, describe_response}
 const RECORD: Param = Param::path("id", Kind::Text, "The record's id.");
 const FAULTS_OFF: &str = "fault injection is disabled; start the server with --enable-faults";
 
-/// The longest delay that a fault may add, in milliseconds.
+/// The longest delay that a fault may add, in milliseconds. The errors of [`check_fault_ranges`]
+/// quote this number.
 const DELAY_MS_MAX: u64 = 60_000;
 
 pub fn routes() -> Vec<Route> {
@@ -110,7 +119,8 @@ fn usage_route() -> Route {
 async fn usage(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
 
-    // The scan reads both registries completely, so it queues as bulk work (protocol M6).
+    // The scan reads both registries completely, so it queues as bulk work (protocol M6). It can
+    // fail in three ways: the queue is congested, the client is no admin, or a registry fails.
     let scan = request.service().usage(request.caller(), deadline);
     let scanned = request.run_as_bulk(deadline, scan).await?;
     match scanned? {
@@ -207,6 +217,8 @@ async fn set_faults(request: HttpRequest) -> HandlerResult {
     // A server without fault injection rejects the request before it looks at the parameters.
     check_faults_enabled(&request)?;
     let deadline = request.deadline()?;
+
+    // The service checks this too, but a client without permission must not use memory for a body.
     request.caller().check_admin()?;
 
     let faults = parse_json(&request.read_body(deadline).await?)?;

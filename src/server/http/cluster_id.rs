@@ -1,4 +1,9 @@
-//! The cluster id: every response carries it, and a request that names another id is rejected.
+//! The `Quorate-Cluster-Id` header, which keeps a client from using the wrong cluster.
+//!
+//! An address may come to belong to another cluster, for example through a stale DNS record. The
+//! client would then see different entries without any error. Responses therefore carry the id of
+//! the server's cluster, and a client may send the id that it expects. A server of another cluster
+//! rejects that request with 421.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_api::path::quote;
@@ -27,8 +32,8 @@ impl ClusterIdHeader {
 
     /// Rejects a request that names another cluster. An empty header names no cluster.
     ///
-    /// This rejection has to take precedence over those that depend on a cluster's settings, such
-    /// as its access tokens. Clients treat those rejections as final, and would not fail over.
+    /// Call this before authentication. The wrong cluster does not know the client's access token,
+    /// and a client treats a 401 as final, whereas a 421 makes it try another server.
     pub fn check(&self, request: &HeaderMap) -> Result<(), RequestError> {
         let is_other = |id: &&HeaderValue| !id.is_empty() && **id != self.value;
         let Some(expected) = request.get_all(&self.name).iter().find(is_other) else {

@@ -1,4 +1,8 @@
-//! The data that the connection, the router and the middleware attach to a request for its handler.
+//! The data that a request collects on its way to the handler:
+//!
+//! - The connection attaches a [`RequestSource`]: where the request has come from.
+//! - The router selects an [`Endpoint`]: the route that matches, with its declared parameters.
+//! - The middleware attaches [`Admitted`]: who the client is, and what the request is charged.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,11 +15,14 @@ use super::request_error::RequestError;
 use crate::limits::{ConnectionTicket, ConnectionTurns, Permit, Resource};
 use crate::service::Principal;
 
-/// The connection over which a request has come. It is an extension of the request, which requests
-/// from within the process lack.
+/// The connection over which a request has come. A request that the node sends to itself, such as a
+/// relayed one, has none.
 pub(super) struct RequestSource {
+    /// The client's address, if it is known.
     pub address: Option<IpAddr>,
+    /// The connection's entry in the table of open connections, through which it can be evicted.
     pub ticket: ConnectionTicket,
+    /// The connection's handle on the CPU scheduler, which lets connections run in turns.
     pub turns: Arc<ConnectionTurns>,
 }
 
@@ -27,6 +34,7 @@ pub(super) struct Endpoint {
     pub counter: Option<usize>,
     /// The path of the route, such as `/v1/cp/names/{name}`. Empty for an unknown path.
     pub template: String,
+    /// The parameters that the route declares.
     pub params: Vec<Param>,
     /// True if the route declares a request body.
     pub takes_body: bool,
@@ -42,7 +50,8 @@ pub(super) struct Admitted {
     pub permit: Permit,
 }
 
-/// Takes an amount of a resource, or rejects the request.
+/// Charges an amount of a resource to a request's permit. Returns a 429 error if that would exceed
+/// the limit.
 pub(super) fn take_or_reject(
     permit: &Permit,
     resource: Resource,

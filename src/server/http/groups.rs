@@ -1,4 +1,12 @@
-//! Groups: join, leave, members, list, and the members as targets for Prometheus.
+//! Routes for groups. A group is a named set of members, such as the instances of a service. Unlike
+//! a name, it has no single owner, and it need not be created: a group without members is empty.
+//!
+//! Most handlers only translate their request into a command or a query. The exception is
+//! `http_sd`, which lists a group for Prometheus' service discovery. Prometheus stops scraping any
+//! target that a list omits, but keeps its old list after an error. That route therefore reads all
+//! pages, and prefers an error to a list that may be incomplete. In `ap`, that is the case while
+//! the node is *unsure*: it has lost or only just regained contact with its peers, and may be
+//! missing live members.
 
 use axum::http::Method;
 use quorate_api::{
@@ -195,13 +203,13 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
     }
     let group = request.path_param::<Group>(&GROUP)?;
 
-    // The query only serves to find out whether the list is short, and may bypass the bulk queue.
+    // A long list has to queue as bulk work. `list` is used only to find out whether this group is
+    // small enough to skip that queue.
     let list = Query::Members { group: group.clone(), page: Page::default(), node: None };
     let reading = read_all_targets(&request, group, &options);
     let permitted = request.run_list_query(&list, options.deadline, reading).await?;
     let result = permitted?;
 
-    // Prometheus keeps its targets after an error, but drops those that a list is missing.
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
     Ok(request.query_response_with(result, |targets, _| {
         if is_unsure && !allow_unsure {
@@ -212,8 +220,11 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
     }))
 }
 
-/// Reads all pages of a group's members. Fails if any page fails, because Prometheus would drop the
-/// missing targets. The list has the revision of the first page, and is sure only if every page is.
+/// Reads all pages of a group's members, and fails if any page fails. The list has the revision of
+/// the first page, and is sure only if every page is.
+///
+/// Like the service's `query`, it returns the permission check as the outer result, and the
+/// registry's reply as the inner one.
 async fn read_all_targets(
     request: &HttpRequest,
     group: Group,
@@ -247,6 +258,7 @@ async fn read_all_targets(
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }
 
+        // Keep the first page's revision, and become unsure if this page is.
         let (revision, earlier) = earlier_pages.unwrap_or((revision, provenance));
         let provenance = earlier.followed_by(provenance);
         if next.is_none() {
@@ -255,7 +267,8 @@ async fn read_all_targets(
         earlier_pages = Some((revision, provenance));
         after = next;
 
-        // A local read never waits, so one turn would otherwise cover all pages.
+        // A local read never waits, so without this yield a large group would hold the CPU for all
+        // its pages.
         tokio::task::yield_now().await;
     }
 }

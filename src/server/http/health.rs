@@ -1,4 +1,10 @@
-//! The node's health, and its metrics for Prometheus.
+//! Health checks for supervisors and load balancers, and metrics for Prometheus.
+//!
+//! - `/livez` succeeds whenever the process responds. If it fails, restart the process.
+//! - `/readyz` succeeds if this node can serve requests. If it fails, send clients elsewhere, and
+//!   do not stop another node yet. Its error says what the node is waiting for.
+//! - `/metrics` also works while the node starts, before there is a router: see
+//!   [`waiting_metrics`].
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response};
@@ -64,6 +70,8 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
     let mode = params.parsed(&MODE, str::parse::<Mode>)?;
 
     let service = request.service();
+
+    // A node that may have formed a second cluster serves neither mode (protocol T11).
     if let Some(reason) = service.suspension() {
         return Err(not_ready(reason));
     }
@@ -74,8 +82,8 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
         return Err(not_ready(reason));
     }
 
-    // Once this node is ready, an operator may stop the next server, so this node must already be a
-    // voter (protocol T10).
+    // A node that is still joining has no vote. If it reported ready, an operator might stop the
+    // next server, and leave the cluster without a quorum (protocol T10).
     let checks_cp = mode != Some(Mode::Ap);
     if checks_cp && let Some(reason) = service.joining() {
         return Err(not_ready(reason));
@@ -83,8 +91,8 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
 
     let Err(failure) = service.ready(mode, deadline).await else { return ready_response(&request) };
 
-    // If a peer has rejected the connection, that is the likely cause of a missing quorum, and the
-    // peer's message says what to do.
+    // If a peer has rejected this node's handshake, that is the likely cause of a missing quorum.
+    // Report the peer's message, which tells the operator what to fix.
     let lacks_quorum = matches!(
         failure,
         FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout

@@ -1,4 +1,16 @@
 //! The `heartbeat` events from which a watcher measures how far it is behind (protocol M4).
+//!
+//! A watcher cannot tell from its changes whether they are current: they may have waited at the
+//! server, or in the network. On request, its stream therefore includes heartbeats. Each one has
+//! the server's clock, which reveals delays in the network, and the *lag*: the age of the oldest
+//! change that the server has not sent yet.
+//!
+//! ```text
+//! elapsed_ms  lag_ms
+//!          0       0   the first event of the stream
+//!       2000    1500   every 2 s; the reader has fallen behind
+//!       2300       0   early, because the reader has caught up
+//! ```
 
 use std::task::Poll;
 use std::time::Duration;
@@ -10,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::registry::WatchLag;
 
-/// After a heartbeat with more than this lag, the end of the backlog is reported immediately.
+/// If a heartbeat has reported more than this lag, the next one is sent as soon as the lag is zero.
 const NOTABLE_LAG: Duration = Duration::from_millis(500);
 
 /// Inserts heartbeats into the events of a watch, beginning with one.
@@ -24,8 +36,8 @@ pub(super) fn with_heartbeats(
     let mut reported_lag = None;
 
     stream::poll_fn(move |context| {
-        // The watch is polled first, because only then does it see the changes that were made while
-        // the socket was blocked.
+        // Poll the watch before measuring its lag. It learns of the changes that were made while
+        // the socket was blocked only when it is polled.
         let next = events.poll_next_unpin(context);
 
         let is_due =
@@ -49,8 +61,8 @@ pub(super) fn with_heartbeats(
     })
 }
 
-/// Returns whether a heartbeat is due before its period is over: as the first event of the stream,
-/// or because a reported backlog has ended.
+/// Returns whether a heartbeat is due before its period is over: because none has been sent yet, or
+/// because the reader has caught up. `reported_lag` is the lag in the last heartbeat.
 fn is_due_early(reported_lag: Option<Duration>, measure_lag: &WatchLag) -> bool {
     match reported_lag {
         None => true,

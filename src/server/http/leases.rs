@@ -1,4 +1,16 @@
-//! Leases: create, keep alive one or many, status, list, revoke.
+//! Routes for leases. A lease ties names and memberships to a client's liveness: unless the client
+//! renews the lease within its time to live (TTL), the lease expires and its entries are deleted.
+//!
+//! ```text
+//! POST   /leases {"ttl_ms": 10000}   creates a lease, and returns its id
+//! PUT    /names/billing              binds an entry to it, with the id in the body
+//! POST   /leases/{id}/keepalive      renews it for another 10 s
+//! DELETE /leases/{id}                revokes it, and deletes its entries
+//! ```
+//!
+//! A late keep-alive can cost a client its entries, so keep-alives are exempt from some limits
+//! under overload. One request can renew 1,000 leases, however, so [`limit_keep_alive`] restricts
+//! the large ones.
 
 use std::time::Duration;
 
@@ -36,12 +48,13 @@ const HELD_TOKEN: Param = TOKEN.with_description(
      renewed in either case.",
 );
 
-/// A keep-alive with at most this many ids never waits for larger ones.
+/// A keep-alive with at most this many ids counts as small, and skips [`limit_keep_alive`].
 const FEW_IDS: usize = 16;
 
-/// The age of a backlog from which its tenant's large keep-alives are rejected. Other requests are
-/// rejected at half of this age, so that they give way first (protocol M6). A long request may wait
-/// for two turns, which must leave it a good part of the default timeout.
+/// A large keep-alive is rejected if many requests of its tenant have waited this long for the CPU.
+/// Other requests are rejected after half of this time, so that they give way first (protocol M6).
+/// The value cannot be much higher, because a long request may queue twice within the default
+/// timeout of 2 s.
 const BACKLOG_AGE_MAX: Duration = Duration::from_millis(500);
 
 pub fn routes() -> Vec<Route> {
@@ -102,7 +115,8 @@ async fn create(request: HttpRequest) -> HandlerResult {
     let action = Action::CreateLease { lease, ttl_ms, credential: None };
     let retry = Retry::for_action(&action);
     match request.service().execute(request.caller(), request.mode, action, options).await? {
-        // Only a keep-alive reports the remaining time of an existing lease.
+        // The lease already exists. The response has to state its remaining time, which only a
+        // keep-alive reports.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
             let renewal = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
             renew_one(&request, renewal, options, |kept| {
@@ -209,7 +223,9 @@ async fn keep_alive(request: HttpRequest) -> HandlerResult {
     let (options, mut params, body) = request.read_unlogged_write().await?;
     limit_keep_alive(&request, &body, options).await?;
 
-    // The fencing token in the URL is checked together with those in the body.
+    // The client may ask whether its entries still exist, by listing their fencing tokens. The
+    // reply reports on the `tokens` in the body, while a lost `token` in the URL fails the request.
+    // `seen` lists the conflict records that the client need not be sent again.
     let KeepAliveBody { tokens, seen } = parse_optional_json(&body)?;
     let required = params.token()?;
     let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
@@ -265,7 +281,9 @@ async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
     }))
 }
 
-/// Reserves room for the ids in the body of a keep-alive (protocol M7).
+/// Makes a large keep-alive wait until its tenant (its credential, or else its address) has few
+/// enough lease ids in progress (protocol M7). Rejects it if that takes too long, or if the tenant
+/// is congested.
 async fn limit_keep_alive(
     request: &HttpRequest,
     body: &[u8],
@@ -285,7 +303,7 @@ async fn limit_keep_alive(
     request.reserve_in_window(WindowKind::KeepAliveIds, id_count, options.deadline).await
 }
 
-/// Parses a list in the body of a keep-alive.
+/// Parses a list in the body of a keep-alive. `field` is its name, for the error.
 fn parse_list<T>(
     field: &str,
     texts: &[String],
@@ -299,7 +317,7 @@ fn parse_list<T>(
     Ok(texts.iter().map(|text| parse(text)).collect::<Result<_, _>>()?)
 }
 
-/// Renews a single lease. The closure builds the response if the lease is alive.
+/// Renews a single lease. `respond` builds the response if the lease is alive.
 async fn renew_one(
     request: &HttpRequest,
     renewal: KeepAlive,

@@ -1,4 +1,14 @@
-//! Messages to the owner of a name or the members of a group, and the inboxes where they arrive.
+//! Routes for sending messages, and for the inboxes where they arrive.
+//!
+//! A sender addresses a name or a group, and need not know who is behind it. For example:
+//!
+//! ```text
+//! GET  /v1/inbox/worker-7           worker-7 opens its inbox, a stream of events
+//! PUT  /v1/names/billing            worker-7 registers the name `billing`
+//! POST /v1/names/billing/messages   a client sends; worker-7 gets a `message` event
+//! ```
+//!
+//! Messages are not stored. They reach only the inboxes that are open at that moment, at most once.
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
@@ -23,6 +33,7 @@ const OWNER: Param = Param::path(
     "The owner or member: 1 to 512 bytes without control characters, percent-encoded.",
 );
 
+/// The guarantee that the descriptions of both sending routes state.
 const DELIVERY: &str =
     "The message is delivered at most once, to the inboxes that are currently open on any server.";
 
@@ -58,8 +69,8 @@ async fn publish(request: HttpRequest) -> HandlerResult {
     send_to(&request, || request.path_param(&GROUP).map(Recipient::Group)).await
 }
 
-/// Sends the message in the body. The recipient is parsed only after the options and the body have
-/// been read, as in all other writes.
+/// Sends the message in the body. `recipient` is a closure so that the path is parsed after the
+/// options and the body, which gives errors the same precedence as in other writes.
 async fn send_to(
     request: &HttpRequest,
     recipient: impl FnOnce() -> Result<Recipient, RequestError>,
@@ -81,6 +92,7 @@ async fn send_to(
     // A retry is not safe, because it could deliver the message twice.
     Ok(request.command_response_with(result, Retry::Unsafe, |receivers, _| match receivers {
         Some(receivers) => ok_json(&SentBody { receivers: *receivers }),
+        // Nobody holds the name.
         None => request.rejection_response(&Rejection::NotFound, Some(FailureOutcome::NotApplied)),
     }))
 }

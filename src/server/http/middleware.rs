@@ -1,5 +1,19 @@
-//! The middleware of all routes: admission control before the handler, and the common headers and
-//! the metrics after it.
+//! The middleware around every handler.
+//!
+//! Before the handler, *admission control* decides whether the request may run. It checks, in this
+//! order:
+//!
+//! - the origin of a request from a web page (403)
+//! - the cluster that the client expects (421)
+//! - the access token (401)
+//! - the limits on memory, connections, requests and CPU time (429)
+//! - that the node has not suspended its registries (503)
+//!
+//! Limits are shared fairly among *tenants*. A tenant is a credential, or else a client address.
+//! What a request uses is *charged* to its [`Permit`], and released when the permit is dropped.
+//!
+//! After the handler, the middleware charges a long response until it is sent, adds the common
+//! headers, and counts the request for the metrics.
 
 use std::sync::Arc;
 
@@ -30,7 +44,7 @@ const SHORT_RESPONSE_LEN: u64 = 4 * 1024;
 /// A longer body, together with its head, may grow the buffers of its connection.
 const SHORT_BODY_LEN: u64 = 6 * 1024;
 
-/// Admits a request or rejects it, and completes the response.
+/// Runs the handler if the request is admitted, and then completes and counts the response.
 pub(super) async fn admit_and_count(
     State(endpoint): State<Arc<Endpoint>>,
     mut request: Request,
@@ -48,8 +62,9 @@ pub(super) async fn admit_and_count(
 
     let mut response = match endpoint.admit(&request, known_origin.is_some()) {
         Ok((caller, permit)) => {
-            // The handler runs in a turn of its own client (protocol M6). The current turn may be
-            // that of a new connection, or of an earlier request.
+            // On a busy node, connections queue for turns on the CPU (protocol M6). The current
+            // turn was granted before this request's tenant was known, so wait for one of that
+            // tenant.
             if let Some(source) = request.extensions().get::<Arc<RequestSource>>() {
                 source.turns.job(WorkClass::Request).turn().await;
             }
@@ -59,8 +74,8 @@ pub(super) async fn admit_and_count(
             request.extensions_mut().insert(admitted.clone());
             let response = next.run(request).await;
 
-            // Release the request's permit first. A batch has reserved room for its response,
-            // which must not count twice.
+            // A batch has reserved memory for its response on the request's permit. Release that
+            // before the real response is charged, or it would count twice.
             drop(admitted);
             endpoint.complete_response(response, &method, &caller)
         }
@@ -113,8 +128,9 @@ impl Endpoint {
         let address = source.and_then(|source| source.address);
         let caller = match auth::authenticate(service, request) {
             Ok(caller) => caller.at(address),
-            // These requests are bounded by the connection limit. If they were charged,
-            // unauthenticated clients could exhaust the request limit.
+            // A public path needs no access token. Such a request is not charged, or
+            // unauthenticated clients could exhaust the request limit. The connection limit still
+            // bounds it.
             Err(_) if auth::is_public(&self.template) => {
                 return Ok((Principal::unknown(), Permit::new(&self.context.limits, None)));
             }
@@ -174,7 +190,8 @@ impl Endpoint {
             return Err(error);
         }
 
-        // A request from within the process takes no turns.
+        // A request that the node sends to itself has no connection, and does not queue for the
+        // CPU.
         let Some(source) = source else { return Ok(()) };
         source.turns.attribute_to(tenant);
         if source.turns.is_congested(WorkClass::Request)
@@ -202,7 +219,7 @@ impl Endpoint {
 
         let response = self.charge_response(response, method, caller);
 
-        // Admission control has noted its own rejections, but not those of the handler.
+        // Record the handler's rejections for the operator. Admission control records its own.
         let service = &self.context.state.service;
         match response.extensions().get() {
             Some(Code::Forbidden) => service.rejected_clients().add(caller),
@@ -212,7 +229,8 @@ impl Endpoint {
         response
     }
 
-    /// Charges a long response to its client until it is sent. Rejects a query if there is no room.
+    /// Charges a long response to its client until it is sent. If that exceeds the limit, the
+    /// response to a query is replaced with a 429.
     fn charge_response(&self, response: Response, method: &Method, caller: &Principal) -> Response {
         // A stream has no exact length, and is charged to its connection instead.
         let Some(len) = response.body().size_hint().exact() else { return response };
@@ -222,7 +240,7 @@ impl Endpoint {
             return response;
         }
 
-        // A command may have been applied, so its response is sent even if there is no room.
+        // A command may have been applied, so its response is sent even beyond the limit.
         let permit = Permit::new(&self.context.limits, caller.usage());
         let is_charged = permit.take(Resource::ResponseBytes, len as usize);
         if !is_charged && !is_command(method) {
@@ -252,8 +270,9 @@ fn take_connection_and_request(
     }
     take_or_reject(permit, Resource::Requests, 1)?;
 
-    // A request cannot be evicted, so one machine must leave some for the others that share its
-    // credential. Each request needs a connection, so the table of connections names that machine.
+    // Several machines may share a credential, and a running request cannot be evicted. When the
+    // credential's share is nearly used, keep the rest for its other machines, by rejecting the
+    // address that has the most connections.
     if permit.is_share_nearly_used(Resource::Requests)
         && ticket.is_some_and(|ticket| ticket.is_from_largest_address(tenant))
     {
@@ -264,14 +283,15 @@ fn take_connection_and_request(
     Ok(())
 }
 
-/// Returns whether a path is exempt from the limits on requests and connections, so that health
-/// checks and healing faults work under overload.
+/// Returns whether a path is exempt from the limits on requests and connections, so that an
+/// overloaded node can still be monitored, and its injected faults removed.
 fn is_unlimited(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz" | "/metrics" | "/v1/faults")
 }
 
-/// Returns whether requests to a path are rejected while their client has too many that wait for
-/// the CPU. Rejecting the others would do more harm than letting them wait.
+/// Returns whether requests to a path are rejected while their tenant has too many that wait for
+/// the CPU. The exempt paths wait instead, because a rejection would do more harm: a rejected
+/// keep-alive, for example, can cost a client its lease.
 fn is_rejected_when_congested(path: &str) -> bool {
     let is_exempt = matches!(path, "/livez" | "/readyz" | "/v1/faults")
         || path.ends_with("/keepalive")

@@ -1,28 +1,25 @@
-//! The HTTP API. To follow a request, read in this order:
+//! The HTTP API, which turns requests into calls of the [`Service`], and their results into
+//! responses. This file holds the API's settings and the state that its routes share.
 //!
-//! - [`serve`]: connections and their timeouts
-//! - [`socket`]: the timeouts of a connection's socket, and how it is closed
-//! - [`buffers`]: the memory that a connection holds
-//! - [`wakeups`]: avoids needless polls
-//! - [`slot`]: responses while the node starts or stops
-//! - [`mod@router`]: axum's router, with all routes
-//! - [`middleware`], [`endpoint`]: what happens before and after every handler
-//! - [`unread_body`]: keeps a connection usable if a handler has not read its body
-//! - [`origins`]: allowed origins and host names
-//! - [`cluster_id`]: the cluster id in responses, and the check of the id in requests
-//! - [`auth`]: authentication by access token
-//! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
-//! - [`request`], [`request_error`]: the extractor for path, parameters and body, and its errors
-//! - [`pipeline`]: the steps from a request to the [`Service`] that the routes of a mode share
-//! - [`bulk`]: where large requests wait, so that they delay no others
-//! - [`response`]: responses and errors
-//! - [`streaming`], [`streams`]: responses that are sent piece by piece, and how many may be open
-//! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
-//! - [`heartbeats`]: the events from which a watcher measures its lag
-//! - [`cluster`], [`nodes`], [`relay`], [`health`], [`page`]: resources of the node
-//! - [`openapi`]: the description of the API
+//! A request such as `PUT /v1/cp/names/billing` passes through five files. Read them first:
 //!
-//! Each resource lists its routes in `routes()`, and declares each one above its handler.
+//! - [`serve`] accepts the connection, and lets hyper parse the request.
+//! - [`middleware`] authenticates the client, and rejects the request under overload.
+//! - [`names`] has the handler, which turns the request into a command.
+//! - [`pipeline`] reads the options and the body for the handler, and calls the service.
+//! - [`response`] turns the result into a status, headers and a body.
+//!
+//! The other files, by subject:
+//!
+//! - Connections: [`socket`], [`buffers`], [`wakeups`], and [`slot`] while the node starts or stops
+//! - Routing: [`mod@router`], [`route`], [`params`], [`endpoint`], [`openapi`]
+//! - Checks before a handler: [`origins`], [`cluster_id`], [`auth`]
+//! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
+//! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`]
+//! - Handlers for both modes: [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]
+//! - Handlers for the node: [`cluster`], [`nodes`], [`relay`], [`health`], [`page`]
+//!
+//! A file with handlers lists its routes in `routes()`, and declares each route above its handler.
 
 mod auth;
 mod batch;
@@ -80,7 +77,7 @@ use crate::limits::{RequestLimits, TenantWindows};
 use crate::metrics::requests::RequestCounts;
 use crate::service::Service;
 
-/// The service behind the API, and the settings of the API.
+/// The configuration of the API, and the service behind it. The API never changes these fields.
 pub struct HttpState {
     /// This node.
     pub node: NodeId,
@@ -109,14 +106,19 @@ pub struct HttpState {
 /// The state that all routes share.
 struct ApiContext {
     state: HttpState,
-    /// The value of the header that names this node in every response.
+    /// The value of the `Quorate-Node` response header, encoded once.
     node: HeaderValue,
     cluster_id: ClusterIdHeader,
+    /// The open watches and inboxes.
     streams: Streams,
+    /// The limits on concurrent requests, and on the bytes of their bodies and responses.
     limits: Arc<RequestLimits>,
-    /// The work that each tenant has in progress (protocol M7).
+    /// The limits on the work that each tenant (a credential, or else a client address) has in
+    /// progress, such as commands that await replication (protocol M7).
     windows: TenantWindows,
+    /// The web page at `/`.
     page: LivePage,
+    /// The request counters for `/metrics`.
     requests: Arc<RequestCounts>,
     /// The text of `/openapi.json`.
     description: Bytes,

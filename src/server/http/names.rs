@@ -1,4 +1,18 @@
-//! Names: register, whereis, unregister, list.
+//! Routes for names. A name, such as `billing`, has one owner at a time, so it can serve as a lock
+//! or as the address of a service.
+//!
+//! Each registration gets a *fencing token*, which changes when the name passes to another owner. A
+//! plain `PUT /names/billing` fails if another owner holds the name. One condition may change that:
+//!
+//! | condition | the registration succeeds |
+//! |---|---|
+//! | `?takeover=true` | whoever holds the name |
+//! | `?token=7` | if 7 is the current fencing token |
+//! | `If-Match: "12"` | if the entry is still at revision 12 |
+//! | `If-Match: *` | if the name is registered |
+//! | `If-None-Match: *` | if the name is free |
+//!
+//! `GET /changed` lets a client with a cache ask whether names have changed, without reading them.
 
 use quorate_api::{
     Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition,
@@ -105,7 +119,7 @@ async fn register(request: HttpRequest) -> HandlerResult {
     request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
 }
 
-/// Reads the condition of a registration. Errors use the HTTP names of the parameters and headers.
+/// Reads the condition of a registration from its query parameters and headers.
 fn read_condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, RequestError> {
     let takeover = params.flag(&TAKEOVER)?;
     let token = params.take(&IF_TOKEN);
@@ -114,6 +128,7 @@ fn read_condition(request: &HttpRequest, params: &mut Params) -> Result<Conditio
     let if_match = tag.map(parse_entity_tag).transpose()?;
     let if_none_match = request.header(&IF_NONE_MATCH)?;
 
+    // Batches share this parser but name the fields differently, so its errors are reworded here.
     let fields = ConditionFields { takeover, token, if_match, if_none_match };
     fields.parse(request.mode).map_err(|error| match error {
         InvalidCondition::Token(reason) => {

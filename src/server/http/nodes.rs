@@ -1,4 +1,12 @@
-//! The cluster's nodes: promote, remove, choose the leader, upgrade; snapshots and backups of `cp`.
+//! The operator's routes under `/v1/cluster`.
+//!
+//! Four routes request a *membership change*: promote a learner to a voter, remove a node, transfer
+//! leadership, or raise the cluster version. They share [`apply_change`], and end in one of three
+//! ways: the change succeeds, the cluster rejects it with a reason (for example, too few voters
+//! would remain reachable), or it fails, possibly with an unknown outcome.
+//!
+//! The other two routes concern the `cp` table. A snapshot stays on this node's disk so that its
+//! log can be compacted, whereas a backup is streamed to the client.
 
 use std::convert::Infallible;
 
@@ -213,12 +221,14 @@ async fn apply_change(
 ) -> HandlerResult {
     let deadline = request.deadline()?;
 
-    // The permission is checked before the body uses any memory.
+    // The service checks this too, but a client without permission must not use memory for a body.
     request.caller().check_admin()?;
     let body = request.read_body(deadline).await?;
     let change = parse(&body)?;
 
     let result = request.service().change_membership(request.caller(), change, deadline).await?;
+
+    // The outer result says whether the cluster has decided, and the inner one what it decided.
     let (reason, outcome) = match result {
         Ok(Ok(outcome)) => return Ok(change_response(outcome)),
         Ok(Err(rejection)) => return Err(rejection_error(&rejection)),
@@ -226,7 +236,6 @@ async fn apply_change(
         Err(CommandFailure::Unknown(reason)) => (reason, FailureOutcome::Unknown),
     };
 
-    // Every membership change may be retried.
     Ok(request.failure_response(&reason, Some(outcome), Retry::Safe))
 }
 
@@ -236,6 +245,7 @@ fn change_response(outcome: MembershipOutcome) -> Response<Body> {
         MembershipOutcome::Member { node, peer, role, .. } => {
             ok_json(&MemberBody { id: node, peer, role: role.as_str().to_owned() })
         }
+        // `now` is false if the change had already been made before this request.
         MembershipOutcome::Version { version, now } => {
             ok_json(&UpgradeBody { cluster_version: version, raised: now })
         }
@@ -294,6 +304,7 @@ pub(super) fn node_id_in_path(request: &HttpRequest) -> Result<NodeId, RequestEr
     }
 }
 
+/// Rejects 0, which is never the id of a node.
 fn check_id(id: u64) -> Result<NodeId, RequestError> {
     if id == 0 { Err(invalid_id()) } else { Ok(id) }
 }

@@ -1,4 +1,16 @@
-//! `/openapi.json`, built from what the routes declare.
+//! Builds `/openapi.json`, the description from which clients in other languages are generated.
+//!
+//! Each [`Route`] declares only what is special about it. This file turns a route into an OpenAPI
+//! *operation*, and adds what all routes share: the mode in the path, the errors of admission
+//! control, and the common response headers.
+//!
+//! Most schemas are derived from the types of the JSON bodies. The end of the file has the two
+//! exceptions:
+//!
+//! - One Rust type, [`EntryBody`], holds either a name or a membership, so many of its fields are
+//!   optional. It is described as two schemas, each with the fields that it really has.
+//! - The events of watches and inboxes are not JSON documents, so their schemas are written by
+//!   hand.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +69,7 @@ const ADMISSION_PROBLEMS: &[Code] = &[
     Code::Internal,
 ];
 
-/// Serves the description to anybody.
+/// Serves the document, which was built when the node started. It needs no credential.
 pub async fn serve_description(request: HttpRequest) -> HandlerResult {
     Ok(typed_response(200, JSON, request.context().description.clone()))
 }
@@ -257,7 +269,9 @@ fn value_schema(kind: Kind) -> RefOr<Schema> {
     }
 }
 
-/// Returns the statuses that these codes have, each with a sentence for each of its codes.
+/// Groups error codes by their HTTP status, with one sentence that describes each code. A command's
+/// code may appear under two statuses: one if the command was certainly not applied, and another if
+/// its outcome is unknown.
 fn problems_by_status(codes: &[Code], is_command: bool) -> BTreeMap<u16, Vec<String>> {
     let mut sentences = BTreeMap::<u16, Vec<String>>::new();
     for code in codes {
@@ -282,7 +296,7 @@ fn problems_by_status(codes: &[Code], is_command: bool) -> BTreeMap<u16, Vec<Str
     sentences
 }
 
-/// One of the two kinds of an [`EntryBody`].
+/// The description of one of the two things that an [`EntryBody`] can be: a name, or a membership.
 struct EntryKind {
     /// The name of its schema.
     name: &'static str,
@@ -400,7 +414,8 @@ impl ToSchema for InboxEventSchema {
     }
 }
 
-/// Returns a schema of several kinds of events. utoipa has no type for it.
+/// Returns a schema that matches any one of these events. utoipa's types cannot express an event's
+/// schema, so the `oneOf` is inserted as raw JSON.
 fn one_of_events(description: &str, events: &[Value]) -> RefOr<Schema> {
     let extensions = Extensions::from_iter([("oneOf", json!(events))]);
     ObjectBuilder::new()

@@ -1,4 +1,14 @@
-//! The origins and host names from which browsers may send requests.
+//! Protects the API from malicious web pages.
+//!
+//! A browser runs scripts from any site, and they can reach a server on the user's machine or
+//! private network. Two checks stop them:
+//!
+//! - **Origin.** A page from `https://evil.example` calls `http://localhost:7401`. The browser
+//!   names the page in the `Origin` header, and the server rejects an origin that it does not know.
+//!   Known origins get the CORS headers that let their pages read the response.
+//! - **Host.** In *DNS rebinding*, the attacker points `evil.example` at the server's address, so
+//!   the browser believes that the page calls its own site, and may omit `Origin`. The `Host`
+//!   header still says `evil.example`, and the server rejects a name that is not its own.
 
 use axum::body::Body;
 use axum::http::header::{
@@ -23,8 +33,8 @@ const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorat
 /// Returns whether web pages from this origin are allowed: `--allow-origin` and the nodes' own
 /// origins.
 ///
-/// The request's Host is not trusted, because of DNS rebinding. Requests from other origins are
-/// rejected, whereas tower-http's CORS layer would execute them and only hide the responses.
+/// An origin that merely equals the request's `Host` is not allowed, because of DNS rebinding.
+/// tower-http's CORS layer would not do: it executes foreign requests, and only hides responses.
 pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
     let Ok(origin) = origin.to_str() else { return false };
     state.allow_origins.iter().any(|allowed| is_same_origin(allowed, origin))
@@ -60,7 +70,7 @@ pub(super) fn check_host(
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(), RequestError> {
-    // A browser always names a host, so a request without one is no such attack.
+    // A browser always names a host, so a request without one does not come from a web page.
     let Some(host) = requested_host(uri, headers) else { return Ok(()) };
     let host = host.trim_end_matches('.');
 
@@ -85,7 +95,8 @@ fn requested_host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Option<&'a str> {
     Some(without_port(header))
 }
 
-/// Responds to a CORS preflight request.
+/// Responds to a CORS preflight: the `OPTIONS` request by which a browser asks which methods and
+/// headers a page may use. The browser may cache the response for 10 minutes.
 pub(super) fn preflight_response() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;

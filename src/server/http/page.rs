@@ -1,4 +1,11 @@
-//! The live page at `/`: one document that loads nothing else and calls only the nodes.
+//! Serves the live page at `/`, which shows the cluster in a browser.
+//!
+//! The page is one document with its script and its style inlined. It displays names that any
+//! client may have chosen, so a Content-Security-Policy limits the damage of an injection: the
+//! browser runs only the script with the expected hash, and loads nothing else.
+//!
+//! The policy also lists the addresses that the script may call. The cluster's nodes can change, so
+//! their addresses are appended for each response: `connect-src 'self' http://10.0.0.2:7401`.
 
 use std::net::SocketAddr;
 
@@ -73,7 +80,8 @@ pub async fn serve_page(request: HttpRequest) -> HandlerResult {
             .map(|source| format!(" {source}"))
             .collect()
     } else {
-        // Unauthenticated clients must not learn the nodes' addresses.
+        // Other clients may be unauthenticated, and must not learn the nodes' addresses. Their
+        // policy allows any address instead.
         " http: https:".to_owned()
     };
     let policy =
@@ -91,14 +99,14 @@ pub async fn serve_page(request: HttpRequest) -> HandlerResult {
     Ok(response)
 }
 
-/// Formats a node's address as a source in a Content-Security-Policy.
+/// Formats a node's URL as a source in a Content-Security-Policy. Returns `None` if it is invalid.
 fn policy_source(url: &str) -> Option<String> {
     let url = url.parse::<Uri>().ok()?;
     let scheme = url.scheme_str()?;
     let authority = url.authority()?;
 
-    // Any other character could add a directive to the policy, or belongs to an IPv6 address. Such
-    // a node is allowed by its scheme alone.
+    // A character such as `;` could add a directive to the policy, and a policy cannot name an IPv6
+    // address. In both cases, allow the whole scheme instead.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-.:".contains(c);
     if authority.as_str().chars().all(is_plain) {
         Some(format!("{scheme}://{authority}"))

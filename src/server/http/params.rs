@@ -1,5 +1,17 @@
-//! Route parameters. A route declares its [`Param`]s once. The parser rejects undeclared
-//! parameters, and `/openapi.json` is generated from the same declarations.
+//! Declares the parameters of routes, and parses query strings.
+//!
+//! A route lists its [`Param`]s once. Both the parser and `/openapi.json` use that list, so they
+//! cannot disagree. This file also has the parameters that several routes share.
+//!
+//! A query string is read in two steps. [`Params::parse`] splits and decodes it, and rejects
+//! unknown or repeated names. The handler then takes out one value after another, which checks its
+//! type:
+//!
+//! ```text
+//! ?limit=10&timeout_ms=500    limit() is 10, and deadline() is in 500 ms
+//! ?limt=10                    parse() fails, and lists the accepted names
+//! ?limit=ten                  parse() succeeds, and limit() fails
+//! ```
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -46,6 +58,7 @@ pub(super) enum Kind {
     Number {
         max: u64,
     },
+    /// `true` or `false`.
     Flag,
     OneOf(&'static [&'static str]),
 }
@@ -75,6 +88,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_millis(2_000);
 /// A number of nodes. The limit exceeds the size of any cluster.
 const NODE_COUNT: Kind = Kind::Number { max: 1_000 };
 
+/// The values of a name, a group, a member or an owner.
 pub const IDENT: Kind = Kind::Ident { len_max: IDENT_LEN_MAX };
 
 const KEY_RULES: &str =
@@ -167,12 +181,15 @@ pub const LIST_OPTIONS: &[Param] = &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVIS
 /// - Names and values are already percent-decoded.
 pub(super) struct Params<'q> {
     mode: Mode,
+    /// The name and the value of each remaining parameter.
     given: Vec<(&'static str, Cow<'q, str>)>,
 }
 
-/// Returns the timeout of a request to any route, without checking its other parameters.
+/// Returns the `timeout_ms` in a query string for any route, or the default if it is missing or
+/// invalid. Ignores all other parameters.
 pub(super) fn timeout_in_query(query: Option<&str>) -> Duration {
-    // Each pair is parsed alone, because the parser would reject the others as unknown.
+    // Each pair is parsed alone, because the parser would reject the others as unknown. The mode
+    // does not matter for a timeout.
     for pair in query.unwrap_or_default().split('&') {
         if let Ok(mut params) = Params::parse(Some(pair), &[TIMEOUT], Mode::Cp)
             && let Ok(Some(timeout_ms)) = params.number(&TIMEOUT)
@@ -286,6 +303,7 @@ impl<'q> Params<'q> {
         self.parsed(&TOKEN, |text| Token::parse(mode, text))
     }
 
+    /// Removes and parses the page size, or returns the default.
     pub fn limit(&mut self) -> Result<usize, RequestError> {
         Ok(self.number(&LIMIT)?.map_or(PAGE_LIMIT_DEFAULT, |limit| limit as usize))
     }
@@ -299,7 +317,8 @@ impl<'q> Params<'q> {
         })
     }
 
-    /// Returns the deadline of a request that begins now.
+    /// Removes `timeout_ms`, and returns the deadline counted from now. A second call would find no
+    /// parameter, and use the default timeout.
     pub fn deadline(&mut self) -> Result<Instant, RequestError> {
         Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(TIMEOUT_DEFAULT, Duration::from_millis))
     }
@@ -339,6 +358,7 @@ impl<'q> Params<'q> {
         })
     }
 
+    /// Reads `include=hidden`. See [`INCLUDE`] for what a hidden entry is.
     fn include_hidden(&mut self) -> Result<bool, RequestError> {
         match (self.mode, self.take(&INCLUDE).as_deref()) {
             (_, None) => Ok(false),

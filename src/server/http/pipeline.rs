@@ -1,5 +1,17 @@
-//! The steps that the routes of a mode share: read the options and the body, call the service, and
-//! write the response.
+//! The steps that the handlers for names, groups, leases and messages share.
+//!
+//! A request is either a *command*, which changes the registry, or a *query*, which reads it. Its
+//! handler calls one method of this file to read the input, builds an [`Action`] or a [`Query`],
+//! and calls a second method, which runs it and returns the response:
+//!
+//! ```text
+//! command:  read_command -> Action -> execute (or put_entry)
+//! query:    read_query   -> Query  -> query
+//! ```
+//!
+//! Reading a command may have to wait. Each *tenant* (a credential, or else a client address) may
+//! have only a limited number of bytes of commands in progress, which is called its *window*. A
+//! command is charged to that window by its estimated size in the log (protocol M7).
 
 use axum::body::Bytes;
 use quorate_api::path::unquote;
@@ -26,17 +38,19 @@ const PAGE_COMMAND_BYTES: usize = 64 * 1024;
 type WriteInput<'a> = (WriteOptions, Params<'a>, Bytes);
 
 impl HttpRequest {
-    /// Reads a command, and charges it to its tenant by the size of its keys and its body.
+    /// Reads a command, and charges its path and its body to the tenant's window. The path counts
+    /// because it contains the name, or the group and the member.
     pub fn read_command(&self) -> impl Future<Output = Result<WriteInput<'_>, RequestError>> {
         self.read_write(Some(COMMAND_OVERHEAD_BYTES + self.head.uri.path().len()))
     }
 
-    /// Reads and charges a short request that stands for a page of commands.
+    /// Reads a request that deletes a page of entries or leases. The request is short, but it is
+    /// charged for the commands that it will cause.
     pub async fn read_page_command(&self) -> Result<WriteInput<'_>, RequestError> {
         self.read_write(Some(PAGE_COMMAND_BYTES)).await
     }
 
-    /// Reads a keep-alive or a message, neither of which enters the log.
+    /// Reads a keep-alive or a message. Neither enters the log, so this charges nothing.
     pub async fn read_unlogged_write(&self) -> Result<WriteInput<'_>, RequestError> {
         self.read_write(None).await
     }
@@ -53,7 +67,8 @@ impl HttpRequest {
         self.check_key_permission()?;
         let body = self.read_body(options.deadline).await?;
 
-        // The leader's queues know no tenants, so a command first waits in its tenant's window.
+        // All tenants share the leader's queues, so one tenant's excess has to wait here, where it
+        // delays nobody else.
         if let Some(logged_bytes) = logged_bytes {
             let bytes = logged_bytes + body.len();
             self.reserve_in_window(WindowKind::of_command(bytes), bytes, options.deadline).await?;
@@ -83,7 +98,8 @@ impl HttpRequest {
         Ok(self.command_response(result, retry))
     }
 
-    /// Executes a registration or a join. With `ttl_ms`, the entry gets a new lease.
+    /// Executes an action that registers a name or joins a group. With `ttl_ms`, it also creates a
+    /// lease for the entry.
     pub async fn put_entry(
         &self,
         action: Action,
@@ -114,7 +130,8 @@ impl HttpRequest {
         Ok(self.command_response(result, Retry::Unsafe))
     }
 
-    /// Reads a request that changes nothing: its options, and the other parameters.
+    /// Parses and checks a query's options. Returns them with the parameters that are left for the
+    /// handler.
     pub fn read_query(&self) -> Result<(QueryOptions, Params<'_>), RequestError> {
         let mut params = self.params()?;
         let options = params.query_options()?;
@@ -123,7 +140,8 @@ impl HttpRequest {
             self.check_revision(&MIN_REVISION, &position.revision)?;
         }
 
-        // A read from more nodes than there are would fail with `no_quorum`, which clients retry.
+        // A quorum read from more nodes than the cluster has would fail with `no_quorum`, which
+        // clients would retry in vain.
         if let Consistency::Quorum(nodes) = options.consistency
             && let Some(max) = self.service().read_nodes_max(self.caller(), self.mode)?
             && nodes > max
@@ -149,7 +167,7 @@ impl HttpRequest {
 
     /// Executes a query, and returns the response.
     pub async fn query(&self, mut query: Query, options: &QueryOptions) -> HandlerResult {
-        // A list of members names its group, which the result does not contain.
+        // The response to a list of members names the group, but the result does not contain it.
         let group = match &query {
             Query::Members { group, .. } => Some(group.clone()),
             _ => None,

@@ -1,10 +1,13 @@
-//! The route by which a client asks one server about another.
+//! Lets a client query a server that it cannot reach, through one that it can.
 //!
-//! The other server cannot verify who has asked, so it responds as it would to a credential without
-//! permissions, and only to the requests that `quorate cluster` needs.
+//! `quorate cluster` needs every server's view, but may know only a load balancer. If it sends `GET
+//! /v1/cluster/nodes/3/relay?path=/readyz` to server 1, then server 1 sends `GET /readyz` to server
+//! 3 over the peer port, and returns that response wrapped in JSON.
 //!
-//! All relayed requests share one connection, and the limits of one credential at the other server.
-//! Only the relaying server can therefore keep a tenant from using them up (protocol T14).
+//! The target server cannot verify who has asked. It therefore serves only a few paths, as it would
+//! to a credential without permissions. For the same reason it cannot tell the relaying server's
+//! clients apart, so the relaying server has to keep one of them from crowding out the others
+//! (protocol T14).
 
 use std::time::Duration;
 
@@ -23,10 +26,11 @@ use super::route::{HandlerResult, NODE_FAILURES, Route};
 use crate::limits::WindowKind;
 use crate::service::RelayedRequest;
 
-/// The least that a request is charged, which allows a tenant 32 of them for each member.
+/// The minimum size at which a relayed request is counted. It lets a tenant have at most 32
+/// requests in progress to each target.
 const REQUEST_BYTES_MIN: usize = 4 * 1024;
 
-/// The time that a response may take beyond the other server's timeout.
+/// The time that a response may take beyond the target's own timeout.
 const NETWORK_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// The paths that may be relayed. The first one is the default.
@@ -62,16 +66,17 @@ async fn relay(request: HttpRequest) -> HandlerResult {
     };
     check_member(&request, node)?;
 
-    // The other server knows no tenants, so each one is limited here (protocol T14).
+    // Each tenant (a credential, or else a client address) has a window for each target, which
+    // limits the bytes of its requests in progress.
     let window = WindowKind::RelayedBytes { to: node };
     let bytes = path.len().max(REQUEST_BYTES_MIN);
     let windows = &request.context().windows;
     let permit = windows.reserve(window, request.caller().tenant(), bytes, deadline).await;
     let permit = permit.ok_or_else(RequestError::congested)?;
 
-    // An overdue response can close the connection that all clients share. The response is
-    // therefore not due before the other server's own timeout, however short this request's
-    // deadline is.
+    // If a response is not back when it is `due`, the connection to the target may be closed, and
+    // all clients share that connection. A client must not cause this with a short deadline, so the
+    // response is never due before the target's own timeout.
     let due =
         deadline.max(Instant::now() + timeout_in_query(inner.uri().query()) + NETWORK_ALLOWANCE);
     let relayed = RelayedRequest { to: node, path: path.into_owned(), due, room: permit };
@@ -81,7 +86,8 @@ async fn relay(request: HttpRequest) -> HandlerResult {
     }
 }
 
-/// Returns the request for a path with its query string, unless that path may not be relayed.
+/// Builds the `GET` for a path with its query string. Returns `None` if the path may not be
+/// relayed.
 pub(super) fn relayed_request(path: &str) -> Option<Request> {
     let path = path.parse::<PathAndQuery>().ok()?;
     if !PATHS.contains(&path.path()) {

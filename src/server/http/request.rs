@@ -1,4 +1,18 @@
-//! A request as its handler sees it: path, parameters, headers and the body.
+//! A request as its handler sees it: the path, the parameters, the headers and the body.
+//!
+//! Every handler takes an [`HttpRequest`] instead of axum's `Path`, `Query` and `Json`. Those
+//! extractors accept invalid escapes and unknown parameters, and read a body without a deadline and
+//! without counting its memory. Here, input that a route has not declared is an error. If `DELETE
+//! /names/a` ignored an `If-Match` header, for example, it would delete an entry that the client
+//! meant to keep.
+//!
+//! The request also holds up to two permits for the node's resources:
+//!
+//! - Its [`Permit`] counts the request and its body against the server's limits.
+//! - A write may hold a [`WindowPermit`]. A *window* limits how much work one tenant (a credential,
+//!   or else a client address) has in progress, such as 512 KiB of commands (protocol M7).
+//!
+//! The file ends with the functions that parse JSON bodies.
 
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
@@ -26,20 +40,18 @@ use crate::service::{Principal, Service};
 /// The longest body, in bytes.
 pub(super) const BODY_LEN_MAX: usize = 1 << 20;
 
-/// The longest body that may stand for no body. A route without a body reads at most this much.
+/// The length of the longest placeholder, such as `null` or `{}`, that a client may send instead of
+/// no body. A route without a body reads at most this much.
 const PLACEHOLDER_LEN_MAX: usize = "null\r\n".len();
 
-/// The extractor of an admitted request, with its client and its share of this node's resources.
-///
-/// It stands in for axum's `Path`, `Query` and `Json`. Those accept invalid escapes and unknown
-/// parameters, and read a body without a deadline and without charging it to the client.
+/// The extractor of a request that the middleware has admitted.
 ///
 /// - The body is taken at most once: by [`Self::read_body`] if the route declares one, and
 ///   otherwise only to reject it.
 /// - The bytes of the body stay charged until the request ends, because the handler holds them or
 ///   what was parsed from them.
-/// - A request has room in at most one window. A second reservation would release the first one
-///   before its work is done (protocol M7).
+/// - A request holds at most one window permit. A second one would replace the first, and release
+///   it before its work is done.
 pub(super) struct HttpRequest {
     pub head: Parts,
     /// The mode in the path, or else the server's default one.
@@ -47,7 +59,7 @@ pub(super) struct HttpRequest {
     admitted: Arc<Admitted>,
     /// The lock lets handlers share the request across an `await`, which `Body` does not allow.
     body: Mutex<Option<Body>>,
-    /// The request's room in a window of its tenant.
+    /// The request's share of its tenant's window, once [`Self::reserve_in_window`] has taken one.
     window_permit: Mutex<Option<WindowPermit>>,
 }
 
@@ -83,8 +95,9 @@ impl<S: Sync> FromRequest<S> for HttpRequest {
     }
 }
 
-/// `ap` replicates a write after its response. However the request ends, its room has to stay taken
-/// until then, or one tenant could queue writes without limit ahead of all others (protocol M7).
+/// Keeps the window permit of an `ap` write until the write is replicated, which happens after the
+/// response. Otherwise one tenant could write faster than the peers can receive, and delay the
+/// writes of all others. This is in `drop` so that it also covers errors and cancellation.
 impl Drop for HttpRequest {
     fn drop(&mut self) {
         if self.mode == Mode::Ap
@@ -119,7 +132,7 @@ impl HttpRequest {
         Ok(())
     }
 
-    /// Fails unless the body is empty, which a chunked body reveals only when it is read.
+    /// Fails unless the body is empty or a placeholder. A chunked body has to be read to find out.
     async fn reject_body(&self) -> Result<(), RequestError> {
         let body = self.take_body();
         if body.size_hint().lower() > PLACEHOLDER_LEN_MAX as u64 {
@@ -174,14 +187,16 @@ impl HttpRequest {
         &self.admitted.permit
     }
 
-    /// Waits for room in a window of the tenant, and keeps it until the request ends. `ap` does
-    /// its work within the request's own turn, so it needs room only to replicate a large write.
+    /// Waits until `amount` fits into the tenant's window of this kind, and keeps the permit in the
+    /// request. Fails with 429 if that takes too long.
     pub async fn reserve_in_window(
         &self,
         kind: WindowKind,
         amount: usize,
         deadline: Instant,
     ) -> Result<(), RequestError> {
+        // `ap` applies a write immediately, so only the replication of a large one is in progress
+        // long enough to need a limit.
         let kind = match self.mode {
             Mode::Cp => kind,
             Mode::Ap if kind == WindowKind::LargeCommandBytes => WindowKind::UnreplicatedBytes,
@@ -198,7 +213,8 @@ impl HttpRequest {
         Ok(())
     }
 
-    /// Takes the request's room, for work of `cp` that may continue after the response.
+    /// Takes the window permit, for `cp` work that may continue after the response. In `ap` it
+    /// returns `None`, because `drop` passes the permit on.
     pub fn take_window_permit(&self) -> Option<WindowPermit> {
         match self.mode {
             Mode::Cp => self.window_permit.lock().expect("no panic while held").take(),
@@ -206,7 +222,8 @@ impl HttpRequest {
         }
     }
 
-    /// Returns the turns of the request's connection. A request from within the process has none.
+    /// Returns the connection's handle on the CPU scheduler. A request that the node sends to
+    /// itself has none.
     pub fn turns(&self) -> Option<&Arc<ConnectionTurns>> {
         self.head.extensions.get::<Arc<RequestSource>>().map(|source| &source.turns)
     }
@@ -227,7 +244,8 @@ impl HttpRequest {
         Ok(())
     }
 
-    /// Returns a parameter of the path as it was sent, if the route has it.
+    /// Returns a parameter of the path, still percent-encoded, or `None` if the route lacks it. For
+    /// the route `/names/{name}` and the path `/names/a%2Fb`, `name` is `a%2Fb`.
     ///
     /// The router's decoding is not used, because it treats an invalid escape as plain text, which
     /// would let two URLs name the same key.
@@ -242,7 +260,7 @@ impl HttpRequest {
         segments.find(|(part, _)| is_wanted(part)).map(|(_, segment)| segment)
     }
 
-    /// Parses a parameter of the path.
+    /// Decodes and parses a parameter of the path. Panics if the route lacks it.
     pub fn path_param<T: FromStr<Err = IdentError>>(
         &self,
         param: &Param,

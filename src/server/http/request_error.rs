@@ -1,4 +1,9 @@
-//! The reasons why a request is rejected before it reaches a registry.
+//! The error with which the HTTP layer rejects a request, for example for invalid input, a missing
+//! permission, or overload.
+//!
+//! A handler returns a [`RequestError`] with `?`. Its [`Code`] determines the status, and is what
+//! programs match on. Its `detail` tells a person what to change. [`RequestError::respond`] builds
+//! the response from both.
 
 use std::borrow::Cow;
 
@@ -27,10 +32,12 @@ impl RequestError {
         Self { code: Code::WrongShape, detail: detail.into() }
     }
 
+    /// Rejects a body, or a field in it, that exceeds its size limit.
     pub fn too_large(detail: &'static str) -> Self {
         Self { code: Code::TooLarge, detail: detail.into() }
     }
 
+    /// Rejects a request with 429, because a limit on requests, connections or memory is reached.
     pub fn overloaded(detail: &'static str) -> Self {
         Self { code: Code::Overloaded, detail: detail.into() }
     }
@@ -54,8 +61,9 @@ impl RequestError {
     }
 }
 
-/// The body of an error depends on the request's method, so the [`middleware`](super::middleware)
-/// replaces this response.
+/// Returns a placeholder that carries the error, and that the client never sees. The real body
+/// depends on the request's method, which is unknown here, so the [`middleware`](super::middleware)
+/// builds it.
 impl IntoResponse for RequestError {
     fn into_response(self) -> Response {
         (StatusCode::INTERNAL_SERVER_ERROR, Extension(self)).into_response()
@@ -74,7 +82,8 @@ impl From<IdentError> for RequestError {
     }
 }
 
-/// Applies to single commands. In a batch, every invalid command is reported as `malformed`.
+/// Converts the error of a request with a single command. A batch does not use this conversion, and
+/// reports every invalid command as `malformed`.
 impl From<InvalidCommand> for RequestError {
     fn from(error: InvalidCommand) -> Self {
         match error {

@@ -1,4 +1,15 @@
-//! Builds responses and errors. The table of error codes determines their status.
+//! Turns the results of the service into HTTP responses.
+//!
+//! A request to a registry ends in one of three ways:
+//!
+//! - A *success* has a JSON body. Its headers give the revision and the *provenance*: how current
+//!   and how widely replicated the result is.
+//! - A *rejection* is the registry's decision against the request, for example "the name is taken".
+//! - A *failure* means that the registry could not decide, for example without a leader. A failed
+//!   command has an *outcome*: it was certainly not applied, or that is unknown.
+//!
+//! Rejections and failures are sent as *problems* (RFC 9457). A problem has a [`Code`], which
+//! together with the outcome determines the status, and says whether the client may retry.
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{
@@ -42,7 +53,8 @@ impl Retry {
 }
 
 impl RequestError {
-    /// Returns the response to a request of this method.
+    /// Returns the problem for this error. Only the problem of a command states an outcome, so the
+    /// method is needed.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let outcome = is_command(method).then_some(FailureOutcome::NotApplied);
 
@@ -104,7 +116,7 @@ fn problem_response(problem: &Problem) -> Response<Body> {
     response
 }
 
-/// Returns a response with a content type.
+/// Returns a response with a content type. Panics if `status` is not an HTTP status.
 pub(super) fn typed_response(
     status: u16,
     content_type: &'static str,
@@ -126,8 +138,7 @@ pub(super) fn close_after(response: &mut Response<Body>) {
 }
 
 impl HttpRequest {
-    /// Returns the response to a command. `retry_is_safe` says whether the client may repeat the
-    /// command even if it was applied.
+    /// Returns the response to a single command, such as a registration.
     pub fn command_response(
         &self,
         result: Result<Reply<Outcome>, CommandFailure>,
@@ -151,7 +162,7 @@ impl HttpRequest {
         })
     }
 
-    /// Returns the response to a write request. `write` builds the body on success.
+    /// Returns the response to any write. `build` makes the response if the registry has replied.
     pub fn command_response_with<T>(
         &self,
         result: Result<Reply<T>, CommandFailure>,
@@ -212,7 +223,7 @@ impl HttpRequest {
         })
     }
 
-    /// Returns the response to a query. `write` builds the body on success.
+    /// Returns the response to any read. `build` makes the response if the registry has replied.
     pub fn query_response_with<T>(
         &self,
         result: Result<Reply<T>, QueryFailure>,
@@ -224,7 +235,7 @@ impl HttpRequest {
         }
     }
 
-    /// Builds the response with `write`, and adds the reply's revision and provenance as headers.
+    /// Makes the response with `build`, and adds the reply's revision and provenance as headers.
     fn success_response<T>(
         &self,
         reply: &Reply<T>,
@@ -253,7 +264,8 @@ impl HttpRequest {
         response
     }
 
-    /// Returns the response to a request that failed. `outcome` is `None` for queries.
+    /// Returns the response to a request that failed: a problem, which is also a redirect if
+    /// another node is known to lead. `outcome` is `None` for queries.
     pub fn failure_response(
         &self,
         reason: &FailureReason,

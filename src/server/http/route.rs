@@ -1,13 +1,18 @@
-//! A route: its method, path, parameters and handler, and what `/openapi.json` says about it.
-//!
-//! A handler is an ordinary axum handler. Ours take the extractor
-//! [`HttpRequest`](super::request::HttpRequest), and return a [`HandlerResult`]:
+//! The builder with which a route is declared once, both for serving it and for `/openapi.json`.
 //!
 //! ```text
-//! Route::get("/v1/credential", credential)
-//!     .named("cluster", "get_credential", "Returns the client's credential.")
-//!     .json_response::<CredentialBody>(200, "The client's permissions.")
+//! Route::get("/v1/credential", credential)                      method, path and handler
+//!     .named("cluster", "get_credential", "Returns the ...")    tag, id and summary
+//!     .params(&[TIMEOUT])                                       accepted parameters
+//!     .json_response::<CredentialBody>(200, "The client's ...") the success
+//!     .problems(&[NODE_FAILURES])                               the errors
 //! ```
+//!
+//! A *problem* is an error response in the format of RFC 9457, and is identified by a [`Code`].
+//! This file also has the lists of codes that several routes share.
+//!
+//! A handler is an ordinary axum handler. Ours take the extractor
+//! [`HttpRequest`](super::request::HttpRequest), and return a [`HandlerResult`].
 
 use std::sync::Arc;
 
@@ -33,11 +38,11 @@ pub const JSON: &str = "application/json";
 /// Errors about the request body.
 const BODY_PROBLEMS: &[Code] = &[Code::BodyLate, Code::TooLarge, Code::WrongShape];
 
-/// Failures of a registry.
+/// The reasons why a registry may be unable to serve a command or a query.
 pub const REGISTRY_FAILURES: &[Code] =
     &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Behind, Code::NotLeader, Code::Timeout];
 
-/// Failures of a node as a whole.
+/// The reasons why a request about the node or the cluster, and not about entries, may fail.
 pub const NODE_FAILURES: &[Code] = &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Timeout];
 
 /// Rejections of a request that names a lease.
@@ -68,7 +73,8 @@ pub(super) struct Route {
     pub schemas: Schemas,
     /// The errors of this route, in addition to those of all routes.
     pub problems: Vec<Code>,
-    /// True if a failure may leave the outcome unknown, which has a status of its own.
+    /// True if the route declares [`Route::command_problems`]. A command that fails may have been
+    /// applied nonetheless, and that case has a status of its own.
     pub is_command: bool,
 }
 
@@ -143,7 +149,7 @@ impl Route {
         self.schema::<T>().body_problems()
     }
 
-    /// Adds the errors of reading a body, without declaring one.
+    /// Adds the errors of reading a body. This alone does not allow a body.
     pub fn body_problems(self) -> Self {
         self.problems(&[BODY_PROBLEMS])
     }
@@ -153,7 +159,8 @@ impl Route {
         self.schema::<T>().response(status, describe_response(description, JSON, schema_ref::<T>()))
     }
 
-    /// Describes a response that is one entry, by the name of its schema.
+    /// Describes a response that is one name or membership, with its `ETag`. `schema` is the name
+    /// of its schema.
     pub fn entry_response(self, status: u16, schema: &str, description: &str) -> Self {
         let etag = text_header("The revision of the entry, in double quotes.");
         let entry = describe_response(description, JSON, Ref::from_schema_name(schema));
@@ -178,13 +185,14 @@ impl Route {
         self
     }
 
-    /// Adds the errors of a request whose outcome is always known.
+    /// Adds the errors of a request whose outcome is always known, such as a read.
     pub fn problems(mut self, codes: &[&[Code]]) -> Self {
         self.problems.extend(codes.concat());
         self
     }
 
-    /// Adds errors of a command, whose outcome may be unknown.
+    /// Adds the errors of a command, which may fail with an unknown outcome, such as after a
+    /// timeout.
     pub fn command_problems(mut self, codes: &[&[Code]]) -> Self {
         self.is_command = true;
         self.problems(codes)

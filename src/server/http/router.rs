@@ -1,4 +1,15 @@
-//! Builds axum's router from the routes of all resources.
+//! Builds axum's router from the routes of all resources, and wraps it in [`HttpApi`], through
+//! which connections, peers and the node itself send requests.
+//!
+//! There are two kinds of routes. A *node route*, such as `/v1/cluster`, is served at the path that
+//! it declares. A *mode route* works on one of the two registries, and is served at three paths:
+//!
+//! ```text
+//! declared   /names/{name}
+//! served     /v1/cp/names/{name}    the Raft registry
+//!            /v1/ap/names/{name}    the gossip registry
+//!            /v1/names/{name}       the server's default mode
+//! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,11 +72,11 @@ fn node_routes() -> Vec<Route> {
     resources.into_iter().flatten().collect()
 }
 
-/// The routes of each full path, one for each method, with the mode that they serve there.
+/// The routes of each full path, one for each method, with the mode that they serve there. A node
+/// route has no mode.
 type RoutesByPath<'a> = BTreeMap<String, Vec<(&'a Route, Option<Mode>)>>;
 
-/// Groups the routes by their full paths. A route of a mode gets three paths: one for each mode,
-/// and one for the default mode.
+/// Groups the routes by the full paths at which they are served.
 fn group_by_path<'a>(
     mode_routes: &'a [Route],
     node_routes: &'a [Route],
@@ -157,7 +168,8 @@ pub struct ClientInsight {
     pub requests: usize,
     /// The bytes of request bodies and of unsent responses.
     pub bytes: usize,
-    /// The number of windows in which a request has room, or waits for it (protocol M7).
+    /// The number of tenants' windows (limits on work in progress, protocol M7) that a request uses
+    /// or waits for.
     pub windows: usize,
 }
 
@@ -230,12 +242,14 @@ impl HttpApi {
         &self.context.state.cluster_id
     }
 
+    /// Ends all watches and inboxes, because the server stops.
     pub(super) fn end_streams(&self) {
         self.context.streams.end_all();
     }
 
-    /// Rejects a Host that is not a name of this server. With credentials any name is accepted,
-    /// because an attacker's web page has no access token.
+    /// Rejects a `Host` that is not a name of this server, which may be a DNS rebinding attack. A
+    /// server with credentials accepts any name, because the attacker's web page has no access
+    /// token.
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), RequestError> {
         let needs_credential = self.context.state.service.anybody().is_none();
         if needs_credential {

@@ -1,8 +1,17 @@
-//! Connections: accepted until shutdown begins, then drained.
+//! Accepts connections, serves them, and drains them at shutdown.
 //!
 //! Each connection has one task, which performs the TLS handshake, lets hyper serve requests, and
-//! closes the socket. The task also watches for reasons to end the connection early: an eviction
-//! (protocol M5), a revoked access token, a removed CA, or a client that is too slow.
+//! closes the socket. The task also watches for reasons to end the connection early:
+//!
+//! - The server is at a limit, and *evicts* the connection in favour of another one (protocol M5).
+//! - The client is too slow to send a request, or to read a response.
+//! - The access token of a stream is revoked, or the stream's reader is gone.
+//! - The CA of the client's certificate is no longer trusted.
+//!
+//! Connections share the CPU with Raft and gossip, whose heartbeats must not be late. On a busy
+//! node, a scheduler therefore makes connections queue for *turns*. A turn runs one connection
+//! until it has to wait, and is charged to its *tenant*: the client's credential, or else its
+//! address (protocol M6).
 
 use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
@@ -203,7 +212,7 @@ async fn serve_connection(
         is_distrusted: AtomicBool::new(false),
     };
 
-    // Only the serving takes turns on the CPU, so an abort never waits for a turn.
+    // An abort frees memory, so it must not queue for the CPU. Only `serving` runs in turns.
     let mut closing = {
         let serving = pin!(connection.serve(stopping.clone()));
         let serving = pin!(source.turns.run(serving));
@@ -226,8 +235,9 @@ async fn serve_connection(
         }
     };
 
-    // A lingering connection still counts against the limits, so it can still be evicted. The
-    // timeout is for a client that never stops sending.
+    // A graceful close lingers until the client has closed its side too. The connection still
+    // counts against the limits meanwhile, so it can still be evicted. The timeout is for a client
+    // that never stops sending.
     if closing == Closing::Graceful {
         closing = tokio::select! {
             biased;
@@ -333,7 +343,7 @@ impl HttpConnection<'_> {
         Ok(Some(Box::new(stream)))
     }
 
-    /// Handles requests until one side closes the connection.
+    /// Handles requests until the client or the server closes the connection.
     async fn serve_http<S>(
         &self,
         mut stream: S,
@@ -384,7 +394,8 @@ impl HttpConnection<'_> {
         }
     }
 
-    /// Notes the memory of a response, and decides whether the connection ends after it.
+    /// Records the response's memory, hands a stream's handle to the connection, and decides
+    /// whether the connection closes after this response.
     fn finish_response(&self, response: &mut Response<Body>) {
         let response_len = response.body().size_hint().lower() as usize;
         self.buffers.response_len.store(response_len, Ordering::Relaxed);
@@ -399,10 +410,13 @@ impl HttpConnection<'_> {
             self.source.turns.begin_stream();
         }
 
-        // Only a client that is authenticated and within its share may keep a connection open.
+        // Only a client that is authenticated, and within its share of connections, may keep one
+        // open.
         let may_stay =
             self.source.ticket.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
-        // Closing frees grown buffers without harm, while an eviction might break a later request.
+
+        // A long request has grown the read buffers. If memory is short, close the connection now,
+        // between two requests, because an eviction might break a later request.
         let is_costly =
             self.buffers.socket.had_long_input() && self.api.connections.is_nearly_full();
         if !may_stay || is_costly || self.is_distrusted.load(Ordering::Relaxed) {
@@ -424,7 +438,8 @@ impl HttpConnection<'_> {
         let Some(client) = client else { return pending().await };
         tls.withdrawn(|current| current.trusts(&client)).await;
 
-        // In a rotation, an honest client may have a request in progress.
+        // When a CA is replaced, an honest client may have a request in progress. Give it time to
+        // finish.
         self.is_distrusted.store(true, Ordering::Relaxed);
         sleep(DISTRUST_TIMEOUT).await;
     }

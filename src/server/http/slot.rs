@@ -1,5 +1,17 @@
-//! The slot through which connections reach the API, and the responses while the node starts or
-//! stops.
+//! Responds to clients while the node starts or stops.
+//!
+//! A node opens its HTTP port before it can serve, so that a supervisor sees that it is alive, and
+//! a client learns why it has to wait. Connections therefore do not hold the API itself, but an
+//! [`ApiSlot`], which the node fills later:
+//!
+//! | phase | `/livez`, `/metrics` | `/readyz` | other paths |
+//! |---|---|---|---|
+//! | starting (empty slot) | served by the slot | 503 | 503 |
+//! | serving | the API | the API | the API |
+//! | stopping | the API | 503 | the API |
+//!
+//! The slot also makes the two checks that depend on the connection's encryption. It rejects plain
+//! text on a TLS port, and an unknown `Host` on a port without TLS.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,24 +33,20 @@ use crate::service::WaitingService;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encryption {
     Tls,
-    /// No certificate proves the server's name to a browser.
+    /// The server does not use TLS, so no certificate proves its name to a browser.
     Plain,
     /// The server requires TLS, but the client has sent plain text.
     Missing,
 }
 
-/// A slot for the API of a node that is still starting. Clones share it.
-///
-/// Until the slot is filled, the node serves `/livez` and `/metrics`, and rejects other requests
-/// with the reason why it is not ready. While the node drains before stopping, only `/readyz`
-/// fails.
+/// A slot for the API, which is empty while the node starts. Clones share it.
 ///
 /// - The API is set once and never removed, so a request can borrow it without a lock.
 /// - The cluster id is set before the API, so that every response of the API names its cluster.
 #[derive(Clone)]
 pub struct ApiSlot {
     node: NodeId,
-    /// The reason why the node does not serve, in one line. Empty while the node serves.
+    /// The reason why the node is starting or stopping, in one line. Empty in between.
     unready_reason: watch::Receiver<String>,
     /// Serves `/metrics` until the slot is filled.
     service: Arc<WaitingService>,
@@ -74,7 +82,7 @@ impl ApiSlot {
         }
     }
 
-    /// Fills the slot. All further requests go to the API.
+    /// Fills the slot. Panics if it is already filled.
     pub fn set(&self, api: HttpApi) {
         self.set_cluster_id(api.cluster_id());
         assert!(self.api.set(api).is_ok(), "there is one API");
@@ -152,12 +160,11 @@ impl ApiSlot {
         }
     }
 
-    /// Returns whether the node is starting or stopping.
     fn is_starting_or_stopping(&self) -> bool {
         !self.unready_reason.borrow().is_empty()
     }
 
-    /// Rejects a request with the reason why the node does not serve.
+    /// Rejects a request with the reason why the node is not ready.
     fn reject_as_unready(&self, request: &Request<Body>) -> Response<Body> {
         let detail = self.unready_reason.borrow().clone().into();
         RequestError { code: Code::Starting, detail }.respond(request.method())

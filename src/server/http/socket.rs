@@ -1,4 +1,13 @@
-//! The socket of a connection: its timeouts, and the ways in which it ends.
+//! The I/O beneath hyper, which keeps slow or hostile clients from holding a connection's memory.
+//!
+//! ```text
+//! hyper -> rustls (with TLS) -> WriteTimeout -> Socket -> TCP
+//! ```
+//!
+//! - [`Socket`] notes when buffers may have grown: after a long request, and while a write is
+//!   blocked. It also closes the connection, either gracefully or with a reset.
+//! - [`WriteTimeout`] fails a write if the client reads too slowly.
+//! - [`IdleTimer`] is the timer with which hyper waits for the next request.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -15,9 +24,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::env::network::ClientStream;
 
-/// The bytes that a slow client must read per timeout, unless the response is shorter. If any
-/// progress were enough, a client could keep a large response in memory by reading an occasional
-/// byte.
+/// A *portion*: the bytes that a slow client must read within each timeout, unless the response is
+/// shorter. If any progress were enough, a client could keep a large response in memory by reading
+/// an occasional byte.
 const PORTION_LEN: usize = 64 * 1024;
 
 /// How long to wait for more input after the last response, before closing the connection.
@@ -34,10 +43,10 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// - Only that task uses the socket. The lock and the atomics merely let its futures share it, and
 ///   the lock is never held across an `await`.
 /// - Once `input_len` exceeds [`SHORT_INPUT_LEN`], it is never reset. hyper's read buffer does not
-///   shrink, so the connection has to stay charged for it (protocol M5).
+///   shrink, so the connection's memory estimate has to include it from then on (protocol M5).
 pub(super) struct Socket {
     stream: Mutex<Box<dyn ClientStream>>,
-    /// The bytes read since the last write.
+    /// The bytes read since the last write. After long input, writes no longer reset it.
     input_len: AtomicUsize,
     /// True if the last write had to wait for the client to read.
     is_blocked: AtomicBool,
@@ -82,7 +91,7 @@ impl Socket {
         Ok(first == [TLS_HANDSHAKE])
     }
 
-    /// Drops the next bytes that arrive. Returns false if the client sends no more.
+    /// Waits for more input, and drops it. Returns false if the client has closed its write side.
     pub async fn discard_input(&self) -> io::Result<bool> {
         poll_fn(|cx| {
             // The buffer is inside the closure, so that it is on the stack and not in the future.
@@ -94,8 +103,9 @@ impl Socket {
         .await
     }
 
-    /// Shuts down the write side, and waits for the client to do the same. If a socket is closed
-    /// with unread input, the client gets a reset instead of its response (RFC 9112, 9.6).
+    /// Shuts down the write side, and discards input until the client does the same or pauses. If a
+    /// socket is closed with unread input, the client gets a reset instead of its response (RFC
+    /// 9112, 9.6).
     pub async fn linger(&self) {
         let _ = poll_fn(|cx| Pin::new(&mut *self.stream()).poll_shutdown(cx)).await;
 
@@ -204,8 +214,9 @@ impl Future for IdleSleep {
 
 impl Sleep for IdleSleep {}
 
-/// A stream whose writes fail with `TimedOut` if the other side reads too slowly. The timeouts of
-/// existing libraries do not enforce a minimum rate.
+/// A stream whose writes fail with `TimedOut` if the client reads too slowly. With a timeout of 30
+/// s, a client that has fallen behind must read 64 KiB in every 30 s until it has caught up. The
+/// timeouts of existing libraries do not enforce such a minimum rate.
 ///
 /// - A deadline exists from the first blocked write until the next completed flush, so a stream
 ///   that is merely idle never times out.
@@ -213,7 +224,7 @@ impl Sleep for IdleSleep {}
 pub(super) struct WriteTimeout<S> {
     stream: S,
     timeout: Duration,
-    /// Present while the other side does not keep up.
+    /// Present while the client does not keep up.
     slow_write: Option<SlowWrite>,
 }
 
@@ -229,7 +240,8 @@ impl<S> WriteTimeout<S> {
         Self { stream, timeout, slow_write: None }
     }
 
-    /// Passes on the result of a write, unless the time for its portion is up.
+    /// Starts or extends the deadline according to a write's result. Returns that result, or
+    /// `TimedOut` if the deadline has passed.
     fn enforce_deadline(
         &mut self,
         result: Poll<io::Result<usize>>,

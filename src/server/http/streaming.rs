@@ -1,4 +1,21 @@
-//! Responses that are sent piece by piece: server-sent events, and backups.
+//! Responses that are sent piece by piece: server-sent events (for watches and inboxes), and
+//! backups.
+//!
+//! An event stream may stay open for days, and be silent for most of that time. Only a write shows
+//! whether its reader is still there, so a silent stream sends a *comment*, which readers ignore:
+//!
+//! ```text
+//! retry: 1000        the preamble
+//!
+//! event: message     an event, from a watch or an inbox
+//! data: {...}
+//!
+//! :                  a comment, after 5 s without an event
+//! ```
+//!
+//! Events that are ready at the same time are joined into one *chunk*, which costs one write. Every
+//! stream also gives its connection a [`StreamHandle`], through which the connection learns how
+//! much memory the stream holds, and when to abort it.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -32,10 +49,12 @@ const FILTER_COPIES: usize = 4;
 /// The memory of each item of a filter, in addition to its text.
 const FILTER_ITEM_BYTES: usize = 400;
 
-/// The heartbeat interval of an idle stream, so that each side notices when the other is gone.
+/// The silence after which a comment is sent, so that the client and the server each notice when
+/// the other is gone.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The first pause between two comments that probe a reader. It doubles up to [`COMMENT_INTERVAL`].
+/// The pause between the first two comments after the reader has half-closed the connection. It
+/// doubles up to [`COMMENT_INTERVAL`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The beginning of a stream: the time after which a browser reconnects, in milliseconds.
@@ -59,14 +78,15 @@ pub(super) struct StreamHandle {
     pub evicted: Arc<Notify>,
     /// The length of the longest chunk since the socket was last seen unblocked.
     pub longest_chunk: Arc<AtomicUsize>,
-    /// The estimated memory of a watch's filter.
+    /// The estimated memory of a watch's filter: the names, groups and prefixes that it selects.
     pub filter_bytes: usize,
     /// Measures the bytes that the stream retains for its reader.
     pub backlog: Option<StreamBacklog>,
 }
 
 impl HttpRequest {
-    /// Returns the handle for a stream that has no backlog and takes no permit.
+    /// Returns a handle without a backlog, whose `evicted` never fires. A backup uses it as it is,
+    /// because backups do not count against the limit on streams.
     pub fn stream_handle(&self) -> StreamHandle {
         // Each query parameter is counted as an item of a watch's filter.
         let items = self.head.uri.query().unwrap_or_default().split('&');

@@ -1,4 +1,9 @@
-//! The open watches and inboxes of a server.
+//! Limits and counts the open streams (watches and inboxes), and ends them when the server stops.
+//!
+//! A stream may stay open indefinitely, so the limit on concurrent requests does not cover it. Its
+//! handler acquires a [`StreamPermit`] instead, which the stream holds until it ends. At the limit,
+//! a new stream evicts one of the client that has the most, or is rejected if it belongs to that
+//! client itself (protocol M5).
 
 use std::sync::Arc;
 
@@ -8,7 +13,7 @@ use super::request_error::RequestError;
 use crate::limits::{OpenConnections, StreamTicket};
 use crate::service::Principal;
 
-/// The kinds of streams.
+/// The kinds of streams, which share one limit, but are counted separately for the metrics.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum StreamKind {
     Watch,
@@ -22,18 +27,21 @@ pub(super) enum StreamKind {
 /// - `stop` never returns to false, so a stream that is opened during shutdown cannot delay it.
 pub(super) struct Streams {
     connections: Arc<OpenConnections>,
+    /// Maximum number of open streams of both kinds together.
     max: usize,
-    /// One counter for each kind of stream. The reference count is the number of open streams plus
-    /// one.
+    /// One counter for each [`StreamKind`]. Each permit holds a clone, so the reference count is
+    /// the number of open streams plus one.
     open: [Arc<()>; 2],
+    /// Becomes true when the server stops.
     stop: watch::Sender<bool>,
 }
 
 /// A permit for one open stream.
 pub(super) struct StreamPermit {
     stop: watch::Receiver<bool>,
-    /// The stream's share of its tenant's limit, through which it can be evicted (protocol M5).
+    /// The stream's entry in the table of open streams, through which it can be evicted.
     pub ticket: StreamTicket,
+    /// Counts the stream until the permit is dropped.
     _open: Arc<()>,
 }
 
@@ -63,7 +71,6 @@ impl Streams {
         })
     }
 
-    /// Returns the number of open streams of a kind.
     pub fn open_count(&self, kind: StreamKind) -> usize {
         Arc::strong_count(&self.open[kind as usize]) - 1
     }

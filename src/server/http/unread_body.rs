@@ -1,5 +1,11 @@
-//! The part of a request body that no handler has read. The next request on the connection follows
-//! it, so it has to be discarded, or the connection has to be closed.
+//! Keeps a connection usable after a request whose body was not read to its end.
+//!
+//! Suppose that a `PUT` is rejected with 429 before its body has arrived. The client's next request
+//! follows that body on the same connection. If the body were simply dropped, hyper would close the
+//! connection without announcing it, and that next request would be lost.
+//!
+//! The server therefore keeps a second handle on each body. After the handler, it reads and
+//! discards the rest. If that fails or takes too long, the response says `Connection: close`.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,8 +27,7 @@ use super::response::close_after;
 /// How long to wait for the rest of a body, so that the connection can be reused.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A second handle on a request's body. If the handler had the only one, hyper would close the
-/// connection without announcing it, and the client's next request would be lost.
+/// A second handle on a request's body, which outlives the handler.
 pub(super) struct UnreadBody {
     body: SharedBody,
     /// True if the client may wait for `100 Continue` before it sends the body.

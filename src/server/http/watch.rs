@@ -1,4 +1,21 @@
-//! Watches, which stream changes as server-sent events.
+//! The route `GET /watch`, which streams the changes of names and groups as server-sent events.
+//!
+//! A client that keeps a copy asks for the *state* (the entries that exist now) first:
+//!
+//! ```text
+//! GET /v1/watch?group=web&initial=true
+//!
+//! event: state     the current members, a page in each event
+//! event: synced    the state is complete
+//! event: change    a member has joined or left, and so on
+//! ```
+//!
+//! An event's id is a *position* in the history of changes. A client that reconnects sends the last
+//! one, and continues from there.
+//!
+//! The first half of this file parses the request. The second half encodes the events, and keeps a
+//! watch with much to send from holding the CPU: on a busy node, each page of the state waits for a
+//! *turn* from the CPU scheduler (protocol M6).
 
 use std::str::FromStr;
 
@@ -59,7 +76,7 @@ const HEARTBEATS: Param = Param::header(
      behind.",
 );
 
-/// The bytes that a watch sends before other tasks get a turn. Without a limit, a request would
+/// The bytes that a watch sends before it yields to other tasks. Without a limit, a request would
 /// wait until a thousand watchers have each sent their whole backlog.
 const YIELD_LEN: usize = 64 * 1024;
 
@@ -124,7 +141,7 @@ async fn watch(request: HttpRequest) -> HandlerResult {
         Err(failure) => return Ok(request.watch_failure_response(&failure)),
     };
 
-    // Encoding a large state is expensive, so it takes turns in a class of its own (protocol M6).
+    // Encoding a state is expensive, so each page queues for a turn.
     let state_jobs = match request.turns() {
         Some(turns) if wants_state => Some(StateJobs {
             beginning: turns.job(WorkClass::Stream),
@@ -256,7 +273,8 @@ struct WatchWriter {
     len_since_yield: usize,
 }
 
-/// The jobs that encode a watch's state, one page in each turn (protocol M6).
+/// A watch's handles on two queues of the CPU scheduler. A state begins in one queue and continues
+/// in the other, so that a small state does not wait behind large ones.
 struct StateJobs {
     /// The job for the first [`SMALL_STATE_LEN`] bytes, which compete only with other streams.
     beginning: CpuJob,
@@ -289,7 +307,7 @@ impl WatchWriter {
         Some(bytes)
     }
 
-    /// Waits until the next page of the state may be encoded. The stream's heartbeats continue.
+    /// Waits until the next page of the state may be encoded. Returns immediately after the state.
     async fn wait_for_turn(&mut self) {
         match &mut self.state_jobs {
             Some(jobs) if jobs.encoded_len <= SMALL_STATE_LEN => jobs.beginning.turn().await,
@@ -298,7 +316,8 @@ impl WatchWriter {
         }
     }
 
-    /// Encodes a message that was made for this watcher, and notes how far the watch has come.
+    /// Encodes a message that only this watcher gets, and records the end of the state or of the
+    /// watch.
     fn encode(&mut self, message: &WatchMessage) -> Bytes {
         let mut bytes = event::message(message);
 
