@@ -116,8 +116,10 @@ impl BugInjector {
         // A fake restart from a sure peer's state skips the unsure period (protocol A15).
         if injected!(self.bugs, SureWithMajority) && contacts.has_majority() {
             contacts.certainty.note_sure_state();
-            contacts.certainty.update(true, false, now);
-            contacts.certainty.update(true, true, now);
+            let has_majority = true;
+            for is_serving in [false, true] {
+                contacts.certainty.update(has_majority, is_serving, now);
+            }
         }
 
         if injected!(self.bugs, HideWithContact) {
@@ -128,7 +130,9 @@ impl BugInjector {
         if injected!(self.bugs, CountOnContact) {
             let returning =
                 contacts.peers.values_mut().filter(|peer| peer.liveness == Liveness::CatchingUp);
-            returning.for_each(|peer| peer.liveness = Liveness::Alive);
+            for peer in returning {
+                peer.liveness = Liveness::Alive;
+            }
         }
 
         // The node waits for removed members as if they could come back.
@@ -137,7 +141,7 @@ impl BugInjector {
         }
 
         if injected!(self.bugs, DoubtAbsentHome) {
-            require_winners_home(map, contacts, names);
+            require_winners_node(map, contacts, names);
         }
 
         // Garbage collection does not wait for timers that may be in flight (protocol A3).
@@ -167,13 +171,19 @@ impl BugInjector {
     /// Drops changes that watchers should receive.
     pub fn damage_events(&mut self, mut events: Vec<ChangeSet>) -> Vec<ChangeSet> {
         for event in &mut events {
-            event.changes.retain(|change| match change {
-                Change::Conflict { .. } => !injected!(self.bugs, ForgetRecords),
-                Change::Left { entry, .. } => {
-                    !injected!(self.bugs, LeaveOnce) || self.left.insert(entry.token)
-                }
-                _ => true,
-            });
+            if injected!(self.bugs, ForgetRecords) {
+                event.changes.retain(|change| !matches!(change, Change::Conflict { .. }));
+            }
+
+            // A member that was hidden and has reappeared is not reported when it leaves again.
+            if injected!(self.bugs, LeaveOnce) {
+                event.changes.retain(|change| {
+                    let Change::Left { entry, .. } = change else { return true };
+                    let is_first_leave = !self.left.contains(&entry.token);
+                    self.left.insert(entry.token);
+                    is_first_leave
+                });
+            }
         }
         events
     }
@@ -216,18 +226,18 @@ fn hide_absent_timers(map: &mut ReplicatedMap, contacts: &PeerContacts) {
 }
 
 /// Leaves a conflict unresolved while the node that made the winning grant is down.
-fn require_winners_home(
+fn require_winners_node(
     map: &mut ReplicatedMap,
     contacts: &PeerContacts,
     undecided: &mut UndecidedNames,
 ) {
     map.grants.take_contested(usize::MAX);
 
-    let has_reachable_home = |slot: &GrantSlot| {
+    let is_winners_node_reachable = |slot: &GrantSlot| {
         let Some(winner) = slot.shown(&map.grants.visibility) else { return false };
         contacts.liveness(winner.grant.id.incarnation.node) != Liveness::Down
     };
-    let decidable = map.grants.names().iter().filter(|(_, slot)| has_reachable_home(slot));
+    let decidable = map.grants.names().iter().filter(|(_, slot)| is_winners_node_reachable(slot));
     undecided.names = decidable.map(|(name, _)| name.clone()).collect();
 }
 

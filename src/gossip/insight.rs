@@ -144,7 +144,7 @@ pub struct PeerInsight {
 }
 
 impl ContactsInsight {
-    pub(crate) fn of(contacts: &PeerContacts) -> Self {
+    pub(crate) fn capture(contacts: &PeerContacts) -> Self {
         let peers = contacts.peers.iter().map(|(node, peer)| PeerInsight {
             node: *node,
             incarnation: peer.incarnation,
@@ -167,7 +167,7 @@ pub struct Leftovers {
 }
 
 impl Leftovers {
-    pub(crate) fn of(
+    pub(crate) fn find(
         replica: &Replica,
         contacts: &PeerContacts,
         exchange: &Exchange,
@@ -249,7 +249,10 @@ impl<'a> ReplicaInsight<'a> {
     /// Returns the timer with the shortest TTL of each incarnation that has any.
     pub fn shortest_timers(self) -> Vec<&'a Arc<LeaseTimer>> {
         let timers = &self.0.map.timers;
-        timers.incarnations().filter_map(|of| timers.of_incarnation(of).next()).collect()
+        timers
+            .incarnations()
+            .filter_map(|incarnation| timers.of_incarnation(incarnation).next())
+            .collect()
     }
 
     pub fn has_timers(self, incarnation: Incarnation) -> bool {

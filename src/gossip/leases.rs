@@ -28,7 +28,7 @@ use crate::replica::{REMOVE_LEN_MAX, Replica};
 const END_LEN_MAX: usize = 500;
 /// A timer runs this much longer than the TTL. Another node may have received a keep-alive at the
 /// last moment, and its new timer must reach all nodes first.
-const EXTRA_MS: u64 = 500;
+const GRACE_MS: u64 = 500;
 /// Maximum interval between checks of a deadline, so that the deadlines of revoked leases do not
 /// accumulate.
 const CHECK_PERIOD_MS: u64 = 60_000;
@@ -36,7 +36,7 @@ const CHECK_PERIOD_MS: u64 = 60_000;
 /// The times at which this process's timers expire unless their leases are kept alive.
 ///
 /// Invariants:
-/// - Each deadline has exactly one check in `due`. A timer without a check would never expire, and
+/// - Each deadline has exactly one check in `checks`. A timer without a check would never expire, and
 ///   its lease would hold its names forever.
 /// - A deadline never moves back, because a response to a keep-alive has guaranteed it to a client.
 /// - A deadline may outlast its timer, for example after a revocation. The next check drops it.
@@ -46,22 +46,26 @@ pub struct OwnDeadlines {
     deadlines_ms: BTreeMap<u64, u64>,
     /// The time of the next check and the operation number of each timer. A keep-alive only moves
     /// the deadline, so the number of checks does not depend on how often a lease is kept alive.
-    due: BTreeSet<(u64, u64)>,
+    checks: BTreeSet<(u64, u64)>,
 }
 
 impl OwnDeadlines {
     /// Returns how many deadlines are kept.
     #[cfg(test)]
     pub fn count(&self) -> usize {
-        self.due.len()
+        self.checks.len()
     }
 
     /// Sets the deadline of a timer that has none, and schedules its check.
     fn add(&mut self, number: u64, deadline_ms: u64, now: Now) {
-        let check_ms = (deadline_ms + EXTRA_MS).min(now.ms + CHECK_PERIOD_MS);
+        let check_ms = (deadline_ms + GRACE_MS).min(now.ms + CHECK_PERIOD_MS);
         self.deadlines_ms.insert(number, deadline_ms);
-        self.due.insert((check_ms, number));
-        debug_assert_eq!(self.due.len(), self.deadlines_ms.len(), "timer {number} has two checks");
+        self.checks.insert((check_ms, number));
+        debug_assert_eq!(
+            self.checks.len(),
+            self.deadlines_ms.len(),
+            "timer {number} has two checks"
+        );
     }
 
     /// Moves the deadline of a timer. The check stays where it is, and will find the new deadline.
@@ -73,8 +77,8 @@ impl OwnDeadlines {
         );
     }
 
-    fn is_due(&self, now: Now) -> bool {
-        self.due.first().is_some_and(|(due_ms, _)| *due_ms <= now.ms)
+    fn has_due_check(&self, now: Now) -> bool {
+        self.checks.first().is_some_and(|(due_ms, _)| *due_ms <= now.ms)
     }
 
     /// Checks a batch of timers. Forgets those that have run out or no longer exist, and returns
@@ -82,14 +86,14 @@ impl OwnDeadlines {
     fn take_expired(&mut self, exists: impl Fn(u64) -> bool, now: Now) -> Vec<u64> {
         let mut expired = Vec::new();
         for _ in 0..END_LEN_MAX {
-            if !self.is_due(now) {
+            if !self.has_due_check(now) {
                 break;
             }
-            let Some((_, number)) = self.due.pop_first() else { break };
+            let Some((_, number)) = self.checks.pop_first() else { break };
             let deadline_ms = self.deadlines_ms.remove(&number).expect("each check has a deadline");
 
             // A check comes too early after a keep-alive, or if the TTL is long.
-            if now.ms < deadline_ms + EXTRA_MS && exists(number) {
+            if now.ms < deadline_ms + GRACE_MS && exists(number) {
                 self.add(number, deadline_ms, now);
             } else {
                 expired.push(number);
@@ -97,6 +101,12 @@ impl OwnDeadlines {
         }
         expired
     }
+}
+
+/// A timer that this process runs.
+struct OwnTimer {
+    id: OpId,
+    deadline_ms: u64,
 }
 
 /// The status of a fencing token under a lease, as one node sees it.
@@ -152,19 +162,19 @@ impl LeaseView<'_> {
     }
 
     /// Returns this process's timer for a lease, and its deadline.
-    fn own_timer(&self, lease: &LeaseId) -> Option<(OpId, u64)> {
+    fn own_timer(&self, lease: &LeaseId) -> Option<OwnTimer> {
         for timer in self.replica.map.timers.supporting(lease) {
             if timer.id.incarnation == self.replica.incarnation
                 && let Some(deadline_ms) = self.own.deadlines_ms.get(&timer.id.number)
             {
-                return Some((timer.id, *deadline_ms));
+                return Some(OwnTimer { id: timer.id, deadline_ms: *deadline_ms });
             }
         }
         None
     }
 
     /// Returns how much TTL another process's timers have used up while that process was silent.
-    fn used_ms(&self, incarnation: Incarnation, now: Now) -> u64 {
+    fn elapsed_ttl_ms(&self, incarnation: Incarnation, now: Now) -> u64 {
         // A process that no peer has mentioned counts as silent since forever.
         let silence_ms = self.contacts.heartbeats.silence_ms(incarnation, now).unwrap_or(u64::MAX);
         silence_ms.saturating_sub(SILENCE_EXTRA_MS)
@@ -233,24 +243,26 @@ impl LeaseView<'_> {
         let terms = self.terms(lease).expect("a live lease has a timer");
 
         let bound = self.replica.map.grants.bound_after(lease, page.after.as_deref());
-        let bound =
+        let rows =
             bound.map(entries::of_grant).map(|entry| (lease::cursor(&entry.holder), Some(entry)));
-        let (entries, next) = truncate_page(bound, page.limit, |entry| entry.meta.size());
+        let (entries, next) = truncate_page(rows, page.limit, |entry| entry.meta.size());
 
         let expires_in_ms = self.time_left_ms(lease, now).min(TTL_MS_MAX);
-        QueryResult::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
+        QueryResult::Lease(LeaseStatus { info: describe(&terms), expires_in_ms, entries, next })
     }
 
     /// Returns the time left on this node's timer. Without such a timer, returns an upper bound:
     /// another node may have taken a keep-alive just before it was last heard.
     fn time_left_ms(&self, lease: &LeaseId, now: Now) -> u64 {
-        if let Some((_, deadline_ms)) = self.own_timer(lease) {
+        if let Some(OwnTimer { deadline_ms, .. }) = self.own_timer(lease) {
             return deadline_ms.saturating_sub(now.ms);
         }
 
         let timers = self.replica.map.timers.supporting(lease);
         timers
-            .map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.incarnation, now)))
+            .map(|timer| {
+                timer.ttl_ms.saturating_sub(self.elapsed_ttl_ms(timer.id.incarnation, now))
+            })
             .max()
             .unwrap_or(0)
     }
@@ -267,7 +279,7 @@ impl LeaseView<'_> {
     fn listed_info(&self, lease: &LeaseId, by: Option<&CredentialName>) -> Option<LeaseInfo> {
         let terms = self.terms(lease)?;
         let is_live = self.replica.map.timers.state(&terms.lease) == LeaseState::Live;
-        if is_live && may_act(by, &terms) { Some(info(&terms)) } else { None }
+        if is_live && may_act(by, &terms) { Some(describe(&terms)) } else { None }
     }
 }
 
@@ -287,20 +299,27 @@ impl LeaseHandler<'_> {
     /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Rejection>> {
         let by = keep.by.as_ref();
-        let ttls: Vec<_> = keep.leases.iter().map(|lease| self.keep_one_alive(lease, by)).collect();
+        let mut ttls = Vec::with_capacity(keep.leases.len());
+        for lease in &keep.leases {
+            ttls.push(self.keep_one_alive(lease, by));
+        }
 
         // Acknowledge first, so that the response does not repeat the records that were seen.
         self.acknowledge_seen(keep, &ttls);
 
         // All leases share one limit of conflict records. Further records are returned by later
         // keep-alives, once these have been acknowledged.
-        let mut room = KEEP_ALIVE_LEN_MAX;
-        let replies = keep.each().zip(ttls).map(|((lease, tokens), ttl_ms)| {
-            let reply = self.view().keep_alive_reply(lease, tokens, ttl_ms?, room);
-            room -= reply.lost.len();
-            Ok(reply)
-        });
-        replies.collect()
+        let mut records_left = KEEP_ALIVE_LEN_MAX;
+        let mut replies = Vec::with_capacity(ttls.len());
+        for ((lease, tokens), ttl) in keep.each().zip(ttls) {
+            let result =
+                ttl.map(|ttl_ms| self.view().keep_alive_reply(lease, tokens, ttl_ms, records_left));
+            if let Ok(reply) = &result {
+                records_left -= reply.lost.len();
+            }
+            replies.push(result);
+        }
+        replies
     }
 
     /// Acknowledges the conflict records that a keep-alive lists as seen (protocol A6). `ttls` has
@@ -330,10 +349,10 @@ impl LeaseHandler<'_> {
     ) -> Result<u64, Rejection> {
         // A keep-alive must not revive a timer that has run out (protocol A2). After a pause,
         // thousands of such timers may be queued for removal, so check this one now.
-        if let Some((timer, deadline_ms)) = self.view().own_timer(lease)
-            && self.now.ms >= deadline_ms + EXTRA_MS
+        if let Some(OwnTimer { id, deadline_ms }) = self.view().own_timer(lease)
+            && self.now.ms >= deadline_ms + GRACE_MS
         {
-            self.end_timers(vec![timer]);
+            self.end_timers(vec![id]);
         }
 
         if let Some(rejection) = self.view().rejection(lease) {
@@ -346,8 +365,8 @@ impl LeaseHandler<'_> {
 
         match self.view().own_timer(lease) {
             // Deadlines are local, so the usual keep-alive needs no operation.
-            Some((timer, deadline_ms)) => {
-                self.own.postpone(timer.number, deadline_ms.max(self.now.ms + terms.ttl_ms));
+            Some(OwnTimer { id, deadline_ms }) => {
+                self.own.postpone(id.number, deadline_ms.max(self.now.ms + terms.ttl_ms));
             }
             // Only other processes have timers for the lease, and this one cannot extend them.
             None => {
@@ -401,7 +420,7 @@ impl LeaseHandler<'_> {
         let expired = self.own.take_expired(|number| timers.get(id(number)).is_some(), self.now);
 
         self.end_timers(expired.into_iter().map(id).collect());
-        self.own.is_due(self.now)
+        self.own.has_due_check(self.now)
     }
 
     /// Hides the timers whose process has been silent for too long, and reactivates those whose
@@ -410,7 +429,7 @@ impl LeaseHandler<'_> {
     /// All timers of a process share its heartbeats, so one threshold describes them all: those
     /// with a TTL up to the threshold are hidden. For example, 6 s of silence use up 5 s of TTL,
     /// which hides a lease of 3 s and not one of 10 s.
-    pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
+    pub fn update_hidden_timers(&mut self, is_serving: bool) -> bool {
         // Processes without timers need a threshold too, because their timers may arrive later.
         let mut incarnations: BTreeSet<_> = self.replica.map.timers.incarnations().collect();
         incarnations.extend(self.contacts.heartbeats.incarnations());
@@ -418,14 +437,14 @@ impl LeaseHandler<'_> {
 
         let mut has_more = false;
         for incarnation in incarnations {
-            let used_ms = self.view().used_ms(incarnation, self.now);
+            let elapsed_ttl_ms = self.view().elapsed_ttl_ms(incarnation, self.now);
             let hidden_ttl_ms = match self.contacts.liveness_of(incarnation) {
                 Liveness::Alive => 0,
                 // A new process starts with all timers hidden, and must not begin serving with only
                 // some of the live leases.
-                Liveness::CatchingUp | Liveness::Down if !is_serving => used_ms,
+                Liveness::CatchingUp | Liveness::Down if !is_serving => elapsed_ttl_ms,
                 Liveness::CatchingUp | Liveness::Down => {
-                    used_ms.max(self.doubtful_ttl_ms(incarnation, is_catching_up))
+                    elapsed_ttl_ms.max(self.hidden_ttl_floor_ms(incarnation, is_catching_up))
                 }
             };
 
@@ -437,7 +456,7 @@ impl LeaseHandler<'_> {
 
     /// Returns the TTL up to which the timers of a process stay hidden despite its heartbeats,
     /// because this node may lack the operations that end them (protocol A2).
-    fn doubtful_ttl_ms(&self, incarnation: Incarnation, is_catching_up: bool) -> u64 {
+    fn hidden_ttl_floor_ms(&self, incarnation: Incarnation, is_catching_up: bool) -> u64 {
         let map = &self.replica.map;
         let lacks_operations = self.contacts.heartbeats.is_ahead_of(incarnation, &map.version);
 
@@ -462,7 +481,7 @@ impl LeaseHandler<'_> {
         let timers = &self.replica.map.timers;
         let hidden = timers
             .incarnations()
-            .filter(|incarnation| self.cleans_up_after(*incarnation))
+            .filter(|incarnation| self.must_end_timers_of(*incarnation))
             .flat_map(|incarnation| {
                 timers.of_incarnation(incarnation).take_while(|timer| !timers.is_active(timer))
             })
@@ -476,7 +495,7 @@ impl LeaseHandler<'_> {
     }
 
     /// Returns whether another process has stopped permanently, and this one must end its timers.
-    fn cleans_up_after(&self, incarnation: Incarnation) -> bool {
+    fn must_end_timers_of(&self, incarnation: Incarnation) -> bool {
         let me = self.replica.incarnation;
         if incarnation.node == me.node {
             return incarnation != me;
@@ -492,7 +511,10 @@ impl LeaseHandler<'_> {
         credential: Option<&CredentialName>,
     ) -> Executed {
         if let Some(lease) = lease {
-            while self.clear_for_reuse(lease, credential) {}
+            let mut has_remains = true;
+            while has_remains {
+                has_remains = self.clear_for_reuse(lease, credential);
+            }
 
             // A live lease with the same terms makes the request a retry, which must succeed.
             if let Some(terms) = self.view().terms(lease)
@@ -580,12 +602,12 @@ impl LeaseHandler<'_> {
             return Rejection::LeaseForeign.into();
         }
 
-        let operation = self.revoke_some(lease);
+        let operation = self.revoke_batch(lease);
         Executed { outcome: Outcome::Ended(DeleteOutcome::Now), operation: Some(operation) }
     }
 
     /// Ends all timers of a lease, which hides its entries, and removes some of the entries.
-    fn revoke_some(&mut self, lease: &LeaseId) -> OpId {
+    fn revoke_batch(&mut self, lease: &LeaseId) -> OpId {
         let grants = self.replica.map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect();
         let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect();
 
@@ -606,7 +628,7 @@ impl LeaseHandler<'_> {
         };
 
         let lease = lease.clone();
-        self.revoke_some(&lease);
+        self.revoke_batch(&lease);
         true
     }
 }
@@ -617,7 +639,7 @@ pub fn may_act(by: Option<&CredentialName>, terms: &LeaseTimer) -> bool {
     by.is_none() || by == terms.credential.as_ref()
 }
 
-fn info(terms: &LeaseTimer) -> LeaseInfo {
+fn describe(terms: &LeaseTimer) -> LeaseInfo {
     LeaseInfo {
         lease: terms.lease.clone(),
         ttl_ms: terms.ttl_ms,

@@ -37,6 +37,14 @@ pub struct OperationLog {
     bytes_max: usize,
 }
 
+/// The next operations to send to a peer.
+pub struct OperationBatch {
+    /// The operations, in order within each incarnation.
+    pub operations: Vec<Operation>,
+    /// True if the peer lacks further operations, which did not fit.
+    pub has_more: bool,
+}
+
 /// The retained operations of one incarnation, oldest first.
 #[derive(Clone, Debug, Default)]
 struct IncarnationLog {
@@ -127,18 +135,18 @@ impl OperationLog {
 
     /// Drops the operations that are too old. A small log is kept regardless of its age.
     pub fn expire(&mut self, now_ms: u64) {
-        let pushed = self.dropped + self.order.len() as u64;
-        let first_young = self.age.first_young(now_ms, pushed);
+        let next_index = self.dropped + self.order.len() as u64;
+        let first_young = self.age.first_young(now_ms, next_index);
         self.drop_while(|log| log.dropped < first_young && log.bytes > AGELESS_BYTES);
     }
 
     /// Drops the oldest operations of all incarnations while the condition holds.
     fn drop_while(&mut self, has_too_many: impl Fn(&Self) -> bool) {
-        while has_too_many(self)
-            && let Some(incarnation) = self.order.pop_front()
-            && let Some(log) = self.incarnations.get_mut(&incarnation)
-            && let Some(oldest) = log.operations.pop_front()
-        {
+        while has_too_many(self) {
+            let Some(incarnation) = self.order.pop_front() else { break };
+            let Some(log) = self.incarnations.get_mut(&incarnation) else { break };
+            let Some(oldest) = log.operations.pop_front() else { break };
+
             self.bytes -= memory_of(&oldest);
             self.dropped += 1;
             log.first += 1;
@@ -163,18 +171,18 @@ impl OperationLog {
     /// Returns the operations that `have` covers and `lacking` does not, in order within each
     /// incarnation, and whether the list is complete. The list is limited to `bytes_max`, but the
     /// first operation always fits. Returns `None` if some of the operations have been dropped.
-    pub fn missing(
+    pub fn next_batch(
         &self,
-        have: &VersionVector,
-        lacking: &VersionVector,
+        own: &VersionVector,
+        peer: &VersionVector,
         bytes_max: usize,
-    ) -> Option<(Vec<Operation>, bool)> {
+    ) -> Option<OperationBatch> {
         let mut missing = Vec::new();
         let mut bytes = 0;
-        let mut is_complete = true;
+        let mut has_more = false;
 
-        for (incarnation, last) in have.iter() {
-            let covered = lacking.get(incarnation);
+        for (incarnation, last) in own.iter() {
+            let covered = peer.get(incarnation);
             if covered >= last {
                 continue;
             }
@@ -186,14 +194,14 @@ impl OperationLog {
             for operation in operations {
                 bytes += operation.cost();
                 if bytes > bytes_max && !missing.is_empty() {
-                    is_complete = false;
+                    has_more = true;
                     break;
                 }
                 missing.push(operation.clone());
             }
         }
 
-        Some((missing, is_complete))
+        Some(OperationBatch { operations: missing, has_more })
     }
 }
 
@@ -217,7 +225,7 @@ impl EarlyOperations {
     }
 
     /// Keeps an operation, if there is room for it.
-    pub fn keep(&mut self, operation: Operation) {
+    pub fn insert(&mut self, operation: Operation) {
         let bytes = operation.weight();
         if self.by_id.len() >= EARLY_LEN_MAX || self.bytes + bytes > EARLY_BYTES_MAX {
             return;

@@ -10,6 +10,7 @@ use crate::crdt::state::StateKey;
 use crate::crdt::version_vector::VersionVector;
 use crate::effects::Effects;
 use crate::message::{Message, OperationsPage, PullPart, StatePage};
+use crate::operation_log::OperationBatch;
 use crate::replica::Replica;
 
 /// The serving side of pulls. It keeps no cursor or snapshot, because each request says where to
@@ -39,35 +40,51 @@ impl PageSender<'_> {
         // A new request acknowledges the previous response, which may change the window.
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return };
         peer.window.on_pull(id, self.now);
-        let batches = peer.window.batches(self.now);
+        let batches = peer.window.update_size(self.now);
         let window_bytes = self.batch_bytes.saturating_mul(batches);
 
-        let (pages, after) = match part {
+        let pages = match &part {
             // The receiver applies these operations on arrival, so each batch is a message.
-            PullPart::Beginning => {
-                (self.operation_pages(id, &receiver, self.batch_bytes, batches), None)
-            }
+            PullPart::Beginning => self.operation_pages(id, &receiver, self.batch_bytes, batches),
             // The receiver buffers these operations, so one message can fill the window.
-            PullPart::Since(since) => (self.operation_pages(id, &since, window_bytes, 1), None),
-            PullPart::After(key) => (Vec::new(), Some(key)),
+            PullPart::Since(since) => {
+                let pages_max = 1;
+                self.operation_pages(id, since, window_bytes, pages_max)
+            }
+            PullPart::After(_) => Vec::new(),
         };
-
-        let is_full = if let Some(last) = pages.last() {
+        if let Some(last) = pages.last() {
             let has_more = last.more;
             self.send_operations(from, pages, effects);
-            has_more
-        } else if self.is_merging {
-            // A partial merge has removed grants on behalf of operations that the version vector
-            // does not cover yet, so this state must not spread. The peer's request times out.
+            if has_more {
+                self.note_full_window(from);
+            }
             return;
-        } else {
-            let page = self.state_page(id, &receiver, after, window_bytes);
-            let has_more = page.delta.upto.is_some();
-            effects.push(self.contacts.post(from, Message::State(page)));
-            has_more
-        };
+        }
 
-        if is_full && let Some(peer) = self.contacts.peers.get_mut(&from) {
+        // The peer needs a page of the state. But in the middle of a merge, this node has removed
+        // grants on behalf of operations that its version vector does not cover yet. Such a state
+        // must not spread, so the request is left to time out.
+        if self.is_merging {
+            return;
+        }
+
+        // If the peer asked for operations that the log has dropped, it gets the first page.
+        let after = match part {
+            PullPart::After(key) => Some(key),
+            PullPart::Beginning | PullPart::Since(_) => None,
+        };
+        let page = self.state_page(id, &receiver, after, window_bytes);
+        let has_more = page.delta.upto.is_some();
+        effects.push(self.contacts.post(from, Message::State(page)));
+        if has_more {
+            self.note_full_window(from);
+        }
+    }
+
+    /// Begins to time a response that has filled the peer's window.
+    fn note_full_window(&mut self, node: NodeId) {
+        if let Some(peer) = self.contacts.peers.get_mut(&node) {
             peer.window.on_full_page(self.now);
         }
     }
@@ -98,8 +115,8 @@ impl PageSender<'_> {
         let mut pages = Vec::new();
 
         while pages.len() < pages_max
-            && let Some((operations, is_last)) =
-                self.replica.log.missing(version, &known, page_bytes)
+            && let Some(OperationBatch { operations, has_more }) =
+                self.replica.log.next_batch(version, &known, page_bytes)
         {
             for sent in operations.iter().map(Operation::id) {
                 known.raise(sent.incarnation, sent.number);
@@ -109,11 +126,11 @@ impl PageSender<'_> {
                 id,
                 version: version.clone(),
                 operations,
-                more: !is_last,
+                more: has_more,
                 is_sure: self.contacts.certainty.is_sure(self.now),
                 hlc: self.replica.clock.last(),
             });
-            if is_last {
+            if !has_more {
                 break;
             }
         }

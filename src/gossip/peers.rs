@@ -138,7 +138,8 @@ impl PeerHandler<'_> {
         effects: &mut Effects,
     ) {
         // The reader waits until this node covers the vector, which may take a pull.
-        self.sync().on_vector(from, version.clone(), false, effects);
+        let wants_reply = false;
+        self.sync().on_vector(from, version.clone(), wants_reply, effects);
 
         if read == STARTUP_READ {
             self.startup.note_serving(from, version, self.now);
@@ -160,7 +161,7 @@ impl PeerHandler<'_> {
             peer.report = Some(PeerReport { version, side, at_ms: self.now.ms });
         }
 
-        self.startup.note_response(from);
+        self.startup.note_report(from);
         self.startup.update(self.contacts, self.replica, self.now.ms);
     }
 }
@@ -170,7 +171,7 @@ impl PeerHandler<'_> {
     /// Pulls from a peer as soon as possible, unless it is down.
     pub fn pull_from(&mut self, node: NodeId, effects: &mut Effects) {
         if self.contacts.peers_in_reach().contains(&node) {
-            self.sync().want(node);
+            self.sync().queue_pull(node);
             self.sync().start_pull(effects);
         }
     }
@@ -189,7 +190,7 @@ impl PeerHandler<'_> {
     /// pull, and the peer's liveness.
     fn after_pull(&mut self, from: NodeId, progress: PullProgress, effects: &mut Effects) {
         match progress {
-            PullProgress::Stale => {}
+            PullProgress::Unrelated => {}
             PullProgress::Partial => self.startup.note_progress(from, self.contacts, self.now),
             PullProgress::Ended | PullProgress::CaughtUp { .. } => {
                 self.startup.note_progress(from, self.contacts, self.now);
@@ -234,14 +235,14 @@ impl PeerHandler<'_> {
     pub fn update_liveness(&mut self, effects: &mut Effects) {
         for node in self.contacts.update_liveness(self.now) {
             // The process that a pull was addressed to may be gone.
-            self.sync().drop_pull(node);
+            self.sync().cancel_pulls(node);
 
             // A returning peer and this node may each have operations that the other lacks.
             if self.contacts.liveness(node) == Liveness::CatchingUp {
-                self.sync().want(node);
+                self.sync().queue_pull(node);
                 self.pushes().resume(node, effects);
                 self.startup.note_process(node);
-                self.startup.ask(node, self.contacts, effects);
+                self.startup.ask_phase(node, self.contacts, effects);
             }
 
             // A write that waits for copies must stop waiting for a peer that is down.
@@ -259,12 +260,13 @@ impl PeerHandler<'_> {
             own: self.leases,
             now: self.now,
         };
-        *self.is_unfinished |= leases.follow_heartbeats(self.startup.is_over());
+        let has_more = leases.update_hidden_timers(self.startup.is_over());
+        *self.is_unfinished |= has_more;
 
         observe!(
             self.replica,
             Updated {
-                contacts: ContactsInsight::of(self.contacts),
+                contacts: ContactsInsight::capture(self.contacts),
                 is_unfinished: *self.is_unfinished,
             }
         );

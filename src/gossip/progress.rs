@@ -12,7 +12,7 @@ use crate::clock::Now;
 const STALLED_AFTER_MS: u64 = 300;
 /// After a stall of this length, the peer has to catch up. A shorter one leaves only a backlog that
 /// a write can wait for, and may just mean that the link is very full.
-const BEHIND_AFTER_MS: u64 = 2 * STALLED_AFTER_MS;
+const CATCH_UP_AFTER_MS: u64 = 2 * STALLED_AFTER_MS;
 
 /// One peer's progress through the operations of this process.
 ///
@@ -23,25 +23,25 @@ const BEHIND_AFTER_MS: u64 = 2 * STALLED_AFTER_MS;
 #[derive(Clone, Debug, Default)]
 pub struct PushProgress {
     /// Since when pushes have been in flight without the confirmation of any new operation.
-    awaited_since_ms: Option<u64>,
+    waiting_since_ms: Option<u64>,
     /// While the peer is catching up: the operations that it lacked when the current round began.
-    round: Option<Range<u64>>,
+    catch_up_pass: Option<Range<u64>>,
 }
 
 impl PushProgress {
     /// Records that pushes were sent.
     pub fn on_pushed(&mut self, now: Now) {
-        self.awaited_since_ms.get_or_insert(now.ms);
+        self.waiting_since_ms.get_or_insert(now.ms);
     }
 
     /// Records that the peer has applied some more of the pushes in flight.
     pub fn on_advanced(&mut self, now: Now) {
-        self.awaited_since_ms = Some(now.ms);
+        self.waiting_since_ms = Some(now.ms);
     }
 
     /// Records that the peer has applied all pushes.
     pub fn on_confirmed(&mut self) {
-        self.awaited_since_ms = None;
+        self.waiting_since_ms = None;
     }
 
     /// Follows a catch-up, given the numbers of the operations that the peer lacks now.
@@ -49,31 +49,34 @@ impl PushProgress {
     /// Clients keep writing while a peer catches up, so that takes several rounds, as for a new
     /// server in Raft (Ongaro 2014, section 4.2.1). It ends with the first round that is no shorter
     /// than the last one. The peer then either has everything, or needs the writers to slow down.
-    pub fn update(&mut self, lacking: Range<u64>, is_alive: bool, round_trip_ms: u64, now: Now) {
+    pub fn update(&mut self, backlog: Range<u64>, is_alive: bool, round_trip_ms: u64, now: Now) {
         // The catch-up begins anew for as long as the peer is absent or stalled.
-        if !is_alive || self.has_waited(round_trip_ms + BEHIND_AFTER_MS, now) {
-            self.round = Some(lacking);
+        if !is_alive || self.has_waited(round_trip_ms + CATCH_UP_AFTER_MS, now) {
+            self.catch_up_pass = Some(backlog);
             return;
         }
 
-        // A round ends when the peer has applied all of it. Another follows if the backlog shrank.
-        let len = |range: &Range<u64>| range.end.saturating_sub(range.start);
-        if let Some(finished) = self.round.take_if(|round| lacking.start >= round.end)
-            && len(&lacking) < len(&finished)
-        {
-            self.round = Some(lacking);
+        // A pass lasts until the peer has applied all of its operations.
+        let Some(pass) = &self.catch_up_pass else { return };
+        if backlog.start < pass.end {
+            return;
         }
+
+        // Another pass follows only if the peer is gaining on the writers.
+        let len = |range: &Range<u64>| range.end.saturating_sub(range.start);
+        let has_shrunk = len(&backlog) < len(pass);
+        self.catch_up_pass = if has_shrunk { Some(backlog) } else { None };
     }
 
     /// Returns whether the peer is working off pushes as fast as its link allows.
     pub fn is_steady(&self, round_trip_ms: u64, now: Now) -> bool {
-        self.round.is_none()
-            && self.awaited_since_ms.is_some()
+        self.catch_up_pass.is_none()
+            && self.waiting_since_ms.is_some()
             && !self.has_waited(round_trip_ms + STALLED_AFTER_MS, now)
     }
 
     fn has_waited(&self, time_ms: u64, now: Now) -> bool {
-        self.awaited_since_ms.is_some_and(|since_ms| now.ms >= since_ms + time_ms)
+        self.waiting_since_ms.is_some_and(|since_ms| now.ms >= since_ms + time_ms)
     }
 }
 

@@ -64,20 +64,20 @@ impl PushSender<'_> {
     }
 
     /// Handles a peer's response to one push. The last response of a window releases the next one.
-    pub fn on_confirmed(&mut self, from: NodeId, last: OpId, effects: &mut Effects) {
+    pub fn on_confirmed(&mut self, from: NodeId, confirmed: OpId, effects: &mut Effects) {
         // The response may be to a push of this node's previous incarnation.
-        if last.incarnation != self.replica.incarnation {
+        if confirmed.incarnation != self.replica.incarnation {
             return;
         }
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return };
 
-        if last.number >= peer.pushed {
+        if confirmed.number >= peer.pushed {
             peer.window.on_confirmed(self.now);
             peer.progress.on_confirmed();
-        } else if last.number > peer.applied.get(last.incarnation) {
+        } else if confirmed.number > peer.applied.get(confirmed.incarnation) {
             peer.progress.on_advanced(self.now);
         }
-        peer.applied.raise(last.incarnation, last.number);
+        peer.applied.raise(confirmed.incarnation, confirmed.number);
         effects.push(Effect::Confirmed);
 
         // Count the responses, because a peer that lacks an earlier operation confirms nothing new.
@@ -121,13 +121,13 @@ impl PushSender<'_> {
         let last = self.replica.own_number();
         for peer in self.contacts.peers.values_mut() {
             // A peer that has pulled the pushes in flight may never confirm them.
-            let lacking = peer.applied.get(self.replica.incarnation)..last;
-            if lacking.is_empty() {
+            let backlog = peer.applied.get(self.replica.incarnation)..last;
+            if backlog.is_empty() {
                 peer.progress.on_confirmed();
             }
 
             let is_alive = peer.liveness == Liveness::Alive;
-            peer.progress.update(lacking, is_alive, peer.window.round_trip_ms(), self.now);
+            peer.progress.update(backlog, is_alive, peer.window.round_trip_ms(), self.now);
         }
     }
 }
@@ -142,23 +142,24 @@ fn fill_window(peer: &mut Peer, replica: &Replica, now: Now) -> Vec<Vec<Operatio
     let last = replica.own_number();
     let own = VersionVector::from_iter([(replica.incarnation, last)]);
 
+    let batches_max = peer.window.update_size(now);
     let mut batches = Vec::new();
-    while peer.pushed < last && batches.len() < peer.window.batches(now) {
+    while peer.pushed < last && batches.len() < batches_max {
         let pushed = VersionVector::from_iter([(replica.incarnation, peer.pushed)]);
-        let Some((batch, _)) = replica.log.missing(&own, &pushed, BATCH_BYTES_MAX) else {
+        let Some(batch) = replica.log.next_batch(&own, &pushed, BATCH_BYTES_MAX) else {
             // Skip operations that are no longer kept. The peer notices the gap and pulls.
             peer.pushed = last;
             break;
         };
 
-        let newest = batch.last().map_or(last, |operation| operation.id().number);
+        let newest = batch.operations.last().map_or(last, |operation| operation.id().number);
         debug_assert!(
             peer.pushed < newest && newest <= last,
             "the batch after {} ends at {newest} of {last} operations",
             peer.pushed
         );
         peer.pushed = newest;
-        batches.push(batch);
+        batches.push(batch.operations);
     }
     batches
 }

@@ -49,7 +49,8 @@ impl Replica {
     ) -> Self {
         // The timers of a process are hidden until it is heard from, but this process is alive.
         let mut map = ReplicatedMap::new(visibility);
-        map.hide_timers(incarnation, 0);
+        let hidden_ttl_ms = 0;
+        map.hide_timers(incarnation, hidden_ttl_ms);
 
         Self {
             incarnation,
@@ -115,7 +116,9 @@ impl Replica {
     pub fn commit(&mut self, operation: Operation) {
         debug_assert_eq!(operation.id().incarnation, self.incarnation, "committed {operation:?}");
         observe!(self, Created(&operation));
-        assert_eq!(self.apply(operation), ApplyResult::Now, "this node numbers its own operations");
+
+        let result = self.apply(operation);
+        assert_eq!(result, ApplyResult::Now, "this node numbers its own operations");
     }
 
     /// Removes grants, with as many operations as it takes.
@@ -147,7 +150,8 @@ impl Replica {
     pub fn apply_all(&mut self, operations: Vec<Operation>, now: Now) {
         for operation in operations {
             let stamp = operation.stamp();
-            if self.apply(operation) == ApplyResult::Now {
+            let result = self.apply(operation);
+            if result == ApplyResult::Now {
                 // Later operations of this node must get higher timestamps, or a metadata change
                 // could lose to the change that it overwrites.
                 self.clock.observe(stamp.hlc, now);
@@ -160,19 +164,20 @@ impl Replica {
     fn apply_early(&mut self, incarnation: Incarnation, now: Now) {
         while let Some(operation) = self.early.take(self.next_id(incarnation)) {
             self.clock.observe(operation.stamp().hlc, now);
-            assert_eq!(self.apply(operation), ApplyResult::Now, "the operation is next in order");
+            let result = self.apply(operation);
+            assert_eq!(result, ApplyResult::Now, "the operation is next in order");
         }
     }
 
     /// Applies an operation, or buffers it until its predecessors have arrived.
     fn apply(&mut self, operation: Operation) -> ApplyResult {
         // Earlier changes must not be attributed to this operation.
-        self.events.make(&mut self.map, None);
+        self.flush_events();
 
         let result = self.map.apply(&operation);
         match result {
             ApplyResult::Before => {}
-            ApplyResult::Gap => self.early.keep(operation),
+            ApplyResult::Gap => self.early.insert(operation),
             ApplyResult::Now => self.on_applied(operation),
         }
         result
@@ -193,6 +198,12 @@ impl Replica {
         self.log.push(operation);
     }
 
+    /// Produces the events for changes that no operation has caused, such as a hidden lease.
+    fn flush_events(&mut self) {
+        let cause = None;
+        self.events.make(&mut self.map, cause);
+    }
+
     /// Returns the unapplied operations that are buffered or have pending changes.
     pub fn awaited(&self) -> impl Iterator<Item = OpId> {
         self.map.awaited().chain(self.early.ids())
@@ -210,7 +221,7 @@ impl Replica {
         observe!(self, Merging);
 
         // Earlier changes get their own events, separate from those of the page.
-        self.events.make(&mut self.map, None);
+        self.flush_events();
         self.map.merge_page(page);
     }
 

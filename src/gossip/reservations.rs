@@ -27,10 +27,16 @@ const RESERVATION_MS: u64 = 5_000;
 /// A request neither waits longer than this, nor trusts an older reservation. The other half of
 /// the reservation's time is left for the grant to reach the arbiter.
 const INQUIRY_MS_MAX: u64 = RESERVATION_MS / 2;
-/// A request waits for three round trips, plus this allowance for scheduling delays.
+/// A request waits for this many round trips, plus [`WAIT_EXTRA_MS`].
+const WAIT_ROUND_TRIPS: u64 = 3;
+/// The allowance for scheduling delays in that wait.
 const WAIT_EXTRA_MS: u64 = 300;
 /// How often a request that awaits a response checks whether its name has a new arbiter.
 const ARBITER_CHECK_MS: u64 = 50;
+/// A deferred request pauses for the time that it has already waited, divided by this number.
+const BACKOFF_DIVISOR: u64 = 8;
+/// How often in each round trip the peers are asked for reports while a round is incomplete.
+const REPORTS_PER_ROUND_TRIP: u64 = 4;
 /// Maximum number of reservations at one arbiter. Further requests have to wait.
 const RESERVATIONS_MAX: usize = 10_000;
 
@@ -54,7 +60,7 @@ struct Reservation {
     node: NodeId,
     inquiry: u64,
     /// When the reservation expires.
-    due_ms: u64,
+    expires_ms: u64,
     /// The grant of the name that `node` has made, once it has arrived here.
     grant: Option<OpId>,
 }
@@ -98,8 +104,8 @@ impl Reservations {
         let mut deferred = Vec::new();
         for Claim { inquiry, name } in wanted {
             if self.by_name.len() < RESERVATIONS_MAX && self.is_available(&name, map) {
-                let due_ms = now.ms + RESERVATION_MS;
-                self.by_name.insert(name, Reservation { node, inquiry, due_ms, grant: None });
+                let expires_ms = now.ms + RESERVATION_MS;
+                self.by_name.insert(name, Reservation { node, inquiry, expires_ms, grant: None });
                 granted.push(inquiry);
             } else {
                 deferred.push(inquiry);
@@ -113,7 +119,9 @@ impl Reservations {
 
         // Withdrawals come last, because one message can contain both a claim and its withdrawal.
         for Claim { inquiry, name } in withdrawn {
-            let is_own = |held: &Reservation| held.node == node && held.inquiry == inquiry;
+            let is_own = |reservation: &Reservation| {
+                reservation.node == node && reservation.inquiry == inquiry
+            };
             if self.by_name.get(&name).is_some_and(is_own) {
                 self.by_name.remove(&name);
             }
@@ -147,7 +155,8 @@ impl Reservations {
 
     /// Drops the reservations that have timed out, or that a grant has replaced.
     pub fn expire(&mut self, map: &ReplicatedMap, now: Now) {
-        self.by_name.retain(|_, held| now.ms < held.due_ms && held.is_needed(map));
+        self.by_name
+            .retain(|_, reservation| now.ms < reservation.expires_ms && reservation.is_needed(map));
     }
 }
 
@@ -166,7 +175,7 @@ pub struct Inquiry {
     /// When the request stops waiting for a reservation.
     deadline_ms: u64,
     /// The arbiter that has, or may yet make, a reservation for this inquiry, and the name.
-    claim: Option<(NodeId, Name)>,
+    claim: Option<OpenClaim>,
     /// The arbiter's response to the claim.
     response: Option<ArbiterResponse>,
     /// Present if the name has a grant whose lease has ended here. A peer that has not heard of
@@ -174,6 +183,13 @@ pub struct Inquiry {
     round: Option<Round>,
     /// The name, once the inquiry has been deferred and [`Competitors`] records its grants.
     watched: Option<Name>,
+}
+
+/// A claim for which an arbiter has, or may yet make, a reservation.
+#[derive(Debug)]
+struct OpenClaim {
+    arbiter: NodeId,
+    name: Name,
 }
 
 /// The result of one attempt to execute a registration.
@@ -215,7 +231,10 @@ impl Inquiry {
     /// Returns how long a request with this timeout may wait for other nodes before it is executed
     /// anyway.
     pub fn wait_ms(contacts: &PeerContacts, timeout_ms: u64) -> u64 {
-        (3 * contacts.round_trip_ms() + WAIT_EXTRA_MS).min(timeout_ms / 2).min(INQUIRY_MS_MAX)
+        let wait_ms = WAIT_ROUND_TRIPS * contacts.round_trip_ms() + WAIT_EXTRA_MS;
+
+        // Half of the timeout is left for the rest of the request.
+        wait_ms.min(timeout_ms / 2).min(INQUIRY_MS_MAX)
     }
 
     /// Begins an inquiry that takes at most [`Inquiry::wait_ms`]. `id` must differ from the ids of
@@ -246,7 +265,7 @@ impl Inquiry {
     #[cfg(feature = "injected-bugs")]
     pub(crate) fn insight(&self) -> InquiryInsight {
         let Self { id, began_ms, deadline_ms, .. } = *self;
-        let arbiter = self.claim.as_ref().map(|(arbiter, _)| *arbiter);
+        let arbiter = self.claim.as_ref().map(|claim| claim.arbiter);
         InquiryInsight { id, began_ms, deadline_ms, arbiter }
     }
 
@@ -260,7 +279,8 @@ impl Inquiry {
 
     /// Returns the latest grant to another owner since [`Inquiry::watch`], and stops recording.
     pub(crate) fn unwatch(&mut self, competitors: &mut Competitors) -> Option<Arc<Grant>> {
-        competitors.unwatch(&self.watched.take()?, self.id)
+        let name = self.watched.take()?;
+        competitors.unwatch(&name, self.id)
     }
 
     /// Makes the inquiry take at most this long.
@@ -270,7 +290,9 @@ impl Inquiry {
 
     /// Makes the inquiry wait until all peers know that the name's former grants are inactive.
     pub(crate) fn await_peers(&mut self, map: &ReplicatedMap, now: Now) {
-        self.round.get_or_insert_with(|| Round::new(&map.version, now.ms));
+        if self.round.is_none() {
+            self.round = Some(Round::new(&map.version, now.ms));
+        }
     }
 
     /// Records that the name was granted. The grant itself ends the reservation.
@@ -279,22 +301,18 @@ impl Inquiry {
     }
 
     /// Returns whether the name's former grants, if it has any, can no longer come back.
-    fn is_round_complete(
-        &mut self,
-        map: &ReplicatedMap,
-        contacts: &PeerContacts,
-        now: Now,
-    ) -> bool {
-        self.round.as_mut().is_none_or(|round| round.is_complete(&map.version, contacts, now))
+    fn advance_round(&mut self, map: &ReplicatedMap, contacts: &PeerContacts, now: Now) -> bool {
+        let Some(round) = &mut self.round else { return true };
+        round.is_complete(&map.version, contacts, now)
     }
 
-    fn is_late(&self, now: Now) -> bool {
+    fn is_past_deadline(&self, now: Now) -> bool {
         now.ms >= self.deadline_ms
     }
 
     /// Returns the next step while an arbiter has the claim, and no reservation can be used yet.
-    fn follow_claim(&mut self, now: Now) -> Advice {
-        if self.is_late(now) {
+    fn advance_claim(&mut self, now: Now) -> Advice {
+        if self.is_past_deadline(now) {
             return Advice::GiveUp;
         }
 
@@ -302,11 +320,11 @@ impl Inquiry {
             None => self.await_response(now),
             // The round is incomplete, or a grant that the arbiter has already removed may still be
             // on its way here. That grant would win the conflict with a new grant.
-            Some(ArbiterResponse::Yes { .. }) => self.pause(now),
+            Some(ArbiterResponse::Yes { .. }) => self.back_off(now),
             // The arbiter keeps nothing for a deferred claim, so the next attempt claims again.
             Some(ArbiterResponse::Wait) => {
                 self.claim = None;
-                self.pause(now)
+                self.back_off(now)
             }
         }
     }
@@ -317,15 +335,15 @@ impl Inquiry {
 
     /// Returns a pause that grows with the time that has passed, so that a reservation whose grant
     /// is late does not cause a flood of claims.
-    fn pause(&self, now: Now) -> Advice {
-        let pause_ms = 1 + (now.ms - self.began_ms) / 8;
+    fn back_off(&self, now: Now) -> Advice {
+        let pause_ms = 1 + (now.ms - self.began_ms) / BACKOFF_DIVISOR;
         Advice::Defer { until_ms: self.next_attempt_ms(pause_ms, now) }
     }
 
     /// Returns the time of the next attempt, which is no later than the deadline.
     fn next_attempt_ms(&self, delay_ms: u64, now: Now) -> u64 {
         // A time that has already come would make the server repeat the attempt in a busy loop.
-        debug_assert!(!self.is_late(now), "{self:?} still waits at {} ms", now.ms);
+        debug_assert!(!self.is_past_deadline(now), "{self:?} still waits at {} ms", now.ms);
         self.deadline_ms.min(now.ms + delay_ms)
     }
 }
@@ -374,7 +392,8 @@ impl ArbiterQueue {
 
         // A deadline that is still running stays, or a stream of claims would postpone it forever.
         if self.silent_from_ms.is_none_or(|from_ms| contacts.has_heard_since(arbiter, from_ms)) {
-            self.silent_from_ms = Some(now.ms + Inquiry::wait_ms(contacts, u64::MAX));
+            let no_timeout_ms = u64::MAX;
+            self.silent_from_ms = Some(now.ms + Inquiry::wait_ms(contacts, no_timeout_ms));
         }
 
         let wanted = std::mem::take(&mut self.wanted);
@@ -398,13 +417,15 @@ impl Claims {
         // expire before the grant reaches the arbiter.
         let is_trusted = contacts.is_stable(now) && now.ms < inquiry.began_ms + INQUIRY_MS_MAX;
 
-        let has_reports = inquiry.is_round_complete(map, contacts, now);
-        self.wants_reports |= !has_reports;
+        let is_round_complete = inquiry.advance_round(map, contacts, now);
+        if !is_round_complete {
+            self.wants_reports = true;
+        }
 
         // An arbiter that has stopped will not respond, so the claim goes to its successor.
-        if let Some((asked, _)) = &inquiry.claim
+        if let Some(claim) = &inquiry.claim
             && inquiry.response.is_none()
-            && contacts.arbiter(name) != Some(*asked)
+            && contacts.arbiter(name) != Some(claim.arbiter)
         {
             self.withdraw(inquiry);
         }
@@ -413,31 +434,31 @@ impl Claims {
         // removed.
         if inquiry.claim.is_some() {
             if let Some(ArbiterResponse::Yes { after }) = &inquiry.response
-                && has_reports
+                && is_round_complete
                 && map.version.covers_all(after)
             {
                 return Advice::Execute { is_reserved: is_trusted };
             }
-            return inquiry.follow_claim(now);
+            return inquiry.advance_claim(now);
         }
 
         // If this node is the arbiter, it grants the name in this step, so it reserves nothing.
         let arbiter = contacts.arbiter(name);
-        if arbiter.is_none() && has_reports && !reservations.is_reserved(name, map) {
+        if arbiter.is_none() && is_round_complete && !reservations.is_reserved(name, map) {
             return Advice::Execute { is_reserved: is_trusted };
         }
 
-        if inquiry.is_late(now) {
+        if inquiry.is_past_deadline(now) {
             return Advice::GiveUp;
         }
         match arbiter {
-            Some(arbiter) => self.claim(inquiry, name, arbiter, contacts, now),
-            None => inquiry.pause(now),
+            Some(arbiter) => self.queue_claim(inquiry, name, arbiter, contacts, now),
+            None => inquiry.back_off(now),
         }
     }
 
     /// Queues a claim for the name's arbiter.
-    fn claim(
+    fn queue_claim(
         &mut self,
         inquiry: &mut Inquiry,
         name: &Name,
@@ -454,14 +475,14 @@ impl Claims {
         }
 
         queue.wanted.push(Claim { inquiry: inquiry.id, name: name.clone() });
-        inquiry.claim = Some((arbiter, name.clone()));
+        inquiry.claim = Some(OpenClaim { arbiter, name: name.clone() });
         inquiry.response = None;
         inquiry.await_response(now)
     }
 
     /// Gives up an inquiry's claim, so that competitors need not wait for it to expire.
     pub fn withdraw(&mut self, inquiry: &mut Inquiry) {
-        if let Some((arbiter, name)) = inquiry.claim.take() {
+        if let Some(OpenClaim { arbiter, name }) = inquiry.claim.take() {
             let queue = self.by_arbiter.entry(arbiter).or_default();
             queue.withdrawn.push(Claim { inquiry: inquiry.id, name });
         }
@@ -473,7 +494,7 @@ impl Claims {
     pub fn send(&mut self, contacts: &PeerContacts, now: Now, effects: &mut Effects) -> bool {
         if self.wants_reports && now.ms >= self.next_reports_ms {
             self.wants_reports = false;
-            self.next_reports_ms = now.ms + 1 + contacts.round_trip_ms() / 4;
+            self.next_reports_ms = now.ms + 1 + contacts.round_trip_ms() / REPORTS_PER_ROUND_TRIP;
             contacts.ask_applied(None, effects);
         }
 

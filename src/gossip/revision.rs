@@ -15,7 +15,7 @@ use crate::crdt::map::ReplicatedMap;
 use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
 /// The typical maximum length of a response's revision in a small cluster.
-const TEXT_LEN_USUAL: usize = 128;
+const TEXT_CAPACITY: usize = 128;
 
 /// The position just before one event of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl EventPosition {
     /// Returns the position as a revision. It is formatted like an operation id, which has the same
     /// parts.
     pub fn revision(self) -> Revision {
-        Revision::Ap(self.as_id().to_string().into())
+        Revision::Ap(self.text_form().to_string().into())
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -38,7 +38,7 @@ impl EventPosition {
         Some(Self { incarnation: id.incarnation, next: id.number })
     }
 
-    fn as_id(self) -> OpId {
+    fn text_form(self) -> OpId {
         OpId { incarnation: self.incarnation, number: self.next }
     }
 }
@@ -57,9 +57,15 @@ impl RevisionParts {
     pub fn of(revision: &Revision) -> Self {
         let Revision::Ap(text) = revision else { return Self::default() };
 
-        // A revision without a `~` can be either part. Their formats differ, so both are tried.
-        let (applied, position) = text.split_once('~').unwrap_or((text, text));
-        Self { applied: parse_applied(applied), position: EventPosition::parse(position) }
+        if let Some((applied, position)) = text.split_once('~') {
+            return Self {
+                applied: parse_applied(applied),
+                position: EventPosition::parse(position),
+            };
+        }
+
+        // The text is a single part, and only its format shows which one.
+        Self { applied: parse_applied(text), position: EventPosition::parse(text) }
     }
 }
 
@@ -86,8 +92,8 @@ pub fn of_result(map: &ReplicatedMap, position: EventPosition) -> Revision {
         return applied;
     }
 
-    let mut text = String::with_capacity(TEXT_LEN_USUAL);
-    write!(text, "{applied}~{}", position.as_id()).expect("writing to a string cannot fail");
+    let mut text = String::with_capacity(TEXT_CAPACITY);
+    write!(text, "{applied}~{}", position.text_form()).expect("writing to a string cannot fail");
     Revision::Ap(text.into())
 }
 

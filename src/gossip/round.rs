@@ -15,43 +15,51 @@ pub struct Round {
     /// Reports from before this time are ignored.
     pub from_ms: u64,
     /// What this node had applied at the start.
-    mark: VersionVector,
-    /// What each peer had applied when it first reported that it covers `mark`.
+    start_version: VersionVector,
+    /// What each peer had applied when it first reported that it covers `start_version`.
     targets: BTreeMap<NodeId, VersionVector>,
 }
 
 impl Round {
     /// Begins a round at a node that has applied `own`. It cannot complete before `from_ms`.
     pub fn new(own: &VersionVector, from_ms: u64) -> Self {
-        Self { from_ms, mark: own.clone(), targets: BTreeMap::new() }
+        Self { from_ms, start_version: own.clone(), targets: BTreeMap::new() }
     }
 
     /// Takes the peers' latest reports into account, and returns whether the round is complete.
     /// The caller has to ask the peers for those reports.
     pub fn is_complete(&mut self, own: &VersionVector, contacts: &PeerContacts, now: Now) -> bool {
-        let mut is_complete = now.ms >= self.from_ms;
-
-        // The loop visits every peer, so that each target is fixed as early as possible.
-        for node in contacts.peers_in_reach() {
+        let peers = contacts.peers_in_reach();
+        for &node in &peers {
             if let Some(report) = &contacts.peers[&node].report {
-                self.note_report(node, report);
+                self.update_target(node, report);
             }
-            is_complete &= self.targets.get(&node).is_some_and(|target| own.covers_all(target));
         }
-        is_complete
+
+        let has_reached_target =
+            |node: &NodeId| self.targets.get(node).is_some_and(|target| own.covers_all(target));
+        now.ms >= self.from_ms && peers.iter().all(has_reached_target)
     }
 
-    fn note_report(&mut self, node: NodeId, report: &PeerReport) {
-        // A peer that lacks some of the marked operations may still act in ignorance of them.
-        if report.at_ms < self.from_ms || !report.version.covers_all(&self.mark) {
+    /// Makes a peer's report its target, if the report shows that the first phase is over.
+    fn update_target(&mut self, node: NodeId, report: &PeerReport) {
+        if report.at_ms < self.from_ms {
+            return;
+        }
+
+        // Until the peer has this node's operations, it may create operations that contradict them.
+        if !report.version.covers_all(&self.start_version) {
             return;
         }
 
         // Keep the first vector, because this node might never catch up with the latest vector of
         // a busy peer. Replace it only if the peer has lost those operations in a restart.
-        if self.targets.get(&node).is_none_or(|target| !report.version.covers_all(target)) {
-            self.targets.insert(node, report.version.clone());
+        if let Some(target) = self.targets.get(&node)
+            && report.version.covers_all(target)
+        {
+            return;
         }
+        self.targets.insert(node, report.version.clone());
     }
 }
 

@@ -17,7 +17,7 @@ pub const STARTUP_READ: u64 = u64::MAX;
 /// A new process stops waiting for the state of further peers after this long without progress.
 const PROGRESS_TIMEOUT_MS: u64 = 2_000;
 /// The limit on that wait, so that a peer that never stops sending cannot block the start.
-const PROGRESS_TIMEOUT_MS_MAX: u64 = 600_000;
+const TOTAL_TIMEOUT_MS: u64 = 600_000;
 /// The time that a peer gets to respond. It covers the handshakes between distant regions, or a
 /// name lookup that turns to its second name server after 5 s.
 const RESPONSE_TIMEOUT_MS: u64 = 7_000;
@@ -33,7 +33,7 @@ pub struct Startup {
     /// `None` until the peers know this node as a member.
     began_ms: Option<u64>,
     /// When a peer last sent part of its state.
-    progress_ms: u64,
+    last_progress_ms: u64,
     /// The peers whose process is known to exist.
     peers: BTreeMap<NodeId, PeerPhase>,
     /// When to ask the peers for their phase again.
@@ -56,8 +56,8 @@ impl Startup {
     /// Begins the start. The only member of a cluster has nobody to wait for.
     pub fn new(has_peers: bool, is_joining: bool, now: Now) -> Self {
         Self {
-            began_ms: (!is_joining).then_some(now.ms),
-            progress_ms: 0,
+            began_ms: if is_joining { None } else { Some(now.ms) },
+            last_progress_ms: 0,
             peers: BTreeMap::new(),
             next_question_ms: 0,
             is_over: !has_peers && !is_joining,
@@ -87,7 +87,7 @@ impl Startup {
     /// extends the timeout.
     pub fn note_progress(&mut self, from: NodeId, contacts: &PeerContacts, now: Now) {
         if contacts.peers.get(&from).is_some_and(|peer| !peer.was_asked) {
-            self.progress_ms = now.ms;
+            self.last_progress_ms = now.ms;
         }
     }
 
@@ -117,10 +117,12 @@ impl Startup {
 
     /// Asks a peer for its phase. Only a peer that has finished starting responds to the first
     /// message, so a response to the second one alone means that the peer is still starting.
-    pub fn ask(&self, peer: NodeId, contacts: &PeerContacts, effects: &mut Effects) {
+    pub fn ask_phase(&self, peer: NodeId, contacts: &PeerContacts, effects: &mut Effects) {
         if !self.is_over {
-            let questions = [Some(STARTUP_READ), None].map(|read| Message::AskApplied { read });
-            effects.extend(questions.map(|question| contacts.post(peer, question)));
+            let quorum_read = Message::AskApplied { read: Some(STARTUP_READ) };
+            let report_request = Message::AskApplied { read: None };
+            effects.push(contacts.post(peer, quorum_read));
+            effects.push(contacts.post(peer, report_request));
         }
     }
 
@@ -129,7 +131,7 @@ impl Startup {
         if !self.is_over && now.ms >= self.next_question_ms {
             self.next_question_ms = now.ms + PING_PERIOD_MS;
             for peer in contacts.peers_in_reach() {
-                self.ask(peer, contacts, effects);
+                self.ask_phase(peer, contacts, effects);
             }
         }
     }
@@ -146,7 +148,7 @@ impl Startup {
     }
 
     /// Records the response that a peer sends in any phase.
-    pub fn note_response(&mut self, peer: NodeId) {
+    pub fn note_report(&mut self, peer: NodeId) {
         if !matches!(self.peers.get(&peer), Some(PeerPhase::Serving { .. })) {
             self.peers.insert(peer, PeerPhase::Starting);
         }
@@ -161,22 +163,24 @@ impl Startup {
 
         // A peer that serves may have the last copy of the entries, so only its silence ends the
         // wait for the first state.
-        if !self.has_state(&replica.map.version) && self.expects_state(began_ms, now_ms) {
+        if !self.has_serving_peers_state(&replica.map.version)
+            && self.may_have_serving_peer(began_ms, now_ms)
+        {
             return;
         }
 
         // The other peers are awaited only while their states keep arriving.
-        let has_asked_all = contacts.members().all(|(_, peer)| peer.was_asked);
-        let has_timed_out = now_ms >= began_ms.max(self.progress_ms) + PROGRESS_TIMEOUT_MS
-            || now_ms >= began_ms + PROGRESS_TIMEOUT_MS_MAX;
-        if has_asked_all || has_timed_out {
+        let has_all_states = contacts.members().all(|(_, peer)| peer.was_asked);
+        let has_timed_out = now_ms >= began_ms.max(self.last_progress_ms) + PROGRESS_TIMEOUT_MS
+            || now_ms >= began_ms + TOTAL_TIMEOUT_MS;
+        if has_all_states || has_timed_out {
             self.is_over = true;
             observe!(replica, Started);
         }
     }
 
     /// Returns whether `own` covers the state of some peer that has finished starting.
-    fn has_state(&self, own: &VersionVector) -> bool {
+    fn has_serving_peers_state(&self, own: &VersionVector) -> bool {
         self.peers.values().any(|phase| match phase {
             PeerPhase::Serving { version, .. } => own.covers_all(version),
             PeerPhase::Unknown | PeerPhase::Starting => false,
@@ -184,7 +188,7 @@ impl Startup {
     }
 
     /// Returns whether some peer may have finished starting, and has not been silent for too long.
-    fn expects_state(&self, began_ms: u64, now_ms: u64) -> bool {
+    fn may_have_serving_peer(&self, began_ms: u64, now_ms: u64) -> bool {
         self.peers.values().any(|phase| match phase {
             PeerPhase::Unknown => now_ms < began_ms + RESPONSE_TIMEOUT_MS,
             PeerPhase::Starting => false,

@@ -33,9 +33,11 @@ const TRIES_MAX: u32 = 2;
 const STATE_TRIES_MAX: u32 = 5;
 /// Maximum number of new operations that are left at the peer while its state is transferred. This
 /// limit and the next are far below what a peer keeps (protocol M1).
-const LAG_LEN_MAX: usize = 64;
+const UNFETCHED_LEN_MAX: usize = 64;
 /// The longest time for which those operations are left at the peer.
-const LAG_MS_MAX: u64 = 10_000;
+const UNFETCHED_MS_MAX: u64 = 10_000;
+/// The unfetched operations may fill at most one part in this many of the peer's log.
+const UNFETCHED_LOG_DIVISOR: usize = 16;
 /// The maximum size of a peer's state. A page counts as at least one batch.
 const STATE_BYTES_MAX: u64 = 4 << 30;
 
@@ -47,24 +49,24 @@ const STATE_BYTES_MAX: u64 = 4 << 30;
 ///   repeated and sent over several routes, so responses can arrive late or twice.
 /// - A state reaches the map only when it is complete, and is then merged to the end. Otherwise the
 ///   death of the peer would leave this node with half a state permanently.
-/// - A peer is in `wanted` at most once, so its messages cannot make the queue grow.
+/// - A peer is in `queue` at most once, so its messages cannot make the queue grow.
 #[derive(Debug, Default)]
 pub struct Exchange {
     pull: Option<Pull>,
     /// Peers to pull from next.
-    wanted: VecDeque<NodeId>,
+    queue: VecDeque<NodeId>,
     /// Peers that have reported operations that this node lacks.
     deferred: BTreeMap<NodeId, DeferredPull>,
     next_compare_ms: u64,
     /// The number of request ids that this process has issued.
     request_count: u64,
     /// The approximate size of one batch of a pull.
-    page_bytes: usize,
+    batch_bytes: usize,
 }
 
 impl Exchange {
-    pub fn new(page_bytes: usize) -> Self {
-        Self { page_bytes, ..Self::default() }
+    pub fn new(batch_bytes: usize) -> Self {
+        Self { batch_bytes, ..Self::default() }
     }
 
     #[cfg(any(test, feature = "injected-bugs"))]
@@ -98,10 +100,10 @@ struct Pull {
     /// When the last request times out.
     due_ms: u64,
     /// How often the last request has timed out.
-    tries: u32,
+    timeouts: u32,
     /// What this node must apply to have caught up: the peer's version vector in its first
     /// response, merged at the end with the vector in its last response.
-    announced: Option<VersionVector>,
+    target: Option<VersionVector>,
     /// True if the peer was sure in its last response.
     is_sure: bool,
     /// `None` while the peer sends only operations.
@@ -137,16 +139,16 @@ impl PulledState {
     fn new(version: VersionVector, own: &VersionVector, now: Now) -> Self {
         let mut covered = own.clone();
         covered.merge(&version);
-        Self { version, covered, fetch_due_ms: now.ms + LAG_MS_MAX, ..Self::default() }
+        Self { version, covered, fetch_due_ms: now.ms + UNFETCHED_MS_MAX, ..Self::default() }
     }
 
-    /// Buffers a page, and returns the part to request next. Up to `lag_max` new operations may be
+    /// Buffers a page, and returns the part to request next. Up to `unfetched_max` new operations may be
     /// left at the peer.
-    fn add_page(&mut self, page: MapDelta, lag_max: u64, now: Now) -> PullPart {
+    fn add_page(&mut self, page: MapDelta, unfetched_max: u64, now: Now) -> PullPart {
         // New operations are fetched between the pages, because the peer may not keep them until
         // the end. That costs a round trip, so a few of them wait.
-        let lag = self.lag_behind(&page.version);
-        let can_wait = lag == 0 || (lag <= lag_max && now.ms < self.fetch_due_ms);
+        let unfetched = self.count_unfetched(&page.version);
+        let can_wait = unfetched == 0 || (unfetched <= unfetched_max && now.ms < self.fetch_due_ms);
         let next = match &page.upto {
             Some(key) if can_wait => PullPart::After(key.clone()),
             Some(_) | None => PullPart::Since(self.covered.clone()),
@@ -158,7 +160,7 @@ impl PulledState {
     }
 
     /// Returns how many operations of the peer's version vector this transfer does not cover yet.
-    fn lag_behind(&self, version: &VersionVector) -> u64 {
+    fn count_unfetched(&self, version: &VersionVector) -> u64 {
         version
             .iter()
             .map(|(incarnation, last)| last.saturating_sub(self.covered.get(incarnation)))
@@ -179,12 +181,13 @@ impl PulledState {
             self.bytes += operation.cost() as u64;
         }
         self.operations.extend(operations);
-        self.fetch_due_ms = now.ms + LAG_MS_MAX;
+        self.fetch_due_ms = now.ms + UNFETCHED_MS_MAX;
 
         if has_more {
             return Some(PullPart::Since(self.covered.clone()));
         }
 
+        // Continue with the pages. Only the last page of a state has no `upto` key.
         let last_key = self.pages.back().and_then(|page| page.upto.clone());
         self.is_complete = last_key.is_none();
         last_key.map(PullPart::After)
@@ -194,7 +197,7 @@ impl PulledState {
 /// The result of one part of a pull.
 pub enum PullProgress {
     /// The response does not belong to the running pull.
-    Stale,
+    Unrelated,
     /// The peer has sent some of what it announced.
     Partial,
     /// The peer has sent everything that it announced after contact was restored.
@@ -228,7 +231,7 @@ impl SyncHandler<'_> {
         self.replica.apply_all(operations, self.now);
         if !self.replica.map.version.covers(pushed) {
             // An earlier operation was lost, or never pushed to this node.
-            self.want(from);
+            self.queue_pull(from);
             self.start_pull(effects);
         }
 
@@ -275,32 +278,32 @@ impl SyncHandler<'_> {
     pub fn tick(&mut self, effects: &mut Effects) {
         self.retry_late_pull(effects);
 
-        self.want_overdue();
-        self.want_returning();
+        self.queue_overdue_pulls();
+        self.queue_catch_up_pulls();
         self.start_pull(effects);
 
         self.compare_if_due(effects);
     }
 
     /// Queues the deferred pulls whose operations have not arrived in time.
-    fn want_overdue(&mut self) {
+    fn queue_overdue_pulls(&mut self) {
         let due = self.exchange.deferred.iter().filter(|(_, pull)| self.now.ms >= pull.due_ms);
         for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
             if let Some(pull) = self.exchange.deferred.remove(&node)
                 && !self.replica.map.version.covers_all(&pull.version)
             {
-                self.want(node);
+                self.queue_pull(node);
             }
         }
     }
 
     /// Queues a pull from each peer that is catching up. Only a pull can make such a peer alive
     /// (protocol A5), and the previous pull may have failed.
-    fn want_returning(&mut self) {
+    fn queue_catch_up_pulls(&mut self) {
         let returning =
             self.contacts.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::CatchingUp);
         for node in returning.map(|(node, _)| *node).collect::<Vec<_>>() {
-            self.want(node);
+            self.queue_pull(node);
         }
     }
 
@@ -321,7 +324,7 @@ impl SyncHandler<'_> {
         PageSender {
             replica: self.replica,
             contacts: self.contacts,
-            batch_bytes: self.exchange.page_bytes,
+            batch_bytes: self.exchange.batch_bytes,
             is_merging: self.exchange.is_merging(),
             now: self.now,
         }
@@ -331,11 +334,11 @@ impl SyncHandler<'_> {
 /// The requests of a pull.
 impl SyncHandler<'_> {
     /// Queues a pull from the peer, unless one is queued or still awaits its first response.
-    pub fn want(&mut self, node: NodeId) {
+    pub fn queue_pull(&mut self, node: NodeId) {
         let running = self.exchange.pull.as_ref();
-        let is_asked = running.is_some_and(|pull| pull.from == node && pull.announced.is_none());
-        if !is_asked && !self.exchange.wanted.contains(&node) {
-            self.exchange.wanted.push_back(node);
+        let is_asked = running.is_some_and(|pull| pull.from == node && pull.target.is_none());
+        if !is_asked && !self.exchange.queue.contains(&node) {
+            self.exchange.queue.push_back(node);
         }
     }
 
@@ -344,7 +347,7 @@ impl SyncHandler<'_> {
         if self.exchange.pull.is_some() {
             return;
         }
-        let Some(from) = self.exchange.wanted.pop_front() else { return };
+        let Some(from) = self.exchange.queue.pop_front() else { return };
 
         let pull = Pull {
             from,
@@ -352,8 +355,8 @@ impl SyncHandler<'_> {
             id: 0,
             part: PullPart::Beginning,
             due_ms: 0,
-            tries: 0,
-            announced: None,
+            timeouts: 0,
+            target: None,
             is_sure: false,
             state: None,
         };
@@ -364,13 +367,13 @@ impl SyncHandler<'_> {
     fn request_part(&mut self, mut pull: Pull, part: PullPart, effects: &mut Effects) {
         // A response to the first attempt resets the backoff, so that a few lost pages do not slow
         // down all the rest.
-        if pull.announced.is_some() && pull.tries == 0 {
+        if pull.target.is_some() && pull.timeouts == 0 {
             self.contacts.has_responded(pull.from);
         }
 
         pull.id = self.next_request_id();
         pull.part = part;
-        pull.tries = 0;
+        pull.timeouts = 0;
         self.send_request(pull, effects);
     }
 
@@ -394,27 +397,35 @@ impl SyncHandler<'_> {
         self.contacts.has_not_responded(pull.from);
 
         // The id stays the same, so a response that is merely slow still counts.
-        pull.tries += 1;
+        pull.timeouts += 1;
         let tries_max = if pull.state.is_some() { STATE_TRIES_MAX } else { TRIES_MAX };
-        if pull.tries < tries_max {
+        if pull.timeouts < tries_max {
             self.send_request(pull, effects);
         }
     }
 
     /// Cancels the pulls from a peer that has gone down, come back or restarted.
-    pub fn drop_pull(&mut self, node: NodeId) {
-        self.exchange.wanted.retain(|wanted| *wanted != node);
+    pub fn cancel_pulls(&mut self, node: NodeId) {
+        self.exchange.queue.retain(|queued| *queued != node);
         self.exchange.deferred.remove(&node);
 
         // A complete state is merged to the end, regardless of what happens to the peer.
-        self.exchange.pull.take_if(|pull| pull.from == node && !pull.is_merging());
+        if let Some(pull) = &self.exchange.pull
+            && pull.from == node
+            && !pull.is_merging()
+        {
+            self.exchange.pull = None;
+        }
     }
 
     /// Returns a new request id. Each incarnation counts from its own pseudo-random start, so that
     /// a response to the previous process does not match a request of this one.
     fn next_request_id(&mut self) -> u64 {
+        /// 2^64 divided by the golden ratio. Multiplying by it moves similar numbers far apart.
+        const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
+
         self.exchange.request_count += 1;
-        let start = self.replica.incarnation.bits.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let start = self.replica.incarnation.bits.wrapping_mul(SCATTER);
         start.wrapping_add(self.exchange.request_count)
     }
 }
@@ -460,9 +471,9 @@ impl SyncHandler<'_> {
         let Some(mut pull) = self.take_pull(from, id, &version) else {
             operations.truncate(batch_len(&operations));
             self.replica.apply_all(operations, self.now);
-            return PullProgress::Stale;
+            return PullProgress::Unrelated;
         };
-        let announced = pull.announced.get_or_insert_with(|| version.clone());
+        let target = pull.target.get_or_insert_with(|| version.clone());
         pull.is_sure = is_sure;
 
         // During a state transfer, the operations build on the pages, and so wait for the merge.
@@ -480,7 +491,7 @@ impl SyncHandler<'_> {
 
         // This is the last response, but the other batches of its window may be lost, or be late on
         // another route. Only its own vector reveals that (protocol A5).
-        announced.merge(&version);
+        target.merge(&version);
 
         let is_merging = pull.is_merging();
         self.exchange.pull = Some(pull);
@@ -498,7 +509,7 @@ impl SyncHandler<'_> {
         let StatePage { id, delta, hlc } = page;
         self.replica.clock.observe(hlc, self.now);
         let Some(mut pull) = self.take_pull(from, id, &delta.version) else {
-            return PullProgress::Stale;
+            return PullProgress::Unrelated;
         };
 
         // A page omits the grants that its receiver already has. If it was built for a vector that
@@ -515,14 +526,15 @@ impl SyncHandler<'_> {
         // operations that the transfer needs. A later page without a first one ends the pull.
         if delta.after.is_none() {
             let version = delta.version.clone();
-            pull.announced.get_or_insert_with(|| version.clone());
+            pull.target.get_or_insert_with(|| version.clone());
             pull.state = Some(PulledState::new(version, &self.replica.map.version, self.now));
         }
         let Some(state) = &mut pull.state else { return PullProgress::Partial };
 
         // This node's own limit serves as an estimate of how many operations the peer keeps.
-        let lag_max = LAG_LEN_MAX.min(self.replica.log.len_max() / 16) as u64;
-        let next_part = state.add_page(*delta, lag_max, self.now);
+        let unfetched_max =
+            UNFETCHED_LEN_MAX.min(self.replica.log.len_max() / UNFETCHED_LOG_DIVISOR) as u64;
+        let next_part = state.add_page(*delta, unfetched_max, self.now);
         self.request_part(pull, next_part, effects);
         PullProgress::Partial
     }
@@ -538,7 +550,7 @@ impl SyncHandler<'_> {
 
         // The pages come first. A page that is too much for one step is merged in parts.
         if let Some(mut page) = state.pages.pop_front() {
-            if let Some(rest) = self.replica.map.split_page(&mut page, self.exchange.page_bytes) {
+            if let Some(rest) = self.replica.map.split_page(&mut page, self.exchange.batch_bytes) {
                 state.pages.push_front(rest);
             }
             self.replica.merge_page(page);
@@ -563,7 +575,7 @@ impl SyncHandler<'_> {
 
     /// Ends a pull that has delivered its last part, and decides whether this node has caught up.
     fn end_pull(&mut self) -> PullProgress {
-        let Some(pull) = self.exchange.pull.take() else { return PullProgress::Stale };
+        let Some(pull) = self.exchange.pull.take() else { return PullProgress::Unrelated };
         if let Some(PulledState { pages, operations, .. }) = &pull.state {
             debug_assert!(
                 pages.is_empty() && operations.is_empty(),
@@ -579,7 +591,7 @@ impl SyncHandler<'_> {
         let peer = self.contacts.peers.get(&pull.from);
         let is_recent = peer.is_some_and(|peer| pull.begun_ms >= peer.returned_ms);
         let is_covered =
-            pull.announced.is_some_and(|announced| self.replica.map.version.covers_all(&announced));
+            pull.target.is_some_and(|target| self.replica.map.version.covers_all(&target));
         if is_recent && is_covered {
             PullProgress::CaughtUp { is_sure: pull.is_sure }
         } else {

@@ -25,7 +25,7 @@ pub fn is_plausible(
 ) -> bool {
     // Keep nothing about unknown nodes, or made-up ids would pile up.
     let Some(peer) = contacts.peers.get_mut(&from) else { return false };
-    if is_possible(message, replica.incarnation, replica.own_number()) {
+    if is_valid(message, replica.incarnation, replica.own_number()) {
         return true;
     }
 
@@ -42,11 +42,11 @@ pub fn is_plausible(
 
 /// Returns whether a correct peer could have sent this message to the incarnation `me`, which has
 /// created `last` operations. No peer can know of a later one.
-pub fn is_possible(message: &Message, me: Incarnation, last: u64) -> bool {
-    let recipient = Recipient { incarnation: me, last };
+pub fn is_valid(message: &Message, me: Incarnation, own_number: u64) -> bool {
+    let recipient = Recipient { incarnation: me, own_number };
     match message {
         Message::Push { operations } => recipient.accepts_operations(operations),
-        Message::Confirmed { last: id } => recipient.accepts_id(*id),
+        Message::Confirmed { last } => recipient.accepts_id(*last),
         Message::Applied { version, .. }
         | Message::Vector { version, .. }
         | Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => {
@@ -59,7 +59,7 @@ pub fn is_possible(message: &Message, me: Incarnation, last: u64) -> bool {
             recipient.accepts_vector(version) && recipient.accepts_operations(operations)
         }
         Message::State(page) => {
-            recipient.accepts_vector(&page.delta.version) && is_consistent(&page.delta)
+            recipient.accepts_vector(&page.delta.version) && is_valid_page(&page.delta)
         }
         Message::Reserve { wanted, withdrawn } => wanted.len() + withdrawn.len() <= CLAIMS_MAX,
         Message::Reserved { granted, deferred, removed } => {
@@ -76,14 +76,15 @@ pub fn is_possible(message: &Message, me: Incarnation, last: u64) -> bool {
 /// The process that receives a message, and the number of its last operation.
 struct Recipient {
     incarnation: Incarnation,
-    last: u64,
+    own_number: u64,
 }
 
 impl Recipient {
     /// Returns whether an operation with this id can exist. Only the recipient issues the numbers
     /// of its own incarnation, so a number that it has not reached is forged.
     fn accepts_id(&self, id: OpId) -> bool {
-        let number_max = if id.incarnation == self.incarnation { self.last } else { NUMBER_MAX };
+        let number_max =
+            if id.incarnation == self.incarnation { self.own_number } else { NUMBER_MAX };
         id.number <= number_max
     }
 
@@ -92,12 +93,14 @@ impl Recipient {
     }
 
     fn accepts_operations(&self, operations: &[Operation]) -> bool {
-        operations.iter().all(|operation| self.accepts_id(operation.id()) && is_bounded(operation))
+        operations
+            .iter()
+            .all(|operation| self.accepts_id(operation.id()) && is_within_limits(operation))
     }
 }
 
 /// Returns whether an operation stays within the limits that every correct node observes.
-fn is_bounded(operation: &Operation) -> bool {
+fn is_within_limits(operation: &Operation) -> bool {
     if let Operation::CloseRuns { incarnations, .. } = operation
         && incarnations.len() > CLOSED_INCARNATIONS_MAX
     {
@@ -114,22 +117,26 @@ fn has_valid_ttl(timer: &LeaseTimer) -> bool {
 
 /// Returns whether a page of a state agrees with its own version vector, and stays within the
 /// limits.
-fn is_consistent(delta: &MapDelta) -> bool {
-    let MapDelta {
-        version, fresh, timers, early_timers, early_removes, early_unseen, closed, ..
-    } = delta;
+fn is_valid_page(page: &MapDelta) -> bool {
+    let is_applied = |id: OpId| page.version.covers(id);
 
-    // The sender has applied the operations that created its grants and timers.
-    let covers_applied = fresh.iter().all(|(grant, _)| version.covers(grant.id))
-        && timers.iter().all(|timer| version.covers(timer.id));
+    // The sender has applied the operations that created these grants and timers.
+    if !page.fresh.iter().all(|(grant, _)| is_applied(grant.id))
+        || !page.timers.iter().all(|timer| is_applied(timer.id))
+    {
+        return false;
+    }
 
-    // An early item waits for an operation that the sender has not applied yet.
-    let covers_early = early_timers.iter().any(|timer| version.covers(timer.id))
-        || early_removes.iter().any(|id| version.covers(*id))
-        || early_unseen.iter().any(|unseen| version.covers(unseen.id));
+    // The `early_` fields hold what the sender has learnt about a grant or timer ahead of the
+    // operation that creates it. The sender therefore cannot have applied that operation.
+    if page.early_timers.iter().any(|timer| is_applied(timer.id))
+        || page.early_removes.iter().any(|id| is_applied(*id))
+        || page.early_unseen.iter().any(|grant| is_applied(grant.id))
+    {
+        return false;
+    }
 
-    let is_within_limits = timers.iter().chain(early_timers).all(|timer| has_valid_ttl(timer))
-        && closed.iter().all(|(_, incarnations)| incarnations.len() <= CLOSED_INCARNATIONS_MAX);
-
-    covers_applied && !covers_early && is_within_limits
+    // A page must not bring in a timer or a list that would be rejected in an operation.
+    page.timers.iter().chain(&page.early_timers).all(|timer| has_valid_ttl(timer))
+        && page.closed.iter().all(|(_, list)| list.len() <= CLOSED_INCARNATIONS_MAX)
 }

@@ -6,7 +6,9 @@ use crate::clock::Now;
 const DOUBLINGS_MAX: u32 = 4;
 /// The window doubles if its contents have added less than this to a round trip, and halves if they
 /// have added more than twice this. Heartbeats wait behind them for about as long.
-const PROMPT_MS: u64 = 100;
+const GROW_BELOW_MS: u64 = 100;
+/// The window halves if a full window has added more than this to a round trip.
+const SHRINK_ABOVE_MS: u64 = 2 * GROW_BELOW_MS;
 /// A window that has not been filled for this long is reset, because the link may have changed.
 const IDLE_MS: u64 = 5_000;
 /// The most by which one pong raises the estimate of the round trip.
@@ -41,7 +43,7 @@ pub struct SendWindow {
 
 impl SendWindow {
     /// Returns how many batches may be sent now.
-    pub fn batches(&mut self, now: Now) -> usize {
+    pub fn update_size(&mut self, now: Now) -> usize {
         if now.ms >= self.measured_ms + IDLE_MS {
             self.doublings = 0;
         }
@@ -68,7 +70,7 @@ impl SendWindow {
     /// Records that the peer has applied all pushes.
     pub fn on_confirmed(&mut self, now: Now) {
         if let Some(sent_ms) = self.full_push_ms.take() {
-            self.adjust(sent_ms, now);
+            self.resize(sent_ms, now);
         }
     }
 
@@ -79,12 +81,13 @@ impl SendWindow {
 
     /// Records a pull request. A peer repeats an id only after a timeout.
     pub fn on_pull(&mut self, id: u64, now: Now) {
-        if self.pull_id.replace(id) == Some(id) {
+        if self.pull_id == Some(id) {
             self.on_timeout();
         }
+        self.pull_id = Some(id);
 
         if let Some(sent_ms) = self.full_page_ms.take() {
-            self.adjust(sent_ms, now);
+            self.resize(sent_ms, now);
         }
     }
 
@@ -97,16 +100,17 @@ impl SendWindow {
     }
 
     /// Resizes the window after the response to a full window that was sent at `sent_ms`.
-    fn adjust(&mut self, sent_ms: u64, now: Now) {
-        if std::mem::take(&mut self.has_timed_out) {
+    fn resize(&mut self, sent_ms: u64, now: Now) {
+        if self.has_timed_out {
+            self.has_timed_out = false;
             return;
         }
 
         // Distance alone must not keep the window small, so the idle round trip does not count.
         let added_ms = now.ms.saturating_sub(sent_ms + self.round_trip_ms());
-        if added_ms < PROMPT_MS {
+        if added_ms < GROW_BELOW_MS {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
-        } else if added_ms > 2 * PROMPT_MS {
+        } else if added_ms > SHRINK_ABOVE_MS {
             self.doublings = self.doublings.saturating_sub(1);
         }
         self.measured_ms = now.ms;
@@ -146,8 +150,8 @@ mod tests {
             window.on_full_page(at(now_ms));
             now_ms += delay_ms;
             window.on_pull(id, at(now_ms));
-            assert_eq!(window.batches(at(now_ms)), batches, "request {id}");
+            assert_eq!(window.update_size(at(now_ms)), batches, "request {id}");
         }
-        assert_eq!(window.batches(at(now_ms + IDLE_MS)), 1);
+        assert_eq!(window.update_size(at(now_ms + IDLE_MS)), 1);
     }
 }

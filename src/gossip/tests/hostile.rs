@@ -20,7 +20,7 @@ use crate::effects::Effect;
 use crate::message::{
     Claim, Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
 };
-use crate::validate::is_possible;
+use crate::validate::is_valid;
 
 /// The node from which all false messages claim to come.
 const LIAR: NodeId = 3;
@@ -523,7 +523,7 @@ fn t2_a_peer_cannot_know_of_an_operation_that_this_incarnation_has_not_created()
             Message::State(StatePage { id: 1, delta, hlc: 1 }),
             Message::Reserved { granted: Vec::new(), deferred: Vec::new(), removed: version() },
         ] {
-            assert_eq!(is_possible(&message, me, 5), expected, "{message:?}");
+            assert_eq!(is_valid(&message, me, 5), expected, "{message:?}");
         }
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn damage(
 #[cfg(feature = "injected-bugs")]
 /// Returns what the observer needs to know about a core that has just started.
 pub(super) fn launched(core: &Core) -> Observation<'static> {
-    let contacts = ContactsInsight::of(&core.contacts);
+    let contacts = ContactsInsight::capture(&core.contacts);
     Observation::Launched { contacts, is_serving: core.is_serving() }
 }
 
@@ -52,5 +52,5 @@ pub(super) fn stepped<'a>(core: &'a Core, now: Now, effects: &'a [Effect]) -> Ob
 /// Returns what a core keeps only while it has work to do.
 #[cfg(feature = "injected-bugs")]
 pub fn leftovers(core: &Core) -> Leftovers {
-    Leftovers::of(&core.replica, &core.contacts, &core.exchange, &core.undecided)
+    Leftovers::find(&core.replica, &core.contacts, &core.exchange, &core.undecided)
 }
