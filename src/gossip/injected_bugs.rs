@@ -1,7 +1,14 @@
-//! Injected bugs, which the simulation and the referee have to detect. Only test builds have them.
+//! Deliberate bugs, which prove that the tests can detect a broken protocol. Only test builds have
+//! them.
 //!
-//! The protocol code is unaware of them. In test builds, the core passes a message, its state or
-//! its responses through a function in this module, which corrupts them.
+//! A test switches on one bug, such as `DropRelayed`, and expects the simulation or the referee
+//! (the checker of running clusters) to report a violation. `injected!(bugs, Name)` is true if that
+//! bug is on.
+//!
+//! To keep the bugs out of the protocol code, the core passes its data through the `damage_`
+//! functions of this module: each incoming message, its state, its responses to keep-alives, its
+//! events, and its rule for ranking grants. The comments below describe the *wrong* behaviour that
+//! each bug causes.
 
 use std::collections::BTreeSet;
 
@@ -40,14 +47,15 @@ impl BugInjector {
         message: &mut Message,
         sync: SyncHandler,
     ) -> bool {
-        // Every page counts as the response to the running pull.
+        // Every page counts as the response to the running pull, so the pages of two states can
+        // mix.
         if injected!(self.bugs, MixPages)
             && let Some(id) = sync.exchange.pull_id()
         {
             readdress_page(message, id);
         }
 
-        // A deferred claim counts as a reservation.
+        // The arbiter has said "wait", but the node hears "reserved" (protocol A16).
         if injected!(self.bugs, IgnoreWait)
             && let Message::Reserved { granted, deferred, .. } = message
         {
@@ -68,6 +76,7 @@ impl BugInjector {
             conceal_restarts(heartbeats, sync.contacts);
         }
 
+        // Two nodes without a direct link never hear from each other.
         if injected!(self.bugs, DropRelayed) {
             return via.is_none();
         }
@@ -113,7 +122,9 @@ impl BugInjector {
             map.records = Default::default();
         }
 
-        // A fake restart from a sure peer's state skips the unsure period (protocol A15).
+        // The node is sure that it knows all live entries as soon as it has a majority, without
+        // waiting for clients to return (protocol A15). It pretends to have just started from a
+        // sure peer's state.
         if injected!(self.bugs, SureWithMajority) && contacts.has_majority() {
             contacts.certainty.note_sure_state();
             let has_majority = true;
@@ -189,7 +200,7 @@ impl BugInjector {
     }
 }
 
-/// Makes a page pass the checks that it belongs to the pull `id`, and was built for this node.
+/// Rewrites a page so that it seems to respond to the request `id`, and to be built for this node.
 fn readdress_page(message: &mut Message, id: u64) {
     match message {
         Message::State(page) => {
@@ -231,6 +242,7 @@ fn require_winners_node(
     contacts: &PeerContacts,
     undecided: &mut UndecidedNames,
 ) {
+    // Forget all new conflicts, and then queue only those whose winner's node is reachable.
     map.grants.take_contested(usize::MAX);
 
     let is_winners_node_reachable = |slot: &GrantSlot| {
@@ -241,7 +253,8 @@ fn require_winners_node(
     undecided.names = decidable.map(|(name, _)| name.clone()).collect();
 }
 
-/// Changes how this node picks one of several owners.
+/// Changes how this node picks one of several owners of a name: it prefers the grant that arrived
+/// first, or the grant of another node. The nodes then disagree about the winner.
 pub fn damage_visibility(bugs: InjectedBugs, mut visibility: Visibility, me: NodeId) -> Visibility {
     if injected!(bugs, NeverResolve) {
         visibility.bug = Some(RankBug::FirstCome);

@@ -1,8 +1,18 @@
-//! Shows a test what each core of its thread decides, at the moment at which it does. Only test
-//! builds have this module.
+//! Lets a test observe the decisions of each [`Core`](crate::Core) as they are made. Only builds
+//! with the feature `injected-bugs` have this module.
 //!
 //! A node takes many steps within one millisecond, so its state afterwards does not show what a
-//! decision was based on. Everything here is raw state or input: the test draws the conclusions.
+//! decision was based on. A test therefore installs an observer with [`set_observer`]. Each
+//! `observe!` in the protocol code calls the observer with an [`Observation`], which says what is
+//! happening, and a [`ReplicaInsight`], which gives read access to the node's state at that moment.
+//! For example, a registration may be observed as:
+//!
+//! ```text
+//! Stepping, Executing, Created, Applied, Executed, Stepped
+//! ```
+//!
+//! The types whose names end in `Insight` expose private state, from which the test draws its own
+//! conclusions. [`Leftovers`] lists the temporary state that a node has not cleaned up yet.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -61,7 +71,7 @@ pub enum Observation<'a> {
     Stepping(Now),
     /// The periodic tasks begin.
     Ticking,
-    /// The periodic tasks have made all their decisions.
+    /// The periodic tasks have made their decisions. `is_unfinished` is true if work is left over.
     Ticked { is_unfinished: bool },
     /// A step ends.
     Stepped(StepInsight<'a>),
@@ -108,7 +118,7 @@ pub enum DialProgress {
     Accepted,
     /// The handshake is complete.
     Connected,
-    /// The peer has refused or rejected the connection.
+    /// The peer's port has refused the connection, or the peer has rejected the handshake.
     Failed,
     /// The peer has refused a connection for the first time since it had a working one.
     Lost(Now),
@@ -118,9 +128,12 @@ pub enum DialProgress {
 #[allow(missing_docs, reason = "the fields are those of the core")]
 pub struct StepInsight<'a> {
     pub effects: &'a [Effect],
+    /// The members that have no vote.
     pub learners: &'a BTreeSet<NodeId>,
     pub is_open_to_clients: bool,
+    /// True if the node is sure that it knows all live entries (protocol A15).
     pub is_sure: bool,
+    /// True while the node merges a peer's state.
     pub is_merging: bool,
 }
 
@@ -187,7 +200,8 @@ impl Leftovers {
             ("charges that differ from a recount", !map.has_right_charges()),
         ];
 
-        // A forged fencing token may name a number that a running incarnation has yet to reach.
+        // A delete by a forged fencing token may wait for an operation that a running incarnation
+        // has yet to create. Such a wait is a leftover only once that incarnation has ended.
         let has_early = replica.awaited().any(|id| contacts.has_ended(id.incarnation))
             || replica.early.ids().next().is_some();
         let shared = [
@@ -204,7 +218,7 @@ impl Leftovers {
     }
 }
 
-/// The tables of a node, without anything that the node has derived from them.
+/// Read access to a node's replica: its grants, lease timers, conflict records and reservations.
 #[derive(Clone, Copy)]
 pub struct ReplicaInsight<'a>(&'a Replica);
 
@@ -218,6 +232,7 @@ impl<'a> ReplicaInsight<'a> {
         &self.0.map.version
     }
 
+    /// Returns the rule that picks the winner among the grants of a name.
     pub fn policy(self) -> RankPolicy {
         self.0.map.grants.visibility.policy
     }
@@ -234,6 +249,7 @@ impl<'a> ReplicaInsight<'a> {
         self.0.map.grants.slot_of(key).map_or(&[], |slot| slot.all())
     }
 
+    /// Returns the first `len_max` grants that are bound to a lease.
     pub fn bound_to(self, lease: &LeaseId, len_max: usize) -> Vec<&'a CurrentGrant> {
         self.0.map.grants.bound_after(lease, None).take(len_max).collect()
     }
@@ -268,6 +284,7 @@ impl<'a> ReplicaInsight<'a> {
         self.0.map.timers.hidden_ttl(incarnation)
     }
 
+    /// Returns the record of the conflict that the grant `loser` has lost.
     pub fn record(self, loser: OpId) -> Option<&'a LossRecord> {
         self.0.map.records.get(loser)
     }
@@ -280,6 +297,7 @@ impl<'a> ReplicaInsight<'a> {
         self.0.log.get(id).is_some()
     }
 
+    /// Returns whether the node produces events for watchers.
     pub fn is_watched(self) -> bool {
         self.0.map.grants.change_log.is_watched()
     }

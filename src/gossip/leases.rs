@@ -1,9 +1,25 @@
-//! Leases at one node: creating, renewing and ending them (protocol A1, A2).
+//! Leases at one node: creating, reading, renewing and ending them (protocol A1, A2).
 //!
-//! A node that receives a keep-alive starts its own timer for the lease, and responds immediately.
-//! The node that received the previous keep-alive lets its timer expire. A lease is live as long as
-//! any node's timer is active. The timer of a silent process stays active for the TTL plus one
-//! second.
+//! A client holds its entries under a lease, which it may keep alive at any node. To avoid
+//! replicating every keep-alive, each node that receives them runs its own *timer* for the lease.
+//! Only the start and the end of a timer are replicated, and its deadline stays local. For example,
+//! with a TTL of 10 s:
+//!
+//! ```text
+//!  0.0 s   node 1 creates the lease, and pushes StartTimer
+//!  3.0 s   keep-alive at node 1: its deadline moves, and nothing is sent
+//!  6.0 s   keep-alive at node 2: it starts a second timer, and pushes StartTimer
+//! 13.5 s   node 1 pushes EndTimers, and the lease lives on through the timer of node 2
+//! ```
+//!
+//! A process that has died or is partitioned cannot end its timers. The other nodes therefore
+//! *hide* a timer once its process has been silent for the TTL plus one second, and make it
+//! *active* again if the process returns. A lease is *live* if it has an active timer, *hidden* if
+//! all its timers are hidden, and *absent* if it has none. Lookups show only the entries of live
+//! leases.
+//!
+//! [`OwnDeadlines`] has the local deadlines, [`LeaseView`] reads leases, and [`LeaseHandler`]
+//! changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,18 +49,20 @@ const GRACE_MS: u64 = 500;
 /// accumulate.
 const CHECK_PERIOD_MS: u64 = 60_000;
 
-/// The times at which this process's timers expire unless their leases are kept alive.
+/// The times at which this process's timers expire unless their leases are kept alive. A timer is
+/// identified by the number of the operation that started it.
 ///
 /// Invariants:
-/// - Each deadline has exactly one check in `checks`. A timer without a check would never expire, and
-///   its lease would hold its names forever.
-/// - A deadline never moves back, because a response to a keep-alive has guaranteed it to a client.
+/// - Each deadline has exactly one entry in `checks`. A timer without a check would never expire,
+///   and its lease would hold its names forever.
+/// - A deadline never gets earlier, because the response to a keep-alive has guaranteed it to a
+///   client.
 /// - A deadline may outlast its timer, for example after a revocation. The next check drops it.
 #[derive(Debug, Default)]
 pub struct OwnDeadlines {
-    /// Keyed by the timer's operation number.
+    /// The deadline of each timer, without [`GRACE_MS`].
     deadlines_ms: BTreeMap<u64, u64>,
-    /// The time of the next check and the operation number of each timer. A keep-alive only moves
+    /// When to look at each deadline next, as pairs of a time and a timer. A keep-alive moves only
     /// the deadline, so the number of checks does not depend on how often a lease is kept alive.
     checks: BTreeSet<(u64, u64)>,
 }
@@ -129,14 +147,16 @@ pub struct LeaseView<'a> {
 }
 
 impl LeaseView<'_> {
-    /// Returns the timer that defines the lease's TTL and credential.
+    /// Returns the lease's *terms*, its TTL and credential, in the form of the timer that defines
+    /// them. Returns `None` if the lease is absent.
     pub fn terms(&self, lease: &LeaseId) -> Option<Arc<LeaseTimer>> {
         self.replica.map.timers.terms(lease).cloned()
     }
 
     /// Returns whether a lease has certainly ended: it has no timer, and this node has applied the
-    /// operation that created it. False while a member is not alive, because that member may be
-    /// keeping the lease alive.
+    /// operation that created it. Only a generated id names that operation, so this is false for an
+    /// id that a client has chosen. It is also false while a member is not alive, because that
+    /// member may be keeping the lease alive.
     pub fn has_ended(&self, lease: &LeaseId) -> bool {
         let map = &self.replica.map;
         let was_created =
@@ -155,7 +175,8 @@ impl LeaseView<'_> {
         }
     }
 
-    /// Returns whether a request that needs this lease can stop waiting to learn of it.
+    /// Returns whether a request that needs this lease can stop waiting for it: the lease is live
+    /// or has certainly ended, or no peer is reachable that could know more.
     pub fn is_decided(&self, lease: &LeaseId) -> bool {
         self.rejection(lease) != Some(Rejection::LeaseUnknown)
             || self.contacts.peers_in_reach().is_empty()
@@ -173,14 +194,15 @@ impl LeaseView<'_> {
         None
     }
 
-    /// Returns how much TTL another process's timers have used up while that process was silent.
+    /// Returns how much of their TTL the timers of another process have lost: the time for which
+    /// that process has been silent, less [`SILENCE_EXTRA_MS`].
     fn elapsed_ttl_ms(&self, incarnation: Incarnation, now: Now) -> u64 {
         // A process that no peer has mentioned counts as silent since forever.
         let silence_ms = self.contacts.heartbeats.silence_ms(incarnation, now).unwrap_or(u64::MAX);
         silence_ms.saturating_sub(SILENCE_EXTRA_MS)
     }
 
-    /// Returns whether the grant with this fencing token is held under this lease.
+    /// Returns what this node knows about the grant with this fencing token under this lease.
     fn token_state(&self, lease: &LeaseId, token: &Token) -> TokenState {
         let Token::Ap(token) = token else { return TokenState::Ended };
         let map = &self.replica.map;
@@ -267,7 +289,7 @@ impl LeaseView<'_> {
             .unwrap_or(0)
     }
 
-    /// Lists the leases that are alive here, optionally only those of one credential.
+    /// Lists the leases that are live here, optionally only those of one credential.
     pub fn list(&self, page: &Page, credential: Option<&CredentialName>) -> QueryResult {
         let candidates = self.replica.map.timers.page(page, credential);
         let rows = candidates.map(|lease| (lease, self.listed_info(lease, credential)));
@@ -322,8 +344,9 @@ impl LeaseHandler<'_> {
         replies
     }
 
-    /// Acknowledges the conflict records that a keep-alive lists as seen (protocol A6). `ttls` has
-    /// the result for each of its leases.
+    /// Acknowledges the conflict records that a keep-alive lists as seen (protocol A6). Such a
+    /// record notifies a client that it has lost a name. `ttls` has the result for each lease of
+    /// the keep-alive.
     fn acknowledge_seen(&mut self, keep: &KeepAlive, ttls: &[Result<u64, Rejection>]) {
         // Accept acknowledgements only for leases that were kept alive, so that no client can
         // acknowledge another client's records.
@@ -398,8 +421,8 @@ impl LeaseHandler<'_> {
             let leases: BTreeSet<_> =
                 batch.iter().filter_map(|id| timers.get(*id)).map(|timer| &timer.lease).collect();
 
-            // The operation lists the timers that remain. Otherwise a live lease would expire on
-            // a node that receives this operation before the start of those timers.
+            // The operation also carries the timers that remain. A third node may receive it before
+            // the `StartTimer` of those timers, and would otherwise let a live lease expire.
             let others = leases
                 .into_iter()
                 .flat_map(|lease| timers.of(lease))
@@ -440,8 +463,8 @@ impl LeaseHandler<'_> {
             let elapsed_ttl_ms = self.view().elapsed_ttl_ms(incarnation, self.now);
             let hidden_ttl_ms = match self.contacts.liveness_of(incarnation) {
                 Liveness::Alive => 0,
-                // A new process starts with all timers hidden, and must not begin serving with only
-                // some of the live leases.
+                // A starting process begins with all timers hidden. It goes by the heartbeats
+                // alone, or it could begin to serve while some live leases are still hidden.
                 Liveness::CatchingUp | Liveness::Down if !is_serving => elapsed_ttl_ms,
                 Liveness::CatchingUp | Liveness::Down => {
                     elapsed_ttl_ms.max(self.hidden_ttl_floor_ms(incarnation, is_catching_up))
@@ -454,13 +477,16 @@ impl LeaseHandler<'_> {
         has_more
     }
 
-    /// Returns the TTL up to which the timers of a process stay hidden despite its heartbeats,
-    /// because this node may lack the operations that end them (protocol A2).
+    /// Returns the TTL up to which the timers of a process stay hidden despite its heartbeats.
+    ///
+    /// For example, a process ends a timer during a partition, and its heartbeat arrives before the
+    /// `EndTimers`. Reactivating the timer now would revive an expired lease (protocol A2).
     fn hidden_ttl_floor_ms(&self, incarnation: Incarnation, is_catching_up: bool) -> u64 {
         let map = &self.replica.map;
         let lacks_operations = self.contacts.heartbeats.is_ahead_of(incarnation, &map.version);
 
-        // The timers that are yet to arrive may have ended long ago.
+        // This node has none of the timers yet. Those that arrive may have ended long ago, so all
+        // of them start hidden.
         if lacks_operations && !map.timers.has_incarnation(incarnation) {
             return u64::MAX;
         }
@@ -495,6 +521,8 @@ impl LeaseHandler<'_> {
     }
 
     /// Returns whether another process has stopped permanently, and this one must end its timers.
+    /// That duty falls to the next incarnation of the same node or, if the node was removed, to the
+    /// reachable node with the lowest id.
     fn must_end_timers_of(&self, incarnation: Incarnation) -> bool {
         let me = self.replica.incarnation;
         if incarnation.node == me.node {
@@ -560,8 +588,8 @@ impl LeaseHandler<'_> {
         map.timers.terms(lease).is_none() && !map.grants.orphaned().contains_key(lease)
     }
 
-    /// Removes one batch of the remains of a lease that is not live, so that reusing its id does
-    /// not revive the old entries. Returns whether there may be more.
+    /// Removes the timers and one batch of the entries of a lease that is not live, so that reusing
+    /// its id does not revive the old entries. Returns whether there may be more entries.
     pub fn clear_for_reuse(
         &mut self,
         lease: &LeaseId,
@@ -606,7 +634,8 @@ impl LeaseHandler<'_> {
         Executed { outcome: Outcome::Ended(DeleteOutcome::Now), operation: Some(operation) }
     }
 
-    /// Ends all timers of a lease, which hides its entries, and removes some of the entries.
+    /// Ends all timers of a lease, which makes its entries invisible, and removes one batch of the
+    /// entries. [`Self::continue_revoking`] removes the rest.
     fn revoke_batch(&mut self, lease: &LeaseId) -> OpId {
         let grants = self.replica.map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect();
         let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect();
@@ -620,7 +649,8 @@ impl LeaseHandler<'_> {
         stamp.id
     }
 
-    /// Removes more entries of a lease that this process revoked. Returns false if none is left.
+    /// Removes the next batch of entries of a lease that this process has revoked. Returns false if
+    /// no such lease has entries left.
     pub fn continue_revoking(&mut self) -> bool {
         let mut revoked = self.replica.map.grants.revoked.iter();
         let Some((lease, _)) = revoked.find(|(_, by)| **by == self.replica.incarnation) else {

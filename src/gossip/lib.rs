@@ -2,10 +2,11 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
-// Unit tests read files. `clippy.toml` is for the protocol.
+// `clippy.toml` forbids I/O, to keep the protocol deterministic. Unit tests may read files.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-/// Reports an `insight::Observation` to the simulation. Release builds evaluate nothing.
+/// Reports an `insight::Observation` to the simulation, for example `observe!(replica, Started)`.
+/// Without the feature `injected-bugs`, the arguments are not evaluated.
 macro_rules! observe {
     ($replica:expr, $observation:expr) => {
         #[cfg(feature = "injected-bugs")]
@@ -17,6 +18,7 @@ macro_rules! observe {
     };
 }
 
+// The README lists these modules in reading order, under "Reading the code".
 mod certainty;
 mod clock;
 mod commands;

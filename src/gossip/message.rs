@@ -1,8 +1,20 @@
-//! Messages between nodes, encoded with postcard. The protocol version is negotiated in the
-//! handshake.
+//! The messages between nodes, and their encoding.
 //!
+//! | request | response | purpose |
+//! |---|---|---|
+//! | `Ping` | `Pong` | find out which processes are alive |
+//! | `Push` | `Confirmed` | [deliver new operations](crate::pushes) |
+//! | `Compare` | `Vector` | [detect missing operations](crate::sync) |
+//! | `Pull` | `Operations` or `State` | [fetch missing operations](crate::pages) |
+//! | `AskApplied` | `Applied` | serve quorum reads and [rounds](crate::round) |
+//! | `Reserve` | `Reserved` | [reserve a free name](crate::reservations) |
+//!
+//! Any message may be lost, duplicated or reordered. `validate.rs` checks each one, and `peers.rs`
+//! dispatches it.
+//!
+//! Messages are encoded with postcard, and the protocol version is negotiated in the handshake.
 //! Postcard identifies variants and fields by position, so their order is part of the frozen
-//! format. Any message may be lost, duplicated or reordered. `peers.rs` handles them by subject.
+//! format.
 
 use quorate_api::{Name, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -39,14 +51,14 @@ pub struct Relay {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Message {
-    /// Asks whether the receiver is alive, and whom it hears.
+    /// Asks whether the receiver is alive, and which other processes it has heard from.
     Ping(Ping),
 
     /// The response to a ping. The first heartbeat is the sender's own.
     Pong {
         ping: Ping,
-        /// True if the sender is sure. This is only shown to operators, and does not affect the
-        /// protocol.
+        /// True if the sender is *sure* that it knows all live entries (protocol A15). This copy of
+        /// the flag is only shown to operators, and does not affect the protocol.
         is_sure: bool,
         heartbeats: Vec<Heartbeat>,
     },
@@ -54,11 +66,13 @@ pub enum Message {
     /// New operations of the sender's own incarnation.
     Push { operations: Vec<Operation> },
 
-    /// The response to a push: the last operation of that incarnation that has been applied.
+    /// The response to a push: the last operation of the pushing incarnation that the sender has
+    /// applied.
     Confirmed { last: OpId },
 
-    /// Asks what the receiver has applied. `read` is the id of the quorum read that waits for it.
-    /// A receiver that is still starting responds only if `read` is `None`.
+    /// Asks what the receiver has applied. `read` is the id of the quorum read that waits for the
+    /// response, or `None` for a plain report. A receiver that is still starting sends only
+    /// reports.
     AskApplied { read: Option<u64> },
 
     /// The sender's version vector and side of a partition. `read` is copied from `AskApplied`.
@@ -82,12 +96,13 @@ pub enum Message {
     /// The response to a pull that needs a state transfer.
     State(StatePage),
 
-    /// Begins each connection of the next version, which only test builds have.
+    /// A stand-in for a message that a future release adds, with which tests exercise upgrades. It
+    /// begins each connection of the next protocol version, which only test builds have.
     #[serde(deserialize_with = "only_in_test_builds")]
     GreetingOfNextVersion,
 
-    /// Asks an arbiter to reserve some names, and withdraws the claims that are no longer needed
-    /// (protocol A16).
+    /// Asks an arbiter, the node that decides who may grant a name, to reserve some names. Also
+    /// withdraws the claims that are no longer needed (protocol A16).
     Reserve { wanted: Vec<Claim>, withdrawn: Vec<Claim> },
 
     /// The arbiter's response: the inquiries whose names are now reserved, and those that have to
@@ -104,7 +119,7 @@ pub enum Message {
 /// One registration's request for a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// An id that is unique among the sender's inquiries.
+    /// The id of the registration, which is unique at the sender. The response refers to it.
     pub inquiry: u64,
     pub name: Name,
 }
@@ -115,7 +130,8 @@ fn only_in_test_builds<'de, D: Deserializer<'de>>(_: D) -> Result<(), D::Error> 
     if is_test_build { Ok(()) } else { Err(de::Error::custom("this release has no next version")) }
 }
 
-/// A node's side of a partition. While it stays the same, the node sends nothing to other sides.
+/// Identifies a node's side of a network partition: the set of nodes that it can reach. While the
+/// id stays the same, the node has sent no operations to other sides (protocol A3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SideId {
     /// A hash of the ids of the node and its reachable peers.
@@ -142,7 +158,7 @@ pub struct Heartbeat {
     /// True if the process responds directly to the sender's pings, so that the sender can relay to
     /// it.
     pub is_direct: bool,
-    /// The number of the last operation that the process had made by then.
+    /// The number of the last operation that the process had created `age_ms` ago.
     pub last: u64,
 }
 
@@ -172,19 +188,20 @@ pub struct StatePage {
     pub hlc: u64,
 }
 
-/// The part that a pull asks for.
+/// What one request of a pull asks for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PullPart {
     /// The operations, or the first page of the state if they are no longer kept.
     Beginning,
-    /// The page after this key.
+    /// The page of the state that follows this key.
     After(StateKey),
-    /// The operations that this vector does not cover: those that were applied since the first page
-    /// was made.
+    /// During a state transfer: the operations that this vector does not cover, which the peer has
+    /// applied since it built the first page.
     Since(VersionVector),
 }
 
-/// One of the two connections to a peer. Pushes never wait behind a state transfer.
+/// One of the two connections to a peer. They are separate so that pushes and pings do not queue
+/// behind a state transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Channel {
     /// Carries pushes, pings, quorum reads and reservations, with their responses.

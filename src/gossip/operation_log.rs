@@ -1,5 +1,12 @@
-//! The latest operations of each incarnation. A peer that lags only slightly receives these instead
-//! of the whole state.
+//! Keeps operations in memory: those that peers may still need, and those that have arrived too
+//! early.
+//!
+//! - [`OperationLog`] has the operations that this node has applied most recently. Pushes and pulls
+//!   are served from it, so that a peer that lags only slightly needs no *state transfer*, which is
+//!   a copy of the whole registry. It is limited by length, size and age, and is never written to
+//!   disk.
+//! - [`EarlyOperations`] has the operations that this node cannot apply yet, such as number 6 of an
+//!   incarnation whose number 5 is missing.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,9 +17,9 @@ use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
 /// The approximate memory of an operation in bytes, excluding its strings.
 const OPERATION_BYTES: usize = 300;
-/// Maximum number and size of buffered out-of-order operations. Anti-entropy redelivers any that
-/// are dropped.
+/// Maximum number of early operations. Further ones are dropped, and pulled again later.
 const EARLY_LEN_MAX: usize = 16_384;
+/// Maximum total size of the early operations.
 const EARLY_BYTES_MAX: usize = 16 << 20;
 
 /// The operations that this node has applied most recently, for peers that lack them.
@@ -31,6 +38,7 @@ pub struct OperationLog {
     order: VecDeque<Incarnation>,
     /// How many operations were dropped so far.
     dropped: u64,
+    /// Estimates which operations are too old, so that they need no timestamps.
     age: HistoryAge,
     len_max: usize,
     bytes: usize,
@@ -46,6 +54,11 @@ pub struct OperationBatch {
 }
 
 /// The retained operations of one incarnation, oldest first.
+///
+/// A state transfer skips numbers. For example, the log has operations 1 to 3, a transfer covers
+/// everything up to 9, and operation 10 is pushed. The queue is then `[1, 2, 3, 10]`, with `first`
+/// = 7 and `valid_from` = 10. Operation 10 is thus found at index 10 - 7, and the three older ones
+/// are never returned again.
 #[derive(Clone, Debug, Default)]
 struct IncarnationLog {
     /// The number that corresponds to index 0 of `operations`.
@@ -90,8 +103,8 @@ impl IncarnationLog {
         self.operations.get(index).map(Box::as_ref)
     }
 
-    /// Returns the operations after `covered` and up to `last`, which is the last one that this
-    /// node has applied. Returns `None` if the log lacks some of them.
+    /// Returns the operations after the number `covered` and up to `last`, which is the last one
+    /// that this node has applied. Returns `None` if the log lacks some of them.
     fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &Operation>> {
         // The first operations have been dropped, or precede a state transfer.
         let start = covered + 1;
@@ -133,8 +146,9 @@ impl OperationLog {
         self.drop_while(|log| log.order.len() > log.len_max || log.bytes > log.bytes_max);
     }
 
-    /// Drops the operations that are too old. A small log is kept regardless of its age.
+    /// Drops the operations that are too old, but stops once the log is down to [`AGELESS_BYTES`].
     pub fn expire(&mut self, now_ms: u64) {
+        // `age` counts all operations that were ever pushed, including the dropped ones.
         let next_index = self.dropped + self.order.len() as u64;
         let first_young = self.age.first_young(now_ms, next_index);
         self.drop_while(|log| log.dropped < first_young && log.bytes > AGELESS_BYTES);
@@ -168,9 +182,9 @@ impl OperationLog {
         self.incarnations.get(&id.incarnation)?.get(id.number)
     }
 
-    /// Returns the operations that `have` covers and `lacking` does not, in order within each
-    /// incarnation, and whether the list is complete. The list is limited to `bytes_max`, but the
-    /// first operation always fits. Returns `None` if some of the operations have been dropped.
+    /// Returns the first operations that the version vector `own` covers and `peer` does not. The
+    /// batch is limited to `bytes_max`, but the first operation always fits. Returns `None` if the
+    /// log lacks some of the operations that the peer needs.
     pub fn next_batch(
         &self,
         own: &VersionVector,
@@ -224,7 +238,7 @@ impl EarlyOperations {
         self.by_id.contains_key(&id)
     }
 
-    /// Keeps an operation, if there is room for it.
+    /// Buffers an operation, or drops it if the buffer is full.
     pub fn insert(&mut self, operation: Operation) {
         let bytes = operation.weight();
         if self.by_id.len() >= EARLY_LEN_MAX || self.bytes + bytes > EARLY_BYTES_MAX {

@@ -1,5 +1,15 @@
-//! Responds to a peer's [pull](crate::sync) with pages of operations, or with a page of the state
-//! if the log no longer has those operations.
+//! Responds to a peer's [pull](crate::sync), its request for the operations that it lacks.
+//!
+//! A response is made of *pages*, and is limited to the peer's [window](crate::window), which is a
+//! number of batches. Each request names the part that the peer wants:
+//!
+//! | part | response |
+//! |---|---|
+//! | `Beginning` | the missing operations, in one page for each batch |
+//! | `After(key)` | one page of the state, with the keys that follow `key` |
+//! | `Since(vector)` | one page of the operations that were applied during a state transfer |
+//!
+//! If the log no longer has the requested operations, the response is the first page of the state.
 
 use quorate_api::NodeId;
 
@@ -26,7 +36,7 @@ pub struct PageSender<'a> {
 }
 
 impl PageSender<'_> {
-    /// Sends one window of the part that a peer asks for. `receiver` is the peer's version vector.
+    /// Responds to the request `id` of a peer whose version vector is `receiver`.
     pub fn on_pull(
         &mut self,
         from: NodeId,
@@ -89,8 +99,9 @@ impl PageSender<'_> {
         }
     }
 
-    /// Sends pages of operations, of which only the last responds to the request. The others get
-    /// the id of the previous request, so the receiver applies them without asking for more.
+    /// Sends pages of operations. The receiver sends its next request when it gets a page with the
+    /// id of its current one, so only the last page keeps that id. The others get the previous id,
+    /// and the receiver just applies them.
     fn send_operations(&self, to: NodeId, pages: Vec<OperationsPage>, effects: &mut Effects) {
         let count = pages.len();
         for (index, mut page) in pages.into_iter().enumerate() {
@@ -101,8 +112,8 @@ impl PageSender<'_> {
         }
     }
 
-    /// Returns the next pages of the operations that `known` does not cover, or no page if some of
-    /// those operations have been dropped. If nothing is missing, the only page is empty.
+    /// Returns the next pages of the operations that `known` does not cover. Returns no page if the
+    /// log lacks some of those operations, and one empty page if `known` covers everything.
     fn operation_pages(
         &self,
         id: u64,

@@ -1,4 +1,19 @@
-//! Reacts to the other nodes: to their messages, and to changes of their liveness and membership.
+//! Reacts to the other nodes: dispatches their messages, and follows their liveness and membership.
+//!
+//! This node sees each peer in one of three states (protocol A1, A5):
+//!
+//! ```text
+//!         heartbeat                 complete pull
+//! Down ──────────────▶ CatchingUp ─────────────────▶ Alive
+//!   ▲                      │                           │
+//!   └──────────────────────┴───────────────────────────┘
+//!                        silence
+//! ```
+//!
+//! A heartbeat alone does not make a peer alive, because this node may still show grants that the
+//! peer removed while the two were apart. This node first has to [pull](crate::sync) what it has
+//! missed. A change of state also updates the leases, because a lease is hidden once the processes
+//! that run its timers have been silent for too long.
 
 use std::collections::BTreeSet;
 
@@ -17,18 +32,12 @@ use crate::startup::{STARTUP_READ, Startup};
 use crate::sync::{Exchange, PullProgress, SyncHandler};
 
 /// The parts of a node that its peers can affect, borrowed within one step.
-///
-/// A peer's liveness changes in two places only (protocol A1, A5):
-/// - [`Self::update_liveness`] follows the heartbeats, which make a peer down or catching up.
-/// - [`Self::finish_catch_up`] makes it alive. A heartbeat alone never does, because this node may
-///   still show grants that the peer removed while the two were apart.
-///
-/// Both then update the leases, whose timers are hidden or active depending on their process.
 pub struct PeerHandler<'a> {
     pub replica: &'a mut Replica,
     pub contacts: &'a mut PeerContacts,
     pub exchange: &'a mut Exchange,
     pub leases: &'a mut OwnDeadlines,
+    /// This node's requests for reservations.
     pub claims: &'a mut Claims,
     pub startup: &'a mut Startup,
     /// Set if work is left over for the next step.
@@ -86,7 +95,8 @@ impl PeerHandler<'_> {
                 self.after_pull(from, progress, effects);
             }
 
-            // Quorum reads (protocol A8), and the reports for rounds and for the start.
+            // What a node has applied. A quorum read asks with its id (protocol A8). A request
+            // without an id asks for a *report*, which rounds and starting processes need.
             Message::AskApplied { read } => self.on_ask_applied(from, read, effects),
             Message::Applied { read: Some(read), version, .. } => {
                 self.on_read_response(from, read, version, effects);
@@ -148,7 +158,7 @@ impl PeerHandler<'_> {
         }
     }
 
-    /// Stores a peer's report, from which each [round](crate::round) learns of its progress.
+    /// Stores a peer's report of what it has applied, which each [round](crate::round) then reads.
     fn on_report(
         &mut self,
         from: NodeId,
@@ -212,8 +222,9 @@ impl PeerHandler<'_> {
             return;
         }
 
-        // The response may come from the peer's next incarnation, which this node has not heard of
-        // yet, and which lacks the operations of the previous one.
+        // The heartbeats show that the peer has created operations that this node still lacks. The
+        // pull may have been served by the peer's next incarnation, which has lost them in its
+        // restart.
         if let Some(incarnation) = peer.incarnation
             && self.contacts.heartbeats.is_ahead_of(incarnation, &self.replica.map.version)
         {
@@ -230,8 +241,8 @@ impl PeerHandler<'_> {
 
 /// Liveness and membership.
 impl PeerHandler<'_> {
-    /// Updates peers and leases from the heartbeats. This is the only place where a peer goes down
-    /// or comes back (protocol A1).
+    /// Marks silent peers as down and returning peers as catching up, and updates the leases
+    /// accordingly (protocol A1).
     pub fn update_liveness(&mut self, effects: &mut Effects) {
         for node in self.contacts.update_liveness(self.now) {
             // The process that a pull was addressed to may be gone.
@@ -245,7 +256,8 @@ impl PeerHandler<'_> {
                 self.startup.ask_phase(node, self.contacts, effects);
             }
 
-            // A write that waits for copies must stop waiting for a peer that is down.
+            // Wake the writes that wait for confirmations, so that none waits for a peer that is
+            // down.
             effects.push(Effect::Confirmed);
         }
 
@@ -253,6 +265,7 @@ impl PeerHandler<'_> {
         self.update_leases();
     }
 
+    /// Hides or reactivates lease timers according to the liveness of their processes.
     fn update_leases(&mut self) {
         let mut leases = LeaseHandler {
             replica: self.replica,
@@ -292,7 +305,7 @@ impl PeerHandler<'_> {
             self.startup.admit(self.contacts, self.now);
         }
 
-        // A former member counts as down immediately, and the start no longer waits to ask it.
+        // A former member counts as down immediately, and startup no longer waits for its state.
         self.update_liveness(effects);
         self.startup.update(self.contacts, self.replica, self.now.ms);
     }

@@ -1,35 +1,46 @@
-//! Distinguishes a peer whose link is full from one that is silent or catching up (protocol M7).
+//! Decides whether large writes should slow down for a peer (protocol M7).
 //!
-//! Large writes slow down to the pace of the first kind of peer. They must not wait for the second
-//! kind, or a fault at one node would make the others reject requests.
+//! Clients can write faster than a link replicates, so large writes wait until the peers have
+//! confirmed earlier ones. But they must not wait for a faulty peer, or a fault at one node would
+//! make the others reject requests. A peer is in one of four states, and writes wait for it only in
+//! the first:
+//!
+//! - *Steady:* pushes are in flight, and the peer keeps confirming them.
+//! - *Idle:* no pushes are in flight.
+//! - *Stalled:* the peer has confirmed nothing new for a round trip plus [`STALLED_AFTER_MS`].
+//! - *Catching up:* the peer was not alive or has stalled for long, and is working off its
+//!   *backlog*, the operations of this process that it lacks.
+//!
+//! Clients keep writing during a catch-up, so it takes several *passes*, as for a new server in
+//! Raft (Ongaro 2014, section 4.2.1). Each pass delivers the backlog that existed when the pass
+//! began. The catch-up ends when the backlog stops shrinking, for example after passes of 100, 60
+//! and 30 operations leave a backlog of 40. The peer then either has everything, or needs the
+//! writers to slow down.
 
 use std::ops::Range;
 
 use crate::clock::Now;
 
-/// A peer is stalled if it has confirmed nothing for a round trip plus this time. That is more than
-/// a window of pushes adds to a round trip, and less than a write waits for room.
+/// A peer is stalled if it has confirmed nothing new for a round trip plus this time. A full link
+/// usually delays a confirmation by less. A large write usually waits longer before it is rejected,
+/// so the stall is noticed first.
 const STALLED_AFTER_MS: u64 = 300;
-/// After a stall of this length, the peer has to catch up. A shorter one leaves only a backlog that
-/// a write can wait for, and may just mean that the link is very full.
+/// A peer that has confirmed nothing new for a round trip plus this time has to catch up. After a
+/// shorter stall, its backlog is small enough for a write to wait for it.
 const CATCH_UP_AFTER_MS: u64 = 2 * STALLED_AFTER_MS;
 
 /// One peer's progress through the operations of this process.
-///
-/// - Only the peer's progress restarts the wait for a confirmation. If further pushes did, a silent
-///   peer would look steady for as long as clients write.
-/// - A peer that was not alive, or has stalled for long, is not steady until it has caught up.
-///   Otherwise large writes would wait behind its whole backlog.
 #[derive(Clone, Debug, Default)]
 pub struct PushProgress {
-    /// Since when pushes have been in flight without the confirmation of any new operation.
+    /// When the wait for the next confirmation began. `None` while the peer is idle.
     waiting_since_ms: Option<u64>,
-    /// While the peer is catching up: the operations that it lacked when the current round began.
+    /// The operation numbers of the current pass. `None` unless the peer is catching up.
     catch_up_pass: Option<Range<u64>>,
 }
 
 impl PushProgress {
-    /// Records that pushes were sent.
+    /// Records that pushes were sent. They do not restart a running wait, or a silent peer would
+    /// look steady for as long as clients write.
     pub fn on_pushed(&mut self, now: Now) {
         self.waiting_since_ms.get_or_insert(now.ms);
     }
@@ -44,13 +55,10 @@ impl PushProgress {
         self.waiting_since_ms = None;
     }
 
-    /// Follows a catch-up, given the numbers of the operations that the peer lacks now.
-    ///
-    /// Clients keep writing while a peer catches up, so that takes several rounds, as for a new
-    /// server in Raft (Ongaro 2014, section 4.2.1). It ends with the first round that is no shorter
-    /// than the last one. The peer then either has everything, or needs the writers to slow down.
+    /// Begins, continues or ends a catch-up. `backlog` runs from the number of the last operation
+    /// that the peer has applied to the number of the last one that this process has created.
     pub fn update(&mut self, backlog: Range<u64>, is_alive: bool, round_trip_ms: u64, now: Now) {
-        // The catch-up begins anew for as long as the peer is absent or stalled.
+        // The first pass keeps growing for as long as the peer is absent or silent.
         if !is_alive || self.has_waited(round_trip_ms + CATCH_UP_AFTER_MS, now) {
             self.catch_up_pass = Some(backlog);
             return;
@@ -68,7 +76,7 @@ impl PushProgress {
         self.catch_up_pass = if has_shrunk { Some(backlog) } else { None };
     }
 
-    /// Returns whether the peer is working off pushes as fast as its link allows.
+    /// Returns whether the peer is steady, so that large writes should wait for it.
     pub fn is_steady(&self, round_trip_ms: u64, now: Now) -> bool {
         self.catch_up_pass.is_none()
             && self.waiting_since_ms.is_some()

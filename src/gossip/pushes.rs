@@ -1,6 +1,20 @@
 //! Pushes this process's new operations to every reachable peer, and tracks their confirmations.
 //!
-//! Pushes are only the fast path. A peer [pulls](crate::sync) whatever they fail to deliver.
+//! A write is pushed as soon as it is made. Further writes wait until the peer has responded, and
+//! then travel together, so a busy node sends few large messages:
+//!
+//! ```text
+//! write 1           Push [1] ────────▶
+//! writes 2 and 3
+//!                   ◀──── Confirmed 1
+//!                   Push [2, 3] ─────▶     lost
+//! timeout           Push [2, 3] ─────▶
+//!                   ◀──── Confirmed 3
+//! ```
+//!
+//! Each push carries one batch of operations, and the peer's [window](crate::window) limits how
+//! many pushes are sent together. Pushes are only the fast path. A peer [pulls](crate::sync)
+//! whatever they fail to deliver.
 
 use quorate_api::NodeId;
 
@@ -17,7 +31,8 @@ const RESUME_MAX: u64 = 1_000;
 
 /// The sender of pushes. Its state is in each [`Peer`].
 ///
-/// Invariants for each peer, regardless of what the peer sends:
+/// `Peer::pushed` is the number of the last operation that was sent or skipped, and
+/// `Peer::push_due_ms` is when the pushes in flight time out. Regardless of what the peer sends:
 /// - `pushed` never exceeds this process's last operation, or later operations would be skipped.
 ///   [`crate::validate`] drops a message that confirms more.
 /// - `push_due_ms` is set while pushes are in flight, and nothing more is pushed meanwhile. A slow
@@ -63,7 +78,8 @@ impl PushSender<'_> {
         }
     }
 
-    /// Handles a peer's response to one push. The last response of a window releases the next one.
+    /// Handles a peer's response to one push, which names the last operation that the peer has
+    /// applied. Once all pushes in flight have had a response, the next ones are sent.
     pub fn on_confirmed(&mut self, from: NodeId, confirmed: OpId, effects: &mut Effects) {
         // The response may be to a push of this node's previous incarnation.
         if confirmed.incarnation != self.replica.incarnation {
@@ -71,6 +87,7 @@ impl PushSender<'_> {
         }
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return };
 
+        // The peer has applied either everything that was pushed, or at least something new.
         if confirmed.number >= peer.pushed {
             peer.window.on_confirmed(self.now);
             peer.progress.on_confirmed();
@@ -80,7 +97,9 @@ impl PushSender<'_> {
         peer.applied.raise(confirmed.incarnation, confirmed.number);
         effects.push(Effect::Confirmed);
 
-        // Count the responses, because a peer that lacks an earlier operation confirms nothing new.
+        // The window is over when each push has had a response, whatever its number. A peer that
+        // lacks an earlier operation keeps responding with the same number until it has pulled that
+        // operation.
         peer.unconfirmed = peer.unconfirmed.saturating_sub(1);
         if peer.unconfirmed == 0 {
             peer.push_due_ms = None;

@@ -1,5 +1,17 @@
-//! This node's copy of the replicated state. It applies operations, retains the latest ones for
-//! peers, and produces events after each operation.
+//! This node's copy of the replicated state, and the path by which operations enter it.
+//!
+//! Every write is an *operation*, which its process numbers 1, 2, 3 and so on. Each node applies
+//! the operations of an incarnation in that order, although the network may reorder and repeat
+//! them. For example, if this node has applied operations 1 to 4 of an incarnation:
+//!
+//! - Operation 3 is a duplicate, and is ignored.
+//! - Operation 6 is *early*, and waits in a buffer.
+//! - Operation 5 is applied to the map, produces events for watchers, and is logged for peers that
+//!   lack it. Operation 6 then follows from the buffer.
+//!
+//! Local writes take this path through [`Replica::commit`], and those of peers through
+//! [`Replica::apply_all`]. A node that is far behind instead merges a peer's whole state, with
+//! [`Replica::merge_page`] and [`Replica::finish_merge`].
 
 use crate::clock::{HybridClock, Now};
 use crate::competitors::Competitors;
@@ -29,6 +41,7 @@ pub struct Replica {
     /// This process's incarnation.
     pub incarnation: Incarnation,
     pub map: ReplicatedMap,
+    /// The latest applied operations, for pushes and pulls.
     pub log: OperationLog,
     pub clock: HybridClock,
     /// The operations that wait for an earlier operation of their incarnation.
@@ -103,8 +116,9 @@ impl Replica {
                 return stamp;
             }
 
-            // A removal refers to this number although it has not been issued yet (protocol T5).
-            // Fill it with a no-op, or the next grant would be removed immediately.
+            // A client has deleted by a forged fencing token that contains this number, or another
+            // operation refers to the number ahead of time (protocol T5). A grant with this number
+            // could be removed as soon as it is created, so a no-op uses the number up.
             let no_op =
                 Operation::Remove { stamp, grants: Vec::new(), reason: RemoveReason::Given };
             self.commit(no_op);
@@ -133,7 +147,8 @@ impl Replica {
         }
     }
 
-    /// Acknowledges a loser's conflict record. Returns whether there is one.
+    /// Records that the holder of the grant `loser` has learnt that it lost a conflict
+    /// (protocol A6). Returns false if there is no record of that conflict.
     pub fn acknowledge(&mut self, loser: OpId, now: Now) -> bool {
         let Some(record) = self.map.records.get(loser) else { return false };
 
@@ -176,8 +191,11 @@ impl Replica {
 
         let result = self.map.apply(&operation);
         match result {
+            // The operation is a duplicate.
             ApplyResult::Before => {}
+            // An earlier operation of its incarnation is missing.
             ApplyResult::Gap => self.early.insert(operation),
+            // The map has applied the operation.
             ApplyResult::Now => self.on_applied(operation),
         }
         result
@@ -187,8 +205,8 @@ impl Replica {
     fn on_applied(&mut self, operation: Operation) {
         self.events.make(&mut self.map, Some(&operation));
 
-        // Requests for a free name and their arbiter both need to know of its grants, even of those
-        // that have already been removed (protocol A16).
+        // A grant may end a reservation, or be the reason to reject a waiting registration. Both
+        // need to see it now, because the next operation may already remove it (protocol A16).
         if let Operation::Add(grant) = &operation {
             self.reservations.note_grant(grant, &self.map);
             self.competitors.note_grant(grant);
@@ -204,7 +222,8 @@ impl Replica {
         self.events.make(&mut self.map, cause);
     }
 
-    /// Returns the unapplied operations that are buffered or have pending changes.
+    /// Returns the operations that this node knows of but has not applied: early operations, and
+    /// those whose grant or timer another operation has already removed or changed.
     pub fn awaited(&self) -> impl Iterator<Item = OpId> {
         self.map.awaited().chain(self.early.ids())
     }

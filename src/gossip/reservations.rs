@@ -1,10 +1,22 @@
-//! A node asks a name's arbiter for a reservation before it grants the name (protocol A16).
+//! Asks a name's arbiter for a reservation before the name is granted (protocol A16).
 //!
-//! Reservations are only advice. They are not replicated, and neither the CRDT nor the conflict
-//! rules depend on them.
+//! Any node may grant a name that looks free, so two nodes could grant it at the same moment. To
+//! avoid that conflict while the network works, the nodes choose one *arbiter* for each name by
+//! hashing. A node first sends the arbiter a *claim*, which is a request to reserve the name:
 //!
-//! Each registration has an [`Inquiry`]. The node that executes the registration queues a claim in
-//! [`Claims`], and the arbiter decides the claim against its [`Reservations`].
+//! ```text
+//! node 1 (Alice)          node 3 (arbiter of x)          node 2 (Bob)
+//! claims x ─────────────▶ reserves x for node 1
+//!                         defers node 2 ◀─────────────── claims x
+//! grants x to Alice ────▶ ends the reservation           sees the grant, and rejects Bob
+//! ```
+//!
+//! Reservations are only advice. They are not replicated, and a node that gets no response in time
+//! grants the name anyway. Neither the CRDT nor the conflict rules depend on them.
+//!
+//! - [`Reservations`] is the arbiter's table of reserved names.
+//! - An [`Inquiry`] is the state of one registration while it waits, over one or more claims.
+//! - [`Claims`] decides the next step of each inquiry, and batches the claims for each arbiter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +36,8 @@ use crate::round::Round;
 /// How long a reservation lasts if its grant never arrives. This is much longer than a request
 /// waits, so that a late push does not let the arbiter reserve the name a second time.
 const RESERVATION_MS: u64 = 5_000;
-/// A request neither waits longer than this, nor trusts an older reservation. The other half of
-/// the reservation's time is left for the grant to reach the arbiter.
+/// A request neither waits longer than this, nor trusts an older reservation. That leaves half of
+/// [`RESERVATION_MS`] for its grant to reach the arbiter.
 const INQUIRY_MS_MAX: u64 = RESERVATION_MS / 2;
 /// A request waits for this many round trips, plus [`WAIT_EXTRA_MS`].
 const WAIT_ROUND_TRIPS: u64 = 3;
@@ -66,8 +78,9 @@ struct Reservation {
 }
 
 impl Reservation {
-    /// Returns whether the reservation has not been replaced by a grant yet. A grant that arrives
-    /// before its lease does not count, because the name still looks free.
+    /// Returns whether the reservation still has to block its name. It does until its grant has
+    /// arrived and is active or removed. A grant that arrives before its lease is inactive, and
+    /// leaves the name looking free.
     fn is_needed(&self, map: &ReplicatedMap) -> bool {
         let Some(id) = self.grant else { return true };
         map.grants.get(id).is_some_and(|grant| !map.grants.visibility.is_active(grant))
@@ -127,9 +140,10 @@ impl Reservations {
             }
         }
 
-        // A name may look free to the peer only because a grant that was removed here has not
-        // reached it yet. Incarnations that are down are left out of the vector, so that the
-        // message does not grow with the history.
+        // If a grant was made and removed without the peer's knowledge, it could reach the peer
+        // after the peer's new grant, and win the conflict. So the peer must first apply the grants
+        // that were removed here. Incarnations that are down are left out, so that the message does
+        // not grow with the history.
         let removed = map
             .grants
             .removed_names
@@ -174,14 +188,16 @@ pub struct Inquiry {
     began_ms: u64,
     /// When the request stops waiting for a reservation.
     deadline_ms: u64,
-    /// The arbiter that has, or may yet make, a reservation for this inquiry, and the name.
+    /// The current claim. There is none if this node is the arbiter.
     claim: Option<OpenClaim>,
     /// The arbiter's response to the claim.
     response: Option<ArbiterResponse>,
-    /// Present if the name has a grant whose lease has ended here. A peer that has not heard of
-    /// that yet may accept a keep-alive, which would bring the grant back.
+    /// Present if the name has a former grant whose lease has ended here. A peer that has not heard
+    /// of that yet may accept a keep-alive, which would bring the grant back. The [`Round`] waits
+    /// until no reachable peer can do so.
     round: Option<Round>,
-    /// The name, once the inquiry has been deferred and [`Competitors`] records its grants.
+    /// The name, once the inquiry has been deferred. [`Competitors`] then records who else gets the
+    /// name, so that the request can be rejected even if that owner has already released it.
     watched: Option<Name>,
 }
 
@@ -205,7 +221,8 @@ pub enum Attempt {
 
 /// The next step of a registration.
 pub enum Advice {
-    /// Execute the command against this node's state.
+    /// Execute the command against this node's state. `is_reserved` is true if the arbiter has
+    /// confirmed that the name is free, and that confirmation can be trusted.
     Execute { is_reserved: bool },
     /// Wait for the arbiter's response.
     Wait { until_ms: u64 },
@@ -283,7 +300,7 @@ impl Inquiry {
         competitors.unwatch(&name, self.id)
     }
 
-    /// Makes the inquiry take at most this long.
+    /// Shortens the inquiry, so that it ends at most `wait_ms` after it began.
     pub(crate) fn limit(&mut self, wait_ms: u64) {
         self.deadline_ms = self.deadline_ms.min(self.began_ms + wait_ms);
     }
@@ -300,7 +317,7 @@ impl Inquiry {
         self.claim = None;
     }
 
-    /// Returns whether the name's former grants, if it has any, can no longer come back.
+    /// Advances the inquiry's round. Returns true if the round is complete, or none is needed.
     fn advance_round(&mut self, map: &ReplicatedMap, contacts: &PeerContacts, now: Now) -> bool {
         let Some(round) = &mut self.round else { return true };
         round.is_complete(&map.version, contacts, now)
@@ -318,8 +335,8 @@ impl Inquiry {
 
         match self.response {
             None => self.await_response(now),
-            // The round is incomplete, or a grant that the arbiter has already removed may still be
-            // on its way here. That grant would win the conflict with a new grant.
+            // The name is reserved, but this node still waits for the round, or for the grants that
+            // the arbiter has removed.
             Some(ArbiterResponse::Yes { .. }) => self.back_off(now),
             // The arbiter keeps nothing for a deferred claim, so the next attempt claims again.
             Some(ArbiterResponse::Wait) => {
@@ -333,8 +350,8 @@ impl Inquiry {
         Advice::Wait { until_ms: self.next_attempt_ms(ARBITER_CHECK_MS, now) }
     }
 
-    /// Returns a pause that grows with the time that has passed, so that a reservation whose grant
-    /// is late does not cause a flood of claims.
+    /// Defers the inquiry for a pause that grows with the time that has passed, so that a
+    /// reservation whose grant is late does not cause a flood of claims.
     fn back_off(&self, now: Now) -> Advice {
         let pause_ms = 1 + (now.ms - self.began_ms) / BACKOFF_DIVISOR;
         Advice::Defer { until_ms: self.next_attempt_ms(pause_ms, now) }
@@ -369,8 +386,9 @@ struct ArbiterQueue {
     withdrawn: Vec<Claim>,
     /// When the last message was sent.
     sent_ms: u64,
-    /// When the arbiter counts as silent, unless it responds first. This does not depend on any
-    /// request's timeout, so an impatient client cannot make the node stop asking for the others.
+    /// When the arbiter's response becomes overdue. `None` if it owes no response. The time does
+    /// not depend on any request's timeout, so that one impatient client cannot make the arbiter
+    /// look silent to all other requests.
     silent_from_ms: Option<u64>,
 }
 
@@ -403,7 +421,8 @@ impl ArbiterQueue {
 }
 
 impl Claims {
-    /// Advances the inquiry of a name that looks free in the map.
+    /// Advances the inquiry of a name that looks free in the map, and returns what the registration
+    /// should do next. May queue or withdraw a claim.
     pub fn advise(
         &mut self,
         inquiry: &mut Inquiry,
@@ -442,7 +461,8 @@ impl Claims {
             return inquiry.advance_claim(now);
         }
 
-        // If this node is the arbiter, it grants the name in this step, so it reserves nothing.
+        // `None` means that this node is the arbiter. It then checks its own table and grants the
+        // name in the same step, so it needs no reservation.
         let arbiter = contacts.arbiter(name);
         if arbiter.is_none() && is_round_complete && !reservations.is_reserved(name, map) {
             return Advice::Execute { is_reserved: is_trusted };
@@ -488,9 +508,8 @@ impl Claims {
         }
     }
 
-    /// Sends the queued claims, and returns whether some remain. While a response is outstanding,
-    /// the claims of one millisecond share a message. Waiting for the response would save more
-    /// messages, but would cost up to a second round trip.
+    /// Sends the queued claims, and the request for the reports that rounds need. Returns whether
+    /// some claims remain queued.
     pub fn send(&mut self, contacts: &PeerContacts, now: Now, effects: &mut Effects) -> bool {
         if self.wants_reports && now.ms >= self.next_reports_ms {
             self.wants_reports = false;
@@ -505,6 +524,9 @@ impl Claims {
                 continue;
             }
 
+            // While a response is outstanding, the claims of one millisecond share a message.
+            // Waiting for the response would save more messages, but would cost up to a second
+            // round trip.
             let awaits_response = queue.silent_from_ms.is_some();
             if awaits_response && queue.sent_ms == now.ms && len < CLAIMS_MAX {
                 has_more = true;

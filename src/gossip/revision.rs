@@ -1,11 +1,23 @@
-//! Revisions and positions as clients see them (protocol A10, A11).
+//! Formats and parses the revisions that clients see (protocol A10, A11).
 //!
-//! | content | appears in | lets a client |
+//! A *revision* names a point in the history of the registry. A client sends one back for two
+//! purposes: to make a read wait until the node has applied certain operations, or to resume a
+//! watch. `ap` has no global counter, so each purpose needs its own information. Waiting needs a
+//! set of operations, and works at any node. Resuming needs a *position* in the events of one
+//! process, and works only there.
+//!
+//! In these examples, the incarnation `3.abc` has created 7 operations, and its next event has the
+//! number 9:
+//!
+//! | example | content | appears in |
 //! |---|---|---|
-//! | an operation | an entry, a change | wait for that operation, at any node |
-//! | a version vector | a change not caused by an operation | wait for all of it, at any node |
-//! | an incarnation and its next event number | the `id` of an event | resume at that process |
-//! | `<operations>~<event position>` | a response | both wait and resume |
+//! | `1f4.3.abc.7` | one operation, with its timestamp | an entry, or a change by an operation |
+//! | `AQO8FQc` | a version vector, in base64 | any other change |
+//! | `3.abc.9` | a position | the `id` of an event |
+//! | `AQO8FQc~3.abc.9` | a version vector and a position | a response |
+//!
+//! A version vector that is too long for an HTTP header is replaced by `0.0.0`. That text names no
+//! operations, so a read that waits for it fails instead of succeeding too early.
 
 use std::fmt::Write;
 
@@ -14,7 +26,7 @@ use quorate_api::{Mode, Revision, Token};
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
-/// The typical maximum length of a response's revision in a small cluster.
+/// The bytes allocated for a response's revision, which are usually enough in a small cluster.
 const TEXT_CAPACITY: usize = 128;
 
 /// The position just before one event of one incarnation.
@@ -27,8 +39,7 @@ pub struct EventPosition {
 }
 
 impl EventPosition {
-    /// Returns the position as a revision. It is formatted like an operation id, which has the same
-    /// parts.
+    /// Returns a revision that contains only this position.
     pub fn revision(self) -> Revision {
         Revision::Ap(self.text_form().to_string().into())
     }
@@ -38,17 +49,20 @@ impl EventPosition {
         Some(Self { incarnation: id.incarnation, next: id.number })
     }
 
+    /// Returns the position as an [`OpId`], only to borrow the text format of that type: an
+    /// incarnation and a number. The result names no operation.
     fn text_form(self) -> OpId {
         OpId { incarnation: self.incarnation, number: self.next }
     }
 }
 
-/// The parts of a revision that a client has sent. Both are `None` for an invalid revision.
+/// The parts of a revision that a client has sent. Each part is `None` if it is missing or
+/// malformed, regardless of the other part.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RevisionParts {
-    /// The operations that the revision reflects, or `None` if it is only a position.
+    /// The operations that a read with this revision has to wait for.
     pub applied: Option<VersionVector>,
-    /// The position from which a watch can resume, if the revision has one.
+    /// The position from which a watch can resume.
     pub position: Option<EventPosition>,
 }
 
@@ -81,13 +95,13 @@ fn parse_applied(text: &str) -> Option<VersionVector> {
     VersionVector::parse(text)
 }
 
-/// Returns the revision for a response.
+/// Returns the revision for a response: the map's version vector, and usually `position`.
 pub fn of_result(map: &ReplicatedMap, position: EventPosition) -> Revision {
     let applied = map.revision();
 
-    // Until a large lease has been recounted, responses are ahead of the events, so no position
-    // matches them. If the lease reappears in the meantime, its remaining entries get no events at
-    // all.
+    // When a lease with many entries is hidden or reappears, reads show that immediately, but its
+    // events are produced over several steps. No position matches the response meanwhile. For
+    // example, if a hidden lease reappears early, some of its entries get no events at all.
     if map.grants.is_stale() {
         return applied;
     }

@@ -1,4 +1,16 @@
-//! Waits until no operation from before a certain moment can still be in flight.
+//! A barrier that waits until the peers can no longer act on an outdated view.
+//!
+//! Suppose that a lease has just expired at node A. Node B has not heard of that yet, so it may
+//! still accept a keep-alive, which would bring the lease back. Node A must rule that out before it
+//! removes the lease's entries or grants its names again. It does so with a *round* of two phases:
+//!
+//! 1. A waits until B reports that it has applied everything that A had when the round began. From
+//!    then on, B knows of the expiry. The version vector in that report becomes B's *target*.
+//! 2. A waits until it has applied the target, which includes every operation that B created before
+//!    it knew.
+//!
+//! If the lease is still expired after both phases, B has not renewed it. A round does this with
+//! all reachable peers in parallel. It proves nothing about peers that are down.
 
 use std::collections::BTreeMap;
 
@@ -8,26 +20,25 @@ use crate::clock::Now;
 use crate::contacts::{PeerContacts, PeerReport};
 use crate::crdt::version_vector::VersionVector;
 
-/// A barrier. It completes when every reachable peer has applied what this node had at the start,
-/// and this node has applied what each peer had by then.
+/// One round. It sends no messages: its owner has to keep asking the peers for reports.
 #[derive(Debug)]
 pub struct Round {
-    /// Reports from before this time are ignored.
+    /// The earliest time at which the round can complete. Earlier reports are ignored.
     pub from_ms: u64,
-    /// What this node had applied at the start.
+    /// What this node had applied when the round began.
     start_version: VersionVector,
-    /// What each peer had applied when it first reported that it covers `start_version`.
+    /// The target of each peer that has finished the first phase.
     targets: BTreeMap<NodeId, VersionVector>,
 }
 
 impl Round {
-    /// Begins a round at a node that has applied `own`. It cannot complete before `from_ms`.
+    /// Begins a round at a node that has applied `own`.
     pub fn new(own: &VersionVector, from_ms: u64) -> Self {
         Self { from_ms, start_version: own.clone(), targets: BTreeMap::new() }
     }
 
-    /// Takes the peers' latest reports into account, and returns whether the round is complete.
-    /// The caller has to ask the peers for those reports.
+    /// Advances the round with the peers' latest reports, and returns whether it is complete. `own`
+    /// is what this node has applied by now.
     pub fn is_complete(&mut self, own: &VersionVector, contacts: &PeerContacts, now: Now) -> bool {
         let peers = contacts.peers_in_reach();
         for &node in &peers {
@@ -52,8 +63,8 @@ impl Round {
             return;
         }
 
-        // Keep the first vector, because this node might never catch up with the latest vector of
-        // a busy peer. Replace it only if the peer has lost those operations in a restart.
+        // Keep the first target, because this node might never catch up with the latest report of a
+        // busy peer. Replace it only if the peer has lost the target's operations in a restart.
         if let Some(target) = self.targets.get(&node)
             && report.version.covers_all(target)
         {

@@ -1,4 +1,18 @@
 //! Decides when a new process has enough of its peers' state to serve requests (protocol A13).
+//!
+//! The registry is kept only in memory, so a restarted process is empty until it has
+//! [pulled](crate::sync) the state of its peers. If it reported that it is ready before that, a
+//! rolling restart could move on, and replace every copy of an entry with an empty process. But it
+//! cannot wait forever either, because the peers may be dead, or may all be starting too.
+//!
+//! The process therefore asks each peer for its *phase*, which is starting or serving. It begins to
+//! serve as soon as both of these hold:
+//!
+//! - It has the state of one serving peer, or no peer that may be serving has responded for 7 s.
+//! - Every member has sent its state or has refused a connection, because each may have entries
+//!   that the first one lacks. This wait ends after 2 s without progress, or 10 minutes in total.
+//!
+//! A process that has begun to serve never returns to starting.
 
 use std::collections::BTreeMap;
 
@@ -16,21 +30,17 @@ use crate::replica::Replica;
 pub const STARTUP_READ: u64 = u64::MAX;
 /// A new process stops waiting for the state of further peers after this long without progress.
 const PROGRESS_TIMEOUT_MS: u64 = 2_000;
-/// The limit on that wait, so that a peer that never stops sending cannot block the start.
+/// The longest wait for the state of further peers, even if one of them never stops sending.
 const TOTAL_TIMEOUT_MS: u64 = 600_000;
 /// The time that a peer gets to respond. It covers the handshakes between distant regions, or a
 /// name lookup that turns to its second name server after 5 s.
 const RESPONSE_TIMEOUT_MS: u64 = 7_000;
 
-/// The start of one process. It ends permanently as soon as both of these hold:
-///
-/// - The process has the state of one peer that has finished starting, or no such peer responds.
-///   Otherwise a rolling restart could replace every copy of an entry with an empty process.
-/// - Every peer has sent its state or has refused a connection, or no state has arrived for a
-///   while. A peer may have entries that the first one lacks.
+/// The progress of one process towards serving requests. `Peer::was_asked` belongs to it too, and
+/// is true once the process no longer waits for that peer's state.
 #[derive(Debug)]
 pub struct Startup {
-    /// `None` until the peers know this node as a member.
+    /// When the timeouts began to run. `None` while this node is joining, and so is no member yet.
     began_ms: Option<u64>,
     /// When a peer last sent part of its state.
     last_progress_ms: u64,
@@ -53,7 +63,7 @@ enum PeerPhase {
 }
 
 impl Startup {
-    /// Begins the start. The only member of a cluster has nobody to wait for.
+    /// Begins the startup. The only member of a cluster has nobody to wait for.
     pub fn new(has_peers: bool, is_joining: bool, now: Now) -> Self {
         Self {
             began_ms: if is_joining { None } else { Some(now.ms) },
@@ -64,6 +74,7 @@ impl Startup {
         }
     }
 
+    /// Returns whether the process has finished starting, and may serve requests.
     pub fn is_over(&self) -> bool {
         self.is_over
     }
@@ -83,15 +94,16 @@ impl Startup {
         }
     }
 
-    /// Records that a peer has sent part of its state. Only a peer that the start still waits for
-    /// extends the timeout.
+    /// Records that a peer has sent part of its state. Only a peer whose state is still
+    /// awaited extends the timeout.
     pub fn note_progress(&mut self, from: NodeId, contacts: &PeerContacts, now: Now) {
         if contacts.peers.get(&from).is_some_and(|peer| !peer.was_asked) {
             self.last_progress_ms = now.ms;
         }
     }
 
-    /// Records that a peer has sent all of its state or cannot be asked, which may end the start.
+    /// Stops waiting for a peer that has sent all of its state or has refused a connection. This
+    /// may end the startup.
     pub fn note_asked(
         &mut self,
         node: NodeId,
@@ -105,7 +117,7 @@ impl Startup {
         self.update(contacts, replica, now_ms);
     }
 
-    /// Records that a peer's process exists.
+    /// Records that a peer's process exists, so that it gets time to report its phase.
     pub fn note_process(&mut self, peer: NodeId) {
         self.peers.entry(peer).or_insert(PeerPhase::Unknown);
     }
@@ -115,8 +127,8 @@ impl Startup {
         self.peers.remove(&peer);
     }
 
-    /// Asks a peer for its phase. Only a peer that has finished starting responds to the first
-    /// message, so a response to the second one alone means that the peer is still starting.
+    /// Asks a peer for its phase. There is no message for that, so two others are combined: every
+    /// peer responds to a request for a report, but only a serving peer responds to a quorum read.
     pub fn ask_phase(&self, peer: NodeId, contacts: &PeerContacts, effects: &mut Effects) {
         if !self.is_over {
             let quorum_read = Message::AskApplied { read: Some(STARTUP_READ) };
@@ -126,7 +138,7 @@ impl Startup {
         }
     }
 
-    /// Asks all reachable peers again, if it is time.
+    /// Asks all reachable peers for their phase, at most once in each ping period.
     pub fn ask_all(&mut self, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
         if !self.is_over && now.ms >= self.next_question_ms {
             self.next_question_ms = now.ms + PING_PERIOD_MS;
@@ -136,7 +148,7 @@ impl Startup {
         }
     }
 
-    /// Records the response of a peer that has finished starting.
+    /// Records a peer's response to the quorum read, which proves that the peer is serving.
     pub fn note_serving(&mut self, peer: NodeId, reported: VersionVector, now: Now) {
         let version = match self.peers.remove(&peer) {
             // Keep the first vector, because this node might never catch up with the latest vector
@@ -147,14 +159,14 @@ impl Startup {
         self.peers.insert(peer, PeerPhase::Serving { version, responded_ms: now.ms });
     }
 
-    /// Records the response that a peer sends in any phase.
+    /// Records a peer's report. The peer counts as starting until it responds to the quorum read.
     pub fn note_report(&mut self, peer: NodeId) {
         if !matches!(self.peers.get(&peer), Some(PeerPhase::Serving { .. })) {
             self.peers.insert(peer, PeerPhase::Starting);
         }
     }
 
-    /// Ends the start if this process need not wait any longer.
+    /// Ends the startup if this process need not wait any longer.
     pub fn update(&mut self, contacts: &PeerContacts, replica: &Replica, now_ms: u64) {
         if self.is_over {
             return;

@@ -1,13 +1,26 @@
-//! Replication: how this node gets the operations that it is missing.
+//! Replication: how this node receives pushes, finds the operations that it lacks, and pulls them.
 //!
-//! Most operations arrive in [pushes](crate::pushes). Anti-entropy finds the rest: every second,
-//! one random peer gets a hash of the version vector, and the vectors follow if the hashes differ.
-//! A node that is behind pulls from one peer at a time, and requests each [page](crate::pages), so
-//! that a slow receiver blocks nobody. A pull takes one of two paths:
+//! Most operations arrive in [pushes](crate::pushes), but a push can be lost, or its sender can
+//! die. *Anti-entropy* finds such gaps: every second, one random peer gets a hash of this node's
+//! version vector, and the two exchange their vectors if the hashes differ.
 //!
-//! - If the peer still has the missing operations, they are applied as they arrive.
-//! - Otherwise the peer sends its state. This node buffers the pages, and the operations that the
-//!   peer applies meanwhile. Once it has everything, it merges one batch in each tick.
+//! The node that is behind then *pulls*. It asks one peer at a time, and requests each
+//! [page](crate::pages) separately, so that a slow receiver blocks nobody. If the peer still has
+//! the missing operations, they are applied as they arrive. Otherwise the peer sends its whole
+//! state in key order, in a *state transfer*:
+//!
+//! ```text
+//! request           response
+//! Beginning         state, up to the key "f"
+//! After("f")        state, up to the key "p"
+//! Since(vector)     operations that the peer has applied meanwhile, if many have piled up
+//! After("p")        the rest of the state
+//! Since(vector)     the remaining operations
+//! ```
+//!
+//! The peer keeps accepting writes, so each page shows a different moment. This node buffers
+//! everything until the transfer is complete. It then merges the pages, a part in each tick, and
+//! applies the operations, which bring all pages up to the same moment.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,23 +38,23 @@ use crate::replica::Replica;
 
 /// How often version vectors are compared with a random peer.
 const COMPARE_PERIOD_MS: u64 = 1_000;
-/// The time allowed for pushed operations to arrive before they are pulled.
+/// How long operations that a peer has reported may take to arrive by push before they are pulled.
 const PUSH_TIME_MS: u64 = 200;
 /// Maximum number of attempts for one request of a pull.
 const TRIES_MAX: u32 = 2;
-/// The same limit during a state transfer, where giving up would discard the pages received.
+/// Maximum number of attempts during a state transfer, where giving up discards the pages received.
 const STATE_TRIES_MAX: u32 = 5;
-/// Maximum number of new operations that are left at the peer while its state is transferred. This
-/// limit and the next are far below what a peer keeps (protocol M1).
+/// During a state transfer, the peer's new operations are fetched once there are more than this
+/// many. Both this limit and the next are far below what the peer's log keeps (protocol M1).
 const UNFETCHED_LEN_MAX: usize = 64;
-/// The longest time for which those operations are left at the peer.
+/// Fewer new operations are fetched once this time has passed since the last fetch.
 const UNFETCHED_MS_MAX: u64 = 10_000;
 /// The unfetched operations may fill at most one part in this many of the peer's log.
 const UNFETCHED_LOG_DIVISOR: usize = 16;
 /// The maximum size of a peer's state. A page counts as at least one batch.
 const STATE_BYTES_MAX: u64 = 4 << 30;
 
-/// The pulls from peers that are running or due.
+/// The pulls from peers that are running or due, and the schedule of anti-entropy.
 ///
 /// Invariants, regardless of what peers send:
 /// - At most one pull runs, so the pages of two states are never mixed.
@@ -57,6 +70,7 @@ pub struct Exchange {
     queue: VecDeque<NodeId>,
     /// Peers that have reported operations that this node lacks.
     deferred: BTreeMap<NodeId, DeferredPull>,
+    /// When anti-entropy next sends a hash.
     next_compare_ms: u64,
     /// The number of request ids that this process has issued.
     request_count: u64,
@@ -104,7 +118,8 @@ struct Pull {
     /// What this node must apply to have caught up: the peer's version vector in its first
     /// response, merged at the end with the vector in its last response.
     target: Option<VersionVector>,
-    /// True if the peer was sure in its last response.
+    /// True if the peer said in its last response that it is *sure* to know all live entries
+    /// (protocol A15).
     is_sure: bool,
     /// `None` while the peer sends only operations.
     state: Option<PulledState>,
@@ -126,9 +141,9 @@ struct PulledState {
     version: VersionVector,
     /// The operations that the peer has applied since.
     operations: VecDeque<Operation>,
-    /// This node's version vector after those operations.
+    /// What this node will have applied once it has merged the pages and `operations`.
     covered: VersionVector,
-    /// When to fetch more operations at the latest.
+    /// When to fetch the peer's new operations, even if there are only a few.
     fetch_due_ms: u64,
     /// True once the last page has arrived, and the operations that were applied until then.
     is_complete: bool,
@@ -142,11 +157,11 @@ impl PulledState {
         Self { version, covered, fetch_due_ms: now.ms + UNFETCHED_MS_MAX, ..Self::default() }
     }
 
-    /// Buffers a page, and returns the part to request next. Up to `unfetched_max` new operations may be
-    /// left at the peer.
+    /// Buffers a page, and returns the part to request next: the next page, or the peer's new
+    /// operations. Up to `unfetched_max` of those may wait for a later request.
     fn add_page(&mut self, page: MapDelta, unfetched_max: u64, now: Now) -> PullPart {
-        // New operations are fetched between the pages, because the peer may not keep them until
-        // the end. That costs a round trip, so a few of them wait.
+        // New operations are fetched between the pages, because the peer's log may drop them before
+        // the transfer ends. Each fetch costs a round trip, so it is put off while there are few.
         let unfetched = self.count_unfetched(&page.version);
         let can_wait = unfetched == 0 || (unfetched <= unfetched_max && now.ms < self.fetch_due_ms);
         let next = match &page.upto {
@@ -194,13 +209,15 @@ impl PulledState {
     }
 }
 
-/// The result of one part of a pull.
+/// The state of a pull after one response, or after one step of its merge.
 pub enum PullProgress {
     /// The response does not belong to the running pull.
     Unrelated,
-    /// The peer has sent some of what it announced.
+    /// The pull has not delivered everything: it continues, or was abandoned after an unusable
+    /// page.
     Partial,
-    /// The peer has sent everything that it announced after contact was restored.
+    /// The pull has finished, and this node has everything that the peer had when it last came
+    /// back.
     CaughtUp { is_sure: bool },
     /// The pull has finished, but does not prove that this node has caught up.
     Ended,
@@ -216,7 +233,7 @@ pub struct SyncHandler<'a> {
 
 /// Pushes and anti-entropy, which reveal what this node is missing.
 impl SyncHandler<'_> {
-    /// Applies a peer's new operations, and confirms how far this node has got.
+    /// Applies a peer's new operations, and responds with the last one that this node has applied.
     pub fn on_push(&mut self, from: NodeId, operations: Vec<Operation>, effects: &mut Effects) {
         let Some(pushed) = operations.last().map(Operation::id) else { return };
 
@@ -240,7 +257,8 @@ impl SyncHandler<'_> {
         effects.push(self.contacts.post(from, Message::Confirmed { last }));
     }
 
-    /// Handles the hash of a peer's version vector. An equal hash stands for the whole vector.
+    /// Handles the hash of a peer's version vector. If it equals this node's hash, so does the
+    /// vector.
     pub fn on_compare(&mut self, from: NodeId, hash: u64, effects: &mut Effects) {
         let version = self.replica.map.version.clone();
         if hash == version.hash() {
@@ -365,8 +383,8 @@ impl SyncHandler<'_> {
 
     /// Requests the next part of a pull under a new id, so that duplicate responses are ignored.
     fn request_part(&mut self, mut pull: Pull, part: PullPart, effects: &mut Effects) {
-        // A response to the first attempt resets the backoff, so that a few lost pages do not slow
-        // down all the rest.
+        // The previous request has had a response without a timeout. That resets the backoff of the
+        // timeouts, so that a few lost pages do not slow down all the rest.
         if pull.target.is_some() && pull.timeouts == 0 {
             self.contacts.has_responded(pull.from);
         }
@@ -433,7 +451,8 @@ impl SyncHandler<'_> {
 /// The responses to a pull.
 impl SyncHandler<'_> {
     /// Takes the running pull if a response belongs to it. The pull is abandoned unless the caller
-    /// puts it back.
+    /// puts it back. Also abandons the pull, and returns `None`, if its state transfer cannot go
+    /// on.
     fn take_pull(&mut self, from: NodeId, id: u64, theirs: &VersionVector) -> Option<Pull> {
         let is_awaited = |pull: &mut Pull| pull.from == from && pull.id == id && !pull.is_merging();
         let pull = self.exchange.pull.take_if(is_awaited)?;
@@ -466,8 +485,9 @@ impl SyncHandler<'_> {
         self.replica.clock.observe(hlc, self.now);
         self.contacts.set_applied(from, &version, effects);
 
-        // Operations are valid even if they do not respond to the last request. Only one batch of
-        // them is applied, because a late response may be as large as a whole window.
+        // A page with another id is late, or is one of the earlier pages of a window. Its
+        // operations are valid anyway. Only one batch of them is applied, to keep the step short,
+        // because a late response may be as large as a whole window.
         let Some(mut pull) = self.take_pull(from, id, &version) else {
             operations.truncate(batch_len(&operations));
             self.replica.apply_all(operations, self.now);
@@ -489,8 +509,8 @@ impl SyncHandler<'_> {
             return PullProgress::Partial;
         }
 
-        // This is the last response, but the other batches of its window may be lost, or be late on
-        // another route. Only its own vector reveals that (protocol A5).
+        // This is the last page, but earlier pages of its window may be lost, or be late on another
+        // route. Adding its vector to the target lets `end_pull` notice that (protocol A5).
         target.merge(&version);
 
         let is_merging = pull.is_merging();
@@ -539,7 +559,8 @@ impl SyncHandler<'_> {
         PullProgress::Partial
     }
 
-    /// Merges the next part of a complete state, if there is one. Returns the peer that sent it.
+    /// Merges the next part of a complete state. Returns the peer that sent the state and the
+    /// progress, or `None` if there is nothing to merge.
     pub fn merge_some(&mut self, effects: &mut Effects) -> Option<(NodeId, PullProgress)> {
         let pull = self.exchange.pull.as_mut()?;
         if !pull.is_merging() {

@@ -1,5 +1,11 @@
-//! Validates messages from peers like any other input (protocol T2). A message that no correct node
-//! could have sent is dropped entirely.
+//! Validates messages from peers like any other input (protocol T2).
+//!
+//! A peer is authenticated, but it may still be faulty or hostile. For example, if this process has
+//! created 5 operations and a peer confirms operation 9, the peer is wrong, and believing it would
+//! make this process skip operations 6 to 9 in its pushes.
+//!
+//! Three things are checked: operation numbers, size limits, and that a page of a state agrees with
+//! its own version vector. A message that fails a check is dropped entirely.
 
 use quorate_api::{NodeId, TTL_MS_MAX};
 
@@ -13,10 +19,11 @@ use crate::replica::Replica;
 
 /// No incarnation creates this many operations. The limit keeps the next number from overflowing.
 const NUMBER_MAX: u64 = 1 << 62;
-/// A larger operation would not fit in a frame together with others.
+/// The maximum size of an operation. A larger one would not fit in a frame together with others.
 const OPERATION_BYTES_MAX: usize = 16 << 20;
 
-/// Returns whether a known and correct peer could have sent this message. Logs once if not.
+/// Returns whether a message may be handled: its sender is a known peer, and it [is
+/// valid](is_valid). Logs the first invalid message of each peer, and records that it has done so.
 pub fn is_plausible(
     from: NodeId,
     message: &Message,
@@ -40,8 +47,8 @@ pub fn is_plausible(
     false
 }
 
-/// Returns whether a correct peer could have sent this message to the incarnation `me`, which has
-/// created `last` operations. No peer can know of a later one.
+/// Returns whether a correct peer could have sent this message to the incarnation `me`, whose last
+/// operation has the number `own_number`.
 pub fn is_valid(message: &Message, me: Incarnation, own_number: u64) -> bool {
     let recipient = Recipient { incarnation: me, own_number };
     match message {
@@ -62,6 +69,7 @@ pub fn is_valid(message: &Message, me: Incarnation, own_number: u64) -> bool {
             recipient.accepts_vector(&page.delta.version) && is_valid_page(&page.delta)
         }
         Message::Reserve { wanted, withdrawn } => wanted.len() + withdrawn.len() <= CLAIMS_MAX,
+        // `removed` is a version vector of the grants that the arbiter has removed.
         Message::Reserved { granted, deferred, removed } => {
             granted.len() + deferred.len() <= CLAIMS_MAX && recipient.accepts_vector(removed)
         }
@@ -73,9 +81,10 @@ pub fn is_valid(message: &Message, me: Incarnation, own_number: u64) -> bool {
     }
 }
 
-/// The process that receives a message, and the number of its last operation.
+/// The process that receives a message.
 struct Recipient {
     incarnation: Incarnation,
+    /// The number of the last operation that the process has created.
     own_number: u64,
 }
 
@@ -101,6 +110,7 @@ impl Recipient {
 
 /// Returns whether an operation stays within the limits that every correct node observes.
 fn is_within_limits(operation: &Operation) -> bool {
+    // This operation publishes a list of incarnations that revisions can omit (protocol A14).
     if let Operation::CloseRuns { incarnations, .. } = operation
         && incarnations.len() > CLOSED_INCARNATIONS_MAX
     {

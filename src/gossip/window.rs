@@ -1,11 +1,25 @@
 //! Flow control: how much a node sends to a peer before it waits for the peer's response.
+//!
+//! One batch (128 KiB) for each round trip would leave a fast link to a distant peer mostly idle.
+//! Many batches would fill the queue of a slow link, and delay the heartbeats until the peer looks
+//! down. So each peer has a *window* of 1 to 16 batches that adapts to its link, as in TCP's slow
+//! start.
+//!
+//! The node times the response to each full window. For example, if an idle round trip takes 140
+//! ms:
+//!
+//! | response after | added delay | the window |
+//! |---|---|---|
+//! | 150 ms | 10 ms | doubles |
+//! | 300 ms | 160 ms | stays the same |
+//! | 400 ms | 260 ms | halves |
+//! | a timeout | | returns to one batch |
 
 use crate::clock::Now;
 
-/// The window grows to 16 batches. A larger page would take too long to build in one step.
+/// Limits the window to 16 batches. A larger page would take too long to build in one step.
 const DOUBLINGS_MAX: u32 = 4;
-/// The window doubles if its contents have added less than this to a round trip, and halves if they
-/// have added more than twice this. Heartbeats wait behind them for about as long.
+/// The window doubles if a full window has added less than this to a round trip.
 const GROW_BELOW_MS: u64 = 100;
 /// The window halves if a full window has added more than this to a round trip.
 const SHRINK_ABOVE_MS: u64 = 2 * GROW_BELOW_MS;
@@ -14,14 +28,12 @@ const IDLE_MS: u64 = 5_000;
 /// The most by which one pong raises the estimate of the round trip.
 const ROUND_TRIP_RISE_MS: u64 = 5;
 
-/// The number of batches that a node sends to one peer at a time, in pushes or in the response to a
-/// pull. It begins at one batch, and changes as in TCP's slow start.
+/// The number of batches that a node sends to one peer at a time. Pushes and the responses to pulls
+/// use the same size.
 ///
-/// Only a full window is timed, because less data says nothing about the link's capacity. Pushes
-/// are acknowledged by confirmations, and a page by the request for the next part.
-///
-/// The window always has at least one batch, so that a transfer can continue after any timeout. It
-/// never has more than 16, however promptly a peer responds.
+/// Only a full window is timed, because less data says nothing about the link's capacity. For
+/// pushes, the time ends with the peer's confirmation. For a page of a pull, it ends with the
+/// peer's next request.
 #[derive(Clone, Debug, Default)]
 pub struct SendWindow {
     /// The window has `1 << doublings` batches.
@@ -42,7 +54,7 @@ pub struct SendWindow {
 }
 
 impl SendWindow {
-    /// Returns how many batches may be sent now.
+    /// Shrinks an idle window to one batch, and returns how many batches may be sent now.
     pub fn update_size(&mut self, now: Now) -> usize {
         if now.ms >= self.measured_ms + IDLE_MS {
             self.doublings = 0;
@@ -55,8 +67,9 @@ impl SendWindow {
         self.round_trip_ms.unwrap_or(0)
     }
 
-    /// Records the round trip of a ping. The estimate rises slowly, or a pong that has waited
-    /// behind a full window would make that window look prompt.
+    /// Records the round trip of a ping. The estimate rises slowly, because the pong may have
+    /// waited behind a full window. That delay would otherwise count as distance, and let the
+    /// window grow.
     pub fn on_pong(&mut self, round_trip_ms: u64) {
         let highest_ms = self.round_trip_ms.map_or(u64::MAX, |ms| ms + ROUND_TRIP_RISE_MS);
         self.round_trip_ms = Some(round_trip_ms.min(highest_ms));
