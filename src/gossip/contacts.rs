@@ -1,6 +1,9 @@
 //! This node's view of each peer (protocol A1, A5): whether it is alive, its version vector,
 //! and the route to it.
 
+mod pings;
+mod routing;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{Name, NodeId, PeerState, Provenance};
@@ -9,22 +12,15 @@ use rand::{RngExt, SeedableRng};
 
 use crate::certainty::Certainty;
 use crate::clock::Now;
-use crate::crdt::map::ReplicatedMap;
 use crate::crdt::version_vector::{Fingerprint, Incarnation, VersionVector};
 use crate::effects::{Effect, Effects};
-use crate::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
-use crate::message::{Heartbeat, Message, Ping, Relay, SideId};
+use crate::heartbeats::{DOWN_AFTER_MS, HeartbeatTable};
+use crate::message::{Message, SideId};
 use crate::progress::PushProgress;
 use crate::window::SendWindow;
 
-/// The initial response timeout, unless two round trips take longer. It doubles after each timeout,
-/// to allow for slow networks.
-const RESPONSE_TIMEOUT_MS: u64 = 500;
-const RESPONSE_TIMEOUT_MS_MAX: u64 = 4_000;
 /// Maximum number of incarnations accumulated in one peer's version vector.
 const APPLIED_INCARNATIONS_MAX: usize = 100_000;
-/// Maximum number of nodes that are asked in parallel to relay a message.
-const RELAYS_MAX: usize = 3;
 
 /// The liveness of a process, as one node sees it (protocol A1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -522,167 +518,5 @@ impl PeerContacts {
     pub(crate) fn has_heard_since(&self, node: NodeId, since_ms: u64) -> bool {
         self.last_incarnation(node)
             .is_some_and(|incarnation| self.heartbeats.was_heard_since(incarnation, since_ms))
-    }
-}
-
-/// Routing.
-impl PeerContacts {
-    /// Returns the effect that sends a message, either directly or through a relay node.
-    pub(crate) fn post(&self, to: NodeId, message: Message) -> Effect {
-        match self.peers.get(&to).and_then(|peer| peer.via) {
-            None => Effect::Send { to, relay: None, message },
-            Some(via) => self.post_by(via, to, message),
-        }
-    }
-
-    fn post_by(&self, via: NodeId, to: NodeId, message: Message) -> Effect {
-        Effect::Send { to: via, relay: Some(Relay { from: self.me.node, to }), message }
-    }
-
-    /// Sends a message. If the last request to the peer timed out, also sends copies through some
-    /// relay nodes. The response reveals which route works.
-    pub(crate) fn post_by_any_route(
-        &mut self,
-        to: NodeId,
-        message: Message,
-        effects: &mut Effects,
-    ) {
-        if self.peers.get(&to).is_some_and(|peer| peer.timeouts > 0) {
-            for via in self.choose_relays(to) {
-                effects.push(self.post_by(via, to, message.clone()));
-            }
-        }
-        effects.push(self.post(to, message));
-    }
-
-    /// Chooses up to [`RELAYS_MAX`] random peers that may be able to relay a message to `to`.
-    fn choose_relays(&mut self, to: NodeId) -> Vec<NodeId> {
-        // A message is relayed only once, so a peer that needs a relay cannot be one.
-        let mut relays = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.liveness == Liveness::Alive && peer.via.is_none())
-            .map(|(node, _)| *node)
-            .filter(|node| *node != to)
-            .collect::<Vec<_>>();
-
-        while relays.len() > RELAYS_MAX {
-            relays.swap_remove(self.rng.random_range(0..relays.len()));
-        }
-        relays
-    }
-
-    /// Records the route of a peer's message, so that responses take the same route back.
-    pub(crate) fn set_route(&mut self, node: NodeId, via: Option<NodeId>) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.via = via;
-        }
-    }
-
-    /// Returns the timeout for the peer's next response.
-    pub(crate) fn response_timeout_ms(&self, node: NodeId) -> u64 {
-        let Some(peer) = self.peers.get(&node) else { return RESPONSE_TIMEOUT_MS };
-
-        let initial_ms = RESPONSE_TIMEOUT_MS.max(2 * peer.window.round_trip_ms());
-        (initial_ms << peer.timeouts.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
-    }
-
-    /// Records that a peer has responded in time, which resets its response timeout.
-    pub(crate) fn has_responded(&mut self, node: NodeId) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.timeouts = 0;
-        }
-    }
-
-    /// Records that a response timed out. The peer may be reachable only through other nodes.
-    pub(crate) fn has_not_responded(&mut self, node: NodeId) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.timeouts += 1;
-            peer.window.on_timeout();
-            peer.via = None;
-        }
-    }
-}
-
-/// Pings and pongs. They are never relayed, because their purpose is to find out which links work.
-impl PeerContacts {
-    /// Pings all members, if it is time.
-    pub(crate) fn ping_all(&mut self, now: Now, effects: &mut Effects) {
-        if now.ms >= self.next_ping_ms {
-            self.next_ping_ms = now.ms - now.ms % PING_PERIOD_MS + PING_PERIOD_MS;
-            effects.extend(self.members().map(|(node, _)| self.ping(node, now)));
-        }
-    }
-
-    pub(crate) fn ping(&self, to: NodeId, now: Now) -> Effect {
-        Effect::Send {
-            to,
-            relay: None,
-            message: Message::Ping(Ping { incarnation: self.me.bits, sent_ms: now.ms }),
-        }
-    }
-
-    /// Responds to a ping with heartbeats for this process, and for all others that respond to it
-    /// or have lease timers.
-    pub(crate) fn pong(&self, to: NodeId, ping: Ping, map: &ReplicatedMap, now: Now) -> Effect {
-        // The receiver expects the sender's own heartbeat first.
-        let last = map.version.get(self.me);
-        let own = Heartbeat { incarnation: self.me, age_ms: 0, is_direct: true, last };
-        let others = self
-            .heartbeats
-            .incarnations()
-            .filter(|incarnation| *incarnation != self.me)
-            .filter_map(|incarnation| self.heartbeat_of(incarnation, map, now));
-        let heartbeats = std::iter::once(own).chain(others).collect();
-
-        let is_sure = self.certainty.is_sure(now);
-        Effect::Send { to, relay: None, message: Message::Pong { ping, is_sure, heartbeats } }
-    }
-
-    /// Returns the heartbeat that this node passes on for another process, if peers need it.
-    fn heartbeat_of(
-        &self,
-        incarnation: Incarnation,
-        map: &ReplicatedMap,
-        now: Now,
-    ) -> Option<Heartbeat> {
-        let age_ms = self.heartbeats.silence_ms(incarnation, now)?;
-        let is_direct = self.peers.get(&incarnation.node).is_some_and(|peer| {
-            peer.incarnation == Some(incarnation) && peer.responds_directly(now)
-        });
-
-        // A process that does not respond matters only while its silence can hide a lease.
-        if !is_direct && !map.timers.has_incarnation(incarnation) {
-            return None;
-        }
-        Some(Heartbeat { incarnation, age_ms, is_direct, last: self.heartbeats.last(incarnation) })
-    }
-
-    /// Handles a pong. Its sender becomes the relay for peers that it hears and this node does not.
-    pub(crate) fn on_pong(
-        &mut self,
-        from: NodeId,
-        ping: Ping,
-        is_sure: bool,
-        heartbeats: &[Heartbeat],
-        now: Now,
-    ) {
-        // A ping from this node's previous incarnation was timed by a different clock.
-        if ping.incarnation != self.me.bits || ping.sent_ms > now.ms {
-            return;
-        }
-
-        self.heartbeats.add(from, ping.sent_ms, heartbeats, now);
-
-        for heartbeat in heartbeats.iter().filter(|heartbeat| heartbeat.is_direct) {
-            let node = heartbeat.incarnation.node;
-            let Some(peer) = self.peers.get_mut(&node) else { continue };
-
-            if node == from {
-                peer.note_pong(ping.sent_ms, is_sure, now);
-            } else if !peer.responds_directly(now) {
-                peer.via = Some(from);
-            }
-        }
     }
 }

@@ -1,0 +1,93 @@
+//! Routing.
+
+use quorate_api::NodeId;
+use rand::RngExt;
+
+use super::{Liveness, PeerContacts};
+use crate::effects::{Effect, Effects};
+use crate::message::{Message, Relay};
+
+/// The initial response timeout, unless two round trips take longer. It doubles after each timeout,
+/// to allow for slow networks.
+const RESPONSE_TIMEOUT_MS: u64 = 500;
+const RESPONSE_TIMEOUT_MS_MAX: u64 = 4_000;
+/// Maximum number of nodes that are asked in parallel to relay a message.
+const RELAYS_MAX: usize = 3;
+
+impl PeerContacts {
+    /// Returns the effect that sends a message, either directly or through a relay node.
+    pub(crate) fn post(&self, to: NodeId, message: Message) -> Effect {
+        match self.peers.get(&to).and_then(|peer| peer.via) {
+            None => Effect::Send { to, relay: None, message },
+            Some(via) => self.post_by(via, to, message),
+        }
+    }
+
+    fn post_by(&self, via: NodeId, to: NodeId, message: Message) -> Effect {
+        Effect::Send { to: via, relay: Some(Relay { from: self.me.node, to }), message }
+    }
+
+    /// Sends a message. If the last request to the peer timed out, also sends copies through some
+    /// relay nodes. The response reveals which route works.
+    pub(crate) fn post_by_any_route(
+        &mut self,
+        to: NodeId,
+        message: Message,
+        effects: &mut Effects,
+    ) {
+        if self.peers.get(&to).is_some_and(|peer| peer.timeouts > 0) {
+            for via in self.choose_relays(to) {
+                effects.push(self.post_by(via, to, message.clone()));
+            }
+        }
+        effects.push(self.post(to, message));
+    }
+
+    /// Chooses up to [`RELAYS_MAX`] random peers that may be able to relay a message to `to`.
+    fn choose_relays(&mut self, to: NodeId) -> Vec<NodeId> {
+        // A message is relayed only once, so a peer that needs a relay cannot be one.
+        let mut relays = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.liveness == Liveness::Alive && peer.via.is_none())
+            .map(|(node, _)| *node)
+            .filter(|node| *node != to)
+            .collect::<Vec<_>>();
+
+        while relays.len() > RELAYS_MAX {
+            relays.swap_remove(self.rng.random_range(0..relays.len()));
+        }
+        relays
+    }
+
+    /// Records the route of a peer's message, so that responses take the same route back.
+    pub(crate) fn set_route(&mut self, node: NodeId, via: Option<NodeId>) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.via = via;
+        }
+    }
+
+    /// Returns the timeout for the peer's next response.
+    pub(crate) fn response_timeout_ms(&self, node: NodeId) -> u64 {
+        let Some(peer) = self.peers.get(&node) else { return RESPONSE_TIMEOUT_MS };
+
+        let initial_ms = RESPONSE_TIMEOUT_MS.max(2 * peer.window.round_trip_ms());
+        (initial_ms << peer.timeouts.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
+    }
+
+    /// Records that a peer has responded in time, which resets its response timeout.
+    pub(crate) fn has_responded(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.timeouts = 0;
+        }
+    }
+
+    /// Records that a response timed out. The peer may be reachable only through other nodes.
+    pub(crate) fn has_not_responded(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.timeouts += 1;
+            peer.window.on_timeout();
+            peer.via = None;
+        }
+    }
+}
