@@ -31,38 +31,38 @@ pub struct HybridClock {
     /// The highest timestamp so far. It never decreases, even if the wall clock does.
     last: u64,
     /// The monotonic time at which `last` was set.
-    at_ms: u64,
+    last_set_ms: u64,
 }
 
 impl HybridClock {
     /// Returns a clock that starts above this timestamp.
     pub fn above(stamp: u64) -> Self {
-        Self { last: stamp.min(TIME_MAX), at_ms: 0 }
+        Self { last: stamp.min(TIME_MAX), last_set_ms: 0 }
     }
 
     /// Issues the next timestamp.
     pub fn stamp(&mut self, now: Now) -> u64 {
         let next = self.last.saturating_add(1);
-        self.set(next.max(Self::time_of(now.wall_ms)), now)
+        self.advance_to(next.max(Self::time_of(now.wall_ms)), now)
     }
 
     /// Observes a timestamp that another node has issued. The timestamp is capped, so that a faulty
     /// peer cannot push this clock to the end of its range.
     pub fn observe(&mut self, stamp: u64, now: Now) {
-        self.set(self.last.max(stamp.min(TIME_MAX)), now);
+        self.advance_to(self.last.max(stamp.min(TIME_MAX)), now);
     }
 
     /// Advances the clock to at least `stamp`, and returns its new value.
-    fn set(&mut self, stamp: u64, now: Now) -> u64 {
+    fn advance_to(&mut self, stamp: u64, now: Now) -> u64 {
         debug_assert!(stamp >= self.last, "the clock goes back from {} to {stamp}", self.last);
 
         // A clock that is ahead gets no help from the wall clock, so it follows monotonic time.
-        let elapsed_ms = now.ms.saturating_sub(self.at_ms);
-        let steady_ms = (self.last >> COUNTER_BITS) + elapsed_ms;
-        let is_ahead = steady_ms > now.wall_ms.saturating_add(ROUNDING_MS);
+        let elapsed_ms = now.ms.saturating_sub(self.last_set_ms);
+        let projected_ms = (self.last >> COUNTER_BITS) + elapsed_ms;
+        let is_ahead = projected_ms > now.wall_ms.saturating_add(ROUNDING_MS);
 
-        self.last = if is_ahead { stamp.max(steady_ms << COUNTER_BITS) } else { stamp };
-        self.at_ms = now.ms;
+        self.last = if is_ahead { stamp.max(projected_ms << COUNTER_BITS) } else { stamp };
+        self.last_set_ms = now.ms;
         self.last
     }
 

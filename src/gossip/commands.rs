@@ -22,7 +22,7 @@ use crate::reservations::{Advice, Attempt, Claims, Inquiry};
 
 /// Maximum number of pending removals of grants that have not arrived. The limit is needed because
 /// clients can forge fencing tokens (protocol T7).
-const UNSEEN_MAX: usize = 4_096;
+const PENDING_REMOVALS_MAX: usize = 4_096;
 
 /// Boxed because entries are large and rejections are rare.
 type Rejected = Box<Rejection>;
@@ -37,7 +37,7 @@ struct CurrentHolder {
     /// True if one of those grants took over the grant with the request's fencing token.
     token_superseded: bool,
     /// The grants that a handover replaces: all active grants, and the holder's inactive ones.
-    grants: Vec<OpId>,
+    replaced_grants: Vec<OpId>,
 }
 
 /// The executor of client commands, for the duration of one call.
@@ -67,7 +67,7 @@ impl CommandHandler<'_> {
                 .register(name, owner, meta, lease.as_ref(), condition)
                 .unwrap_or_else(|rejection| Executed::from(*rejection)),
             Action::Unregister { name, token } => {
-                self.end(GrantKey::Name(name.clone()), token.as_ref())
+                self.remove(GrantKey::Name(name.clone()), token.as_ref())
             }
             Action::Join { group, member, meta, lease } => {
                 let holder = Holder::Member(group.clone(), member.clone());
@@ -75,7 +75,7 @@ impl CommandHandler<'_> {
                     .unwrap_or_else(|rejection| Executed::from(*rejection))
             }
             Action::Leave { group, member, token } => {
-                self.end(GrantKey::Member(group.clone(), member.clone()), token.as_ref())
+                self.remove(GrantKey::Member(group.clone(), member.clone()), token.as_ref())
             }
             Action::CreateLease { lease, ttl_ms, credential } => {
                 self.leases.create(lease.as_ref(), *ttl_ms, credential.as_ref())
@@ -102,33 +102,44 @@ impl CommandHandler<'_> {
         action: &Action,
     ) -> Attempt {
         // Only a registration that depends on its name being free asks an arbiter.
-        let Action::Register { name, owner, lease, condition, .. } = action else {
-            return self.conclude(claims, inquiry, by, action, false);
+        let Action::Register {
+            name,
+            owner,
+            lease,
+            condition: condition @ (Condition::Free | Condition::Absent),
+            ..
+        } = action
+        else {
+            let executed = self.conclude(claims, inquiry, by, action);
+            return Attempt::Executed { executed, is_reserved: false };
         };
-        if !matches!(condition, Condition::Free | Condition::Absent) {
-            return self.conclude(claims, inquiry, by, action, false);
-        }
 
         let advice = self.advise(claims, inquiry, name, lease.as_ref());
         let competitors = &mut self.leases.replica.competitors;
         match advice {
             Advice::Execute { is_reserved } => {
-                self.conclude(claims, inquiry, by, action, is_reserved)
+                let executed = self.conclude(claims, inquiry, by, action);
+                Attempt::Executed { executed, is_reserved }
             }
             Advice::Wait { until_ms } => Attempt::Pending { until_ms },
+
+            // The arbiter considers the name taken or reserved. Record who gets it meanwhile.
             Advice::Defer { until_ms } => {
                 inquiry.watch(competitors, name, owner);
                 Attempt::Pending { until_ms }
             }
-            Advice::GiveUp => {
-                // Availability comes first, so the request goes ahead without a reservation.
-                let Some(competitor) = inquiry.unwatch(competitors) else {
-                    return self.conclude(claims, inquiry, by, action, false);
-                };
 
-                // A name that others keep getting is busy, which is no reason to risk a conflict.
-                claims.withdraw(inquiry);
-                let executed = Box::new(lost_to(competitor, condition).into());
+            Advice::GiveUp => {
+                let competing_grant = inquiry.unwatch(competitors);
+                let executed = match competing_grant {
+                    // Availability comes first, so the request goes ahead without a reservation.
+                    None => self.conclude(claims, inquiry, by, action),
+                    // A name that others keep getting is busy, and no reason to risk a conflict.
+                    Some(grant) => {
+                        claims.withdraw(inquiry);
+                        Box::new(rejection_naming(grant, condition).into())
+                    }
+                };
                 Attempt::Executed { executed, is_reserved: false }
             }
         }
@@ -141,10 +152,11 @@ impl CommandHandler<'_> {
         inquiry: &mut Inquiry,
         by: Option<&CredentialName>,
         action: &Action,
-        is_reserved: bool,
-    ) -> Attempt {
+    ) -> Box<Executed> {
         inquiry.unwatch(&mut self.leases.replica.competitors);
 
+        // A grant ends the reservation when it reaches the arbiter. After any other outcome, the
+        // arbiter needs a message to release the name.
         let executed = Box::new(self.execute(by, action));
         match executed.outcome {
             Outcome::Granted { .. } => inquiry.note_granted(),
@@ -152,7 +164,7 @@ impl CommandHandler<'_> {
         }
 
         debug_assert!(!inquiry.is_open(), "an executed command has left {inquiry:?} open");
-        Attempt::Executed { executed, is_reserved }
+        executed
     }
 
     /// Returns the next step of a registration that can succeed only if its name is free.
@@ -180,7 +192,8 @@ impl CommandHandler<'_> {
 
         // The client may be unable to keep its lease alive until it has the response.
         if let Some(terms) = lease.and_then(|lease| self.leases.view().terms(lease)) {
-            inquiry.limit(terms.ttl_ms * 3 / 4);
+            let wait_ms_max = terms.ttl_ms * 3 / 4;
+            inquiry.limit(wait_ms_max);
         }
 
         claims.advise(inquiry, name, &replica.reservations, &replica.map, contacts, *now)
@@ -204,16 +217,17 @@ impl CommandHandler<'_> {
         // A takeover removes every grant of the name that this node knows, including hidden ones.
         if *condition == Condition::Takeover {
             let takes = self.all_grants(&holder);
-            return Ok(self.grant(holder, lease, meta, takes));
+            return Ok(self.create_grant(holder, lease, meta, takes));
         }
 
         let Some(current) = current else {
-            return Ok(self.grant(holder, lease, meta, Vec::new()));
+            let takes = Vec::new();
+            return Ok(self.create_grant(holder, lease, meta, takes));
         };
         match current.own_grant {
             // A retry after an unknown outcome must get the same fencing token again.
-            Some(own_grant) => Ok(self.keep(&holder, own_grant, meta)),
-            None => Ok(self.grant(holder, lease, meta, current.grants)),
+            Some(own_grant) => Ok(self.confirm_grant(&holder, own_grant, meta)),
+            None => Ok(self.create_grant(holder, lease, meta, current.replaced_grants)),
         }
     }
 
@@ -227,7 +241,8 @@ impl CommandHandler<'_> {
         self.check_lease(lease)?;
 
         // A join without a lease would make a leased membership outlive its process.
-        let siblings = self.shown(&holder).map(|shown| shown.siblings).unwrap_or_default();
+        let siblings =
+            self.visible_entry_for(&holder).map(|shown| shown.siblings).unwrap_or_default();
         if lease.is_none()
             && let Some(leased) = siblings.iter().find(|held| held.grant.lease.is_some())
         {
@@ -236,20 +251,12 @@ impl CommandHandler<'_> {
 
         if let Some(own) = siblings.iter().find(|held| held.grant.lease.as_ref() == lease) {
             let own_grant = own.grant.id;
-            return Ok(self.keep(&holder, own_grant, meta));
+            return Ok(self.confirm_grant(&holder, own_grant, meta));
         }
 
         // Joining again with another lease moves the membership to that lease.
         let takes = siblings.iter().map(|held| held.grant.id).collect();
-        Ok(self.grant(holder, lease, meta, takes))
-    }
-
-    /// Changes a grant's metadata, and returns the id of that operation.
-    fn set_meta(&mut self, grant: OpId, meta: &Meta) -> OpId {
-        let stamp = self.leases.replica.next_stamp(self.leases.now);
-        let change = MetaChange { stamp, meta: meta.clone() };
-        self.leases.replica.commit(Operation::SetMeta { grant, change });
-        stamp.id
+        Ok(self.create_grant(holder, lease, meta, takes))
     }
 
     /// Rejects a lease that is not live.
@@ -288,22 +295,20 @@ impl CommandHandler<'_> {
             own_grant: own_grant.map(|held| held.grant.id),
             token_matches: token.is_some_and(|token| shown.has(token)),
             token_superseded: token.is_some_and(|token| shown.has_taken(token)),
-            grants: replaced.map(|grant| grant.id).collect(),
+            replaced_grants: replaced.map(|grant| grant.id).collect(),
         })
     }
 
     /// Handles a repeated registration or join. The existing grant stays, and only its metadata may
     /// change.
-    fn keep(&mut self, holder: &Holder, own_grant: OpId, meta: &Meta) -> Executed {
-        let shown = self.shown(holder).expect("the caller holds it");
+    fn confirm_grant(&mut self, holder: &Holder, own_grant: OpId, meta: &Meta) -> Executed {
+        let shown = self.visible_entry_for(holder).expect("the caller holds it");
         let newest = shown.newest();
 
         // Metadata that only a sibling grant has would disappear with that grant.
-        let operation = if newest.grant.id == own_grant && newest.meta() == meta {
-            newest.changed().id
-        } else {
-            self.set_meta(own_grant, meta)
-        };
+        let is_up_to_date = newest.grant.id == own_grant && newest.meta() == meta;
+        let operation =
+            if is_up_to_date { newest.changed().id } else { self.set_meta(own_grant, meta) };
 
         // If a holder has several grants, each keeps its own fencing token.
         let held = self.leases.replica.map.grants.current(own_grant).expect("the caller holds it");
@@ -311,8 +316,16 @@ impl CommandHandler<'_> {
         Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
     }
 
+    /// Changes a grant's metadata, and returns the id of that operation.
+    fn set_meta(&mut self, grant: OpId, meta: &Meta) -> OpId {
+        let stamp = self.leases.replica.next_stamp(self.leases.now);
+        let change = MetaChange { stamp, meta: meta.clone() };
+        self.leases.replica.commit(Operation::SetMeta { grant, change });
+        stamp.id
+    }
+
     /// Creates a grant, which replaces the grants `takes` in the same operation.
-    fn grant(
+    fn create_grant(
         &mut self,
         holder: Holder,
         lease: Option<&LeaseId>,
@@ -346,10 +359,10 @@ impl CommandHandler<'_> {
 
     /// Removes one holder's grants of this key: the holder of the fencing token if one is given,
     /// otherwise the visible holder.
-    fn end(&mut self, key: GrantKey, token: Option<&Token>) -> Executed {
+    fn remove(&mut self, key: GrantKey, token: Option<&Token>) -> Executed {
         let grants = &self.leases.replica.map.grants;
         let holder = match token {
-            None => match self.current(&key) {
+            None => match self.visible_entry(&key) {
                 Some(shown) => shown.best.grant.holder.clone(),
                 None => return Rejection::NotFound.into(),
             },
@@ -357,15 +370,15 @@ impl CommandHandler<'_> {
                 Some(grant) if GrantKey::of(&grant.holder) == key && grant.token() == *token => {
                     grant.holder.clone()
                 }
-                Some(_) => return self.token_stale(&key),
-                None => return self.end_absent(key, token),
+                Some(_) => return self.reject_stale_token(&key),
+                None => return self.remove_absent(key, token),
             },
-            Some(Token::Cp(_)) => return self.token_stale(&key),
+            Some(Token::Cp(_)) => return self.reject_stale_token(&key),
         };
 
         // A holder can have several grants. Any of their fencing tokens removes all of them that
         // this node knows (protocol A7).
-        let ended = grants
+        let removed = grants
             .slot(&holder)
             .into_iter()
             .flat_map(|slot| slot.all())
@@ -374,14 +387,14 @@ impl CommandHandler<'_> {
             .collect();
 
         let stamp = self.leases.replica.next_stamp(self.leases.now);
-        let removal = Operation::Remove { stamp, grants: ended, reason: RemoveReason::Given };
+        let removal = Operation::Remove { stamp, grants: removed, reason: RemoveReason::Given };
         self.leases.replica.commit(removal);
         Executed { outcome: Outcome::Ended(DeleteOutcome::Now), operation: Some(stamp.id) }
     }
 
     /// Removes a grant that this node does not have, because it was already removed or has not
     /// arrived yet.
-    fn end_absent(&mut self, key: GrantKey, token: &ApToken) -> Executed {
+    fn remove_absent(&mut self, key: GrantKey, token: &ApToken) -> Executed {
         // An operation that was applied here, but has no grant now, counts as already removed.
         let id = OpId::of(token);
         if id.number > 0 && self.leases.replica.map.version.covers(id) {
@@ -389,8 +402,8 @@ impl CommandHandler<'_> {
         }
 
         // The fencing token may be forged, and each pending removal takes memory on every node.
-        if !self.may_arrive(id) || self.leases.replica.map.unseen_len() >= UNSEEN_MAX {
-            return self.token_stale(&key);
+        if !self.may_arrive(id) || self.leases.replica.map.unseen_len() >= PENDING_REMOVALS_MAX {
+            return self.reject_stale_token(&key);
         }
 
         // The removal carries the key and the full fencing token, so that a guessed id cannot
@@ -411,15 +424,15 @@ impl CommandHandler<'_> {
         id.number > 0 && (is_known || peer.liveness != Liveness::Alive)
     }
 
-    fn token_stale(&self, key: &GrantKey) -> Executed {
-        Rejection::TokenStale { current: self.current(key).map(|shown| shown.entry()) }.into()
+    fn reject_stale_token(&self, key: &GrantKey) -> Executed {
+        Rejection::TokenStale { current: self.visible_entry(key).map(|shown| shown.entry()) }.into()
     }
 
-    fn current(&self, key: &GrantKey) -> Option<ShownEntry<'_>> {
+    fn visible_entry(&self, key: &GrantKey) -> Option<ShownEntry<'_>> {
         self.leases.replica.map.grants.shown_entry(key)
     }
 
-    fn shown(&self, holder: &Holder) -> Option<ShownEntry<'_>> {
+    fn visible_entry_for(&self, holder: &Holder) -> Option<ShownEntry<'_>> {
         let grants = &self.leases.replica.map.grants;
         ShownEntry::of(grants.slot(holder)?, &grants.visibility)
     }
@@ -465,7 +478,7 @@ fn check_condition(condition: &Condition, current: Option<&CurrentHolder>) -> Re
 }
 
 /// Returns the rejection that a registration would have got while this grant was visible.
-fn lost_to(grant: Arc<Grant>, condition: &Condition) -> Rejection {
+fn rejection_naming(grant: Arc<Grant>, condition: &Condition) -> Rejection {
     let current = entries::of_grant(&CurrentGrant { grant, change: None });
     match condition {
         Condition::Absent => Rejection::NameExists { current },

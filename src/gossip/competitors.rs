@@ -17,12 +17,12 @@ use crate::crdt::operation::Grant;
 /// The memory is therefore bounded by the requests in progress.
 #[derive(Debug, Default)]
 pub struct Competitors {
-    by_name: BTreeMap<Name, BTreeMap<u64, Contender>>,
+    by_name: BTreeMap<Name, BTreeMap<u64, WaitingRegistration>>,
 }
 
 /// A deferred registration.
 #[derive(Debug)]
-struct Contender {
+struct WaitingRegistration {
     owner: Owner,
     /// The latest grant of the name to another owner, which may have been removed since.
     lost_to: Option<Arc<Grant>>,
@@ -36,28 +36,30 @@ impl Competitors {
 
     /// Begins to record the grants of a name to other owners.
     pub fn watch(&mut self, name: &Name, inquiry: u64, owner: &Owner) {
-        let contender = Contender { owner: owner.clone(), lost_to: None };
-        self.by_name.entry(name.clone()).or_default().insert(inquiry, contender);
+        let registration = WaitingRegistration { owner: owner.clone(), lost_to: None };
+        self.by_name.entry(name.clone()).or_default().insert(inquiry, registration);
     }
 
     /// Stops recording, and returns the latest grant to another owner.
     pub fn unwatch(&mut self, name: &Name, inquiry: u64) -> Option<Arc<Grant>> {
-        let contenders = self.by_name.get_mut(name)?;
-        let contender = contenders.remove(&inquiry);
-        if contenders.is_empty() {
+        let waiting = self.by_name.get_mut(name)?;
+        let registration = waiting.remove(&inquiry);
+
+        if waiting.is_empty() {
             self.by_name.remove(name);
         }
-        contender?.lost_to
+        registration?.lost_to
     }
 
     /// Records a grant that has just been applied.
     pub fn note_grant(&mut self, grant: &Arc<Grant>) {
         let Holder::Owner(name, owner) = &grant.holder else { return };
-        let Some(contenders) = self.by_name.get_mut(name) else { return };
+        let Some(waiting) = self.by_name.get_mut(name) else { return };
 
         // Grants to the same owner never conflict (protocol A7).
-        for contender in contenders.values_mut().filter(|contender| contender.owner != *owner) {
-            contender.lost_to = Some(grant.clone());
+        for registration in waiting.values_mut().filter(|registration| registration.owner != *owner)
+        {
+            registration.lost_to = Some(grant.clone());
         }
     }
 }

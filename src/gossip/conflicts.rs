@@ -30,7 +30,7 @@ const FORGET_LEN_MAX: usize = 2_000;
 pub struct UndecidedNames {
     pub(super) names: BTreeSet<Name>,
     /// The last name examined, after which the next batch starts.
-    last: Option<Name>,
+    last_retried: Option<Name>,
 }
 
 impl UndecidedNames {
@@ -42,8 +42,8 @@ impl UndecidedNames {
 
     /// Retries a batch of undecided names. A change in a peer's liveness can make a conflict
     /// decidable even though the name has not changed.
-    pub fn resolve_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
-        let start = self.last.as_ref().map_or(Unbounded, Excluded);
+    pub fn retry_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+        let start = self.last_retried.as_ref().map_or(Unbounded, Excluded);
         let names = self
             .names
             .range::<Name, _>((start, Unbounded))
@@ -52,7 +52,7 @@ impl UndecidedNames {
             .collect::<Vec<_>>();
 
         // An empty batch resets the cursor, so the scan wraps around.
-        self.last = names.last().cloned();
+        self.last_retried = names.last().cloned();
 
         // `resolve` puts back the names that are still undecided.
         for name in &names {
@@ -72,7 +72,7 @@ impl UndecidedNames {
     ) {
         for name in names {
             let decision = ConflictResolver { replica, contacts }.decide(&name, now);
-            if !decision.is_final {
+            if !decision.is_resolved {
                 self.names.insert(name);
             }
             for defeat in decision.defeats {
@@ -139,12 +139,12 @@ struct Decision {
     /// The losers that this node withdraws.
     defeats: Vec<Defeat>,
     /// True if the name has no other losers.
-    is_final: bool,
+    is_resolved: bool,
 }
 
 impl Decision {
-    const NO_CONFLICT: Self = Self { defeats: Vec::new(), is_final: true };
-    const POSTPONED: Self = Self { defeats: Vec::new(), is_final: false };
+    const NO_CONFLICT: Self = Self { defeats: Vec::new(), is_resolved: true };
+    const POSTPONED: Self = Self { defeats: Vec::new(), is_resolved: false };
 }
 
 /// A read-only view from which conflicts are decided: this node's state, and the peers that it can
@@ -183,24 +183,29 @@ impl ConflictResolver<'_> {
             .filter(|loser| self.is_mine_to_withdraw(loser))
             .map(|loser| Defeat {
                 name: name.clone(),
-                loser: contender(loser),
+                loser: owner_and_token(loser),
                 lease: loser.lease.clone(),
-                winner: contender(winner),
+                winner: owner_and_token(winner),
                 at: UnixMillis(now.wall_ms),
             })
             .collect::<Vec<_>>();
 
         // A node that must withdraw one of the other losers may go down before it has done so.
-        let is_final = defeats.len() == losers.len();
-        Decision { defeats, is_final }
+        let is_resolved = defeats.len() == losers.len();
+        Decision { defeats, is_resolved }
     }
 
     /// Returns whether the winner may already have been deleted, so that resolution has to wait
     /// (protocol A5). That is the case while this node is catching up, or if only silent processes
     /// have timers for the winner's lease.
     fn may_have_ended(&self, winner: &Grant) -> bool {
-        self.contacts.is_catching_up()
-            || (winner.lease.is_some() && self.timer_owners(winner).is_empty())
+        // The operations that this node is still fetching may include the winner's removal.
+        if self.contacts.is_catching_up() {
+            return true;
+        }
+
+        // If only silent processes have timers for the lease, it may have ended there unnoticed.
+        winner.lease.is_some() && self.timer_processes(winner).is_empty()
     }
 
     /// Returns whether this node is responsible for removing the loser. Normally the loser's home
@@ -213,13 +218,15 @@ impl ConflictResolver<'_> {
             return home == me.node;
         }
 
-        let timer_owners = self.timer_owners(loser);
-        timer_owners.contains(&me)
-            || (timer_owners.is_empty() && self.contacts.is_lowest_in_reach())
+        let timer_processes = self.timer_processes(loser);
+        if timer_processes.is_empty() {
+            return self.contacts.is_lowest_in_reach();
+        }
+        timer_processes.contains(&me)
     }
 
     /// Returns the processes that are alive and have a timer for the grant's lease.
-    fn timer_owners(&self, grant: &Grant) -> Vec<Incarnation> {
+    fn timer_processes(&self, grant: &Grant) -> Vec<Incarnation> {
         let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of(lease));
         timers
             .map(|timer| timer.id.incarnation)
@@ -229,7 +236,7 @@ impl ConflictResolver<'_> {
 }
 
 /// Returns the owner and the fencing token by which a conflict record names a grant.
-fn contender(grant: &Grant) -> (Owner, ApToken) {
+fn owner_and_token(grant: &Grant) -> (Owner, ApToken) {
     let Holder::Owner(_, owner) = &grant.holder else { unreachable!("only names are contested") };
     (owner.clone(), grant.token())
 }

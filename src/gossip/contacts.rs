@@ -89,6 +89,12 @@ pub struct PeerReport {
     pub at_ms: u64,
 }
 
+/// A number of voters, and how many of them are alive.
+struct VoterCount {
+    alive: usize,
+    total: usize,
+}
+
 /// A node's knowledge of its peers: which of them are alive, and what they have applied.
 ///
 /// Invariants:
@@ -240,22 +246,19 @@ impl PeerContacts {
         self.members().filter(|(node, _)| !self.joining.contains(node)).map(|(_, peer)| peer)
     }
 
-    /// Returns how many of the other voters are alive, and their number.
-    pub(crate) fn alive_share(&self) -> (usize, usize) {
-        let mut alive = 0;
-        let mut all = 0;
-        for (_, voter) in self.members().filter(|(node, _)| !self.learners.contains(node)) {
-            alive += usize::from(voter.liveness == Liveness::Alive);
-            all += 1;
+    fn count_other_voters(&self) -> VoterCount {
+        let voters = || self.members().filter(|(node, _)| !self.learners.contains(node));
+        VoterCount {
+            alive: voters().filter(|(_, voter)| voter.liveness == Liveness::Alive).count(),
+            total: voters().count(),
         }
-        (alive, all)
     }
 
-    /// Returns whether more than half of the voters are alive.
+    /// Returns whether more than half of the voters are alive, including this node if it is one.
     pub(crate) fn has_majority(&self) -> bool {
-        let (alive, all) = self.alive_share();
-        let own = usize::from(!self.learners.contains(&self.me.node));
-        2 * (alive + own) > all + own
+        let others = self.count_other_voters();
+        let own_votes = if self.learners.contains(&self.me.node) { 0 } else { 1 };
+        2 * (others.alive + own_votes) > others.total + own_votes
     }
 
     /// Returns how current and complete this node's responses are.
@@ -265,8 +268,9 @@ impl PeerContacts {
         let absent_since_ms = absent.map(|peer| peer.down_since_ms).min();
         let staleness_ms = absent_since_ms.map_or(0, |since_ms| now.ms.saturating_sub(since_ms));
 
+        let voters = self.count_other_voters();
         Provenance {
-            peers: Some(self.alive_share()),
+            peers: Some((voters.alive, voters.total)),
             is_sure: Some(self.certainty.is_sure(now)),
             staleness_ms: Some(staleness_ms),
             acks: None,
@@ -317,7 +321,10 @@ impl PeerContacts {
     pub(crate) fn is_lowest_in_reach(&self) -> bool {
         self.peers_in_reach().first().is_none_or(|lowest| self.me.node < *lowest)
     }
+}
 
+/// Changes of liveness (protocol A1), and whether this node is sure (protocol A15).
+impl PeerContacts {
     /// Brings the liveness of each peer up to date with the heartbeats. Returns the peers that have
     /// gone down, come back or restarted.
     pub(crate) fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
@@ -364,7 +371,10 @@ impl PeerContacts {
         let peer = self.peers.get(&node)?;
         if peer.responds_directly(now) { Some(peer.says_sure) } else { None }
     }
+}
 
+/// Sides of a partition (protocol A3).
+impl PeerContacts {
     /// Records a message from a peer. If the peer was down, this starts a new side epoch, because
     /// our response may carry operations across the partition (protocol A3).
     pub(crate) fn note_contact(&mut self, node: NodeId) {
@@ -403,7 +413,10 @@ impl PeerContacts {
         sides.push(own);
         Some(sides)
     }
+}
 
+/// The operations that the peers have applied (protocol A8).
+impl PeerContacts {
     /// Asks all reachable peers for their version vectors. `read` is the id of a quorum read.
     pub fn ask_applied(&self, read: Option<u64>, effects: &mut Effects) {
         for peer in self.peers_in_reach() {
@@ -472,7 +485,10 @@ impl PeerContacts {
             .peekable();
 
         // A node that is alone is the arbiter of all names, and need not hash them.
-        candidates.peek()?;
+        let is_alone = candidates.peek().is_none();
+        if is_alone {
+            return None;
+        }
 
         let mut name_hash = Fingerprint::default();
         name_hash.add(name.as_str().as_bytes());

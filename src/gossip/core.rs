@@ -71,9 +71,9 @@ pub struct Core {
     /// True if work is left over. Steps are kept short so that other tasks can get the lock.
     is_unfinished: bool,
     /// The map's change counter after the last step.
-    seen_changes: u64,
+    announced_changes: u64,
     /// The number of this process's last operation after the last step.
-    seen_own: u64,
+    pushed_number: u64,
 }
 
 impl Core {
@@ -103,8 +103,8 @@ impl Core {
             last_tick_ms: now.ms,
             first_sure_event: None,
             is_unfinished: false,
-            seen_changes: 0,
-            seen_own: 0,
+            announced_changes: 0,
+            pushed_number: 0,
         };
         observe!(core.replica, tests::launched(&core));
         core
@@ -134,10 +134,11 @@ impl Core {
         self.notify_clients(now, effects);
         self.send_to_peers(now, effects);
 
-        self.is_unfinished |= self.replica.map.grants.is_stale();
-        if std::mem::take(&mut self.is_unfinished) || self.exchange.is_merging() {
+        let are_events_behind = self.replica.map.grants.is_stale();
+        if self.is_unfinished || are_events_behind || self.exchange.is_merging() {
             effects.push(Effect::Unfinished);
         }
+        self.is_unfinished = false;
 
         observe!(self.replica, tests::stepped(self, now, effects));
         result
@@ -165,8 +166,8 @@ impl Core {
         self.update_certainty(now, effects);
 
         let changes = self.replica.map.grants.changes;
-        let has_changed = changes != self.seen_changes;
-        self.seen_changes = changes;
+        let has_changed = changes != self.announced_changes;
+        self.announced_changes = changes;
         if has_changed {
             effects.push(Effect::Changed);
         }
@@ -181,17 +182,18 @@ impl Core {
         // A number that went back would be issued again, for a different operation.
         let own = self.replica.own_number();
         debug_assert!(
-            own >= self.seen_own,
+            own >= self.pushed_number,
             "operation number fell from {} to {own}",
-            self.seen_own
+            self.pushed_number
         );
 
-        if own != self.seen_own {
-            self.seen_own = own;
-            self.pushes(now).push_to_all(effects);
+        if own != self.pushed_number {
+            self.pushed_number = own;
+            self.push_sender(now).push_to_all(effects);
         }
 
-        self.is_unfinished |= self.claims.send(&self.contacts, now, effects);
+        let has_unsent_claims = self.claims.send(&self.contacts, now, effects);
+        self.is_unfinished |= has_unsent_claims;
     }
 
     /// Runs the periodic tasks. Call it about every 50 ms.
@@ -201,7 +203,8 @@ impl Core {
 
         // Old conflict records go first, so that a record added in this step still exists for its
         // events.
-        self.is_unfinished |= self.retention.forget_some(&mut self.replica.map.records, now);
+        let has_more_to_forget = self.retention.forget_some(&mut self.replica.map.records, now);
+        self.is_unfinished |= has_more_to_forget;
 
         // The decisions about leases, garbage and conflicts depend on which peers are alive.
         self.contacts.ping_all(now, effects);
@@ -210,7 +213,7 @@ impl Core {
         // Each of these tasks does a limited amount of work, and continues in a later tick.
         self.end_leases(now);
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
-        self.undecided.resolve_some(&mut self.replica, &self.contacts, now);
+        self.undecided.retry_some(&mut self.replica, &self.contacts, now);
         self.replica.map.grants.recount_some();
         observe!(self.replica, Ticked { is_unfinished: self.is_unfinished });
 
@@ -229,13 +232,11 @@ impl Core {
         let is_serving = self.is_serving();
         let mut leases = self.lease_handler(now);
 
-        let mut has_more = leases.expire();
-        has_more |= leases.continue_revoking();
-        if is_serving {
-            has_more |= leases.end_abandoned_timers();
-        }
+        let has_more_expired = leases.expire();
+        let has_more_revoked = leases.continue_revoking();
+        let has_more_abandoned = if is_serving { leases.end_abandoned_timers() } else { false };
 
-        self.is_unfinished |= has_more;
+        self.is_unfinished |= has_more_expired || has_more_revoked || has_more_abandoned;
     }
 
     /// Forgets the processes that have no timers and that nobody hears any more. Each restart of a
@@ -256,7 +257,7 @@ impl Core {
         PeerHandler { replica, contacts, exchange, leases, claims, startup, is_unfinished, now }
     }
 
-    fn pushes(&mut self, now: Now) -> PushSender<'_> {
+    fn push_sender(&mut self, now: Now) -> PushSender<'_> {
         PushSender { replica: &self.replica, contacts: &mut self.contacts, now }
     }
 
@@ -513,7 +514,8 @@ impl Core {
     pub fn receive(&mut self, peer: NodeId, envelope: Envelope, now: Now, effects: &mut Effects) {
         let Envelope { relay, message } = envelope;
         let Some(Relay { from, to }) = relay else {
-            self.handle(peer, None, message, now, effects);
+            let via = None;
+            self.handle(peer, via, message, now, effects);
             return;
         };
 
@@ -539,7 +541,8 @@ impl Core {
         now: Now,
         effects: &mut Effects,
     ) {
-        if !is_plausible(from, &message, &self.replica, &mut self.contacts) {
+        let is_valid = is_plausible(from, &message, &self.replica, &mut self.contacts);
+        if !is_valid {
             return;
         }
 
@@ -557,7 +560,7 @@ impl Core {
     pub fn connected(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
         observe!(self.replica, Dialled(node, DialProgress::Connected));
         effects.push(self.contacts.ping(node, now));
-        self.pushes(now).resume(node, effects);
+        self.push_sender(now).resume(node, effects);
     }
 
     /// Handles the first refusal by a peer to which there was a connection (protocol A16).

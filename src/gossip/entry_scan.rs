@@ -33,19 +33,19 @@ struct KeyRange {
     text: String,
     is_prefix: bool,
     /// The pages that were built so far. Each covers the keys after those of the previous page.
-    pages: Vec<SentPage>,
+    pages: Vec<PageSummary>,
 }
 
 /// The keys and events that one page reflects.
 #[derive(Debug)]
-struct SentPage {
+struct PageSummary {
     /// The last key that was examined, or `None` if the page reaches the end of its range.
     last_key: Option<GrantKey>,
     /// The number of the next event when the page was built.
     next_event: u64,
 }
 
-impl SentPage {
+impl PageSummary {
     fn ends_before(&self, key: &GrantKey) -> bool {
         self.last_key.as_ref().is_some_and(|last_key| last_key < key)
     }
@@ -85,7 +85,7 @@ impl EntryScan {
 
     /// Returns the next page, which may be empty, or `None` at the end. `next` is the number of the
     /// next event.
-    pub fn page(&mut self, map: &ReplicatedMap, next: u64) -> Option<Vec<Entry>> {
+    pub fn page(&mut self, map: &ReplicatedMap, next_event: u64) -> Option<Vec<Entry>> {
         let range = self.ranges.get_mut(self.current)?;
         let after = range.pages.last().and_then(|page| page.last_key.clone());
 
@@ -110,7 +110,7 @@ impl EntryScan {
         if last_key.is_none() {
             self.current += 1;
         }
-        range.add_page(SentPage { last_key, next_event: next });
+        range.add_page(PageSummary { last_key, next_event });
         Some(entries)
     }
 
@@ -121,28 +121,30 @@ impl EntryScan {
     }
 
     /// Returns the part of an event that no page reflects, or `None` if that is the whole event.
-    pub fn rest(&self, number: u64, event: &ChangeSet) -> Option<ChangeSet> {
-        if !event.changes.iter().any(|change| self.reflects(number, change)) {
+    pub fn rest(&self, event_number: u64, event: &ChangeSet) -> Option<ChangeSet> {
+        if !event.changes.iter().any(|change| self.reflects(event_number, change)) {
             return None;
         }
 
-        let changes = event.changes.iter().filter(|change| !self.reflects(number, change));
+        let changes = event.changes.iter().filter(|change| !self.reflects(event_number, change));
         Some(ChangeSet { revision: event.revision.clone(), changes: changes.cloned().collect() })
     }
 
     /// Returns whether the page with a change's key was built after the event with this number.
-    fn reflects(&self, number: u64, change: &Change) -> bool {
+    fn reflects(&self, event_number: u64, change: &Change) -> bool {
         let Some(entry) = change.entry() else { return false };
         let key = GrantKey::of(&entry.holder);
-        let Some(range) = self.ranges.iter().find(|range| range.has(&key)) else { return false };
+        let Some(range) = self.ranges.iter().find(|range| range.contains_key(&key)) else {
+            return false;
+        };
 
         let index = range.pages.partition_point(|page| page.ends_before(&key));
-        range.pages.get(index).is_some_and(|page| number < page.next_event)
+        range.pages.get(index).is_some_and(|page| event_number < page.next_event)
     }
 }
 
 impl KeyRange {
-    fn add_page(&mut self, page: SentPage) {
+    fn add_page(&mut self, page: PageSummary) {
         if let Some(previous) = self.pages.last()
             && let Some(last_key) = &page.last_key
         {
@@ -151,16 +153,16 @@ impl KeyRange {
         self.pages.push(page);
     }
 
-    fn has(&self, key: &GrantKey) -> bool {
+    fn contains_key(&self, key: &GrantKey) -> bool {
         let (space, text) = match key {
             GrantKey::Name(name) => (KeySpace::Names, name.as_str()),
             GrantKey::Member(group, _) => (KeySpace::Groups, group.as_str()),
         };
-        self.space == space && self.fits(text)
+        self.space == space && self.matches(text)
     }
 
     /// Returns whether a name or group lies within the range.
-    fn fits(&self, text: &str) -> bool {
+    fn matches(&self, text: &str) -> bool {
         if self.is_prefix { text.starts_with(&self.text) } else { text == self.text }
     }
 
@@ -179,12 +181,12 @@ impl KeyRange {
 
         if self.space == KeySpace::Names {
             let names = grants.names().range::<str, _>((start, Unbounded));
-            let names = names.take_while(|(name, _)| self.fits(name.as_str()));
+            let names = names.take_while(|(name, _)| self.matches(name.as_str()));
             return Box::new(names.map(|(name, slot)| (GrantKey::Name(name.clone()), slot)));
         }
 
         let groups = grants.groups().range::<str, _>((start, Unbounded));
-        let groups = groups.take_while(|(group, _)| self.fits(group.as_str()));
+        let groups = groups.take_while(|(group, _)| self.matches(group.as_str()));
         Box::new(groups.flat_map(move |(group, members)| {
             let start = match &after {
                 Some(GrantKey::Member(last, member)) if last == group => Excluded(member.as_str()),
@@ -209,7 +211,7 @@ fn disjoint_ranges(space: KeySpace, prefixes: &[String], keys: Vec<&str>) -> Vec
 
     let mut ranges = Vec::<KeyRange>::new();
     for (text, is_prefix) in patterns {
-        if !ranges.last().is_some_and(|last| last.fits(text)) {
+        if !ranges.last().is_some_and(|last| last.matches(text)) {
             ranges.push(KeyRange { space, text: text.to_owned(), is_prefix, pages: Vec::new() });
         }
     }

@@ -25,7 +25,7 @@ const KEYS_MAX: usize = 100;
 /// - An event is never empty, and has the changes of at most [`KEYS_MAX`] keys.
 #[derive(Debug, Default)]
 pub struct EventQueue {
-    made: Vec<ChangeSet>,
+    pending: Vec<ChangeSet>,
     next: u64,
 }
 
@@ -37,18 +37,24 @@ impl EventQueue {
     }
 
     pub fn take(&mut self) -> Vec<ChangeSet> {
-        std::mem::take(&mut self.made)
+        std::mem::take(&mut self.pending)
     }
 
     /// Produces events for the changes since the last call. `operation` is their cause, if there is
     /// one.
     pub fn make(&mut self, map: &mut ReplicatedMap, operation: Option<&Operation>) {
-        self.add(map.grants.take_changes(false), map, operation);
+        let is_end_of_step = false;
+        let log = map.grants.take_changes(is_end_of_step);
+        self.add(log, map, operation);
     }
 
     /// Produces the last events of a step.
     pub fn finish_step(&mut self, map: &mut ReplicatedMap) {
-        self.add(map.grants.take_changes(true), map, None);
+        let is_end_of_step = true;
+        let log = map.grants.take_changes(is_end_of_step);
+
+        let operation = None;
+        self.add(log, map, operation);
     }
 
     /// Turns a log of changed keys and new conflict records into events.
@@ -62,11 +68,15 @@ impl EventQueue {
         }
 
         // A key may have changed and changed back, which is no event.
-        let key_changes = log.keys.into_iter().map(|(key, before)| {
-            let after = map.grants.slot_of(&key).and_then(GrantSlot::counted_entry);
-            difference(before, after, |before, after| end_reason(map, operation, before, after))
-        });
-        let key_changes = key_changes.filter(|changes| !changes.is_empty());
+        let key_changes = log
+            .keys
+            .into_iter()
+            .map(|(key, before)| {
+                let after = map.grants.slot_of(&key).and_then(GrantSlot::counted_entry);
+                difference(map, operation, before, after)
+            })
+            .filter(|changes| !changes.is_empty());
+
         let records = log.losers.into_iter().filter_map(|loser| map.records.get(loser));
         let conflicts = records.map(|record| vec![Change::Conflict { record: record.shown() }]);
 
@@ -79,24 +89,24 @@ impl EventQueue {
                 None => map.revision(),
             };
             let changes = with_expiries(remaining.by_ref().take(KEYS_MAX).flatten());
-            self.made.push(ChangeSet { revision, changes });
+            self.pending.push(ChangeSet { revision, changes });
             self.next += 1;
         }
     }
 }
 
-/// Returns the changes that turn `before` into `after`, as `cp` would report them. `reason` returns
-/// why `before` was deleted, or `None` if `after` replaced it.
+/// Returns the changes that turn one key's entry `before` into `after`, as `cp` would report them.
 fn difference(
+    map: &ReplicatedMap,
+    operation: Option<&Operation>,
     before: Option<Entry>,
     after: Option<Entry>,
-    reason: impl Fn(&Entry, Option<&Entry>) -> Option<EndReason>,
 ) -> Vec<Change> {
     match (before, after) {
         (None, None) => Vec::new(),
         (None, Some(after)) => vec![creation(after)],
         (Some(before), None) => {
-            let reason = reason(&before, None).unwrap_or(EndReason::Given);
+            let reason = end_reason(map, operation, &before, None).unwrap_or(EndReason::Given);
             vec![deletion(before, reason)]
         }
         (Some(before), Some(after)) if before == after => Vec::new(),
@@ -107,7 +117,7 @@ fn difference(
         }
 
         // The name has another grant now.
-        (Some(before), Some(after)) => match reason(&before, Some(&after)) {
+        (Some(before), Some(after)) => match end_reason(map, operation, &before, Some(&after)) {
             Some(reason) => vec![deletion(before, reason), creation(after)],
             None => vec![Change::Registered { entry: after, previous: Some(Box::new(before)) }],
         },
@@ -229,8 +239,9 @@ fn with_expiries(changes: impl Iterator<Item = Change>) -> Vec<Change> {
     let mut expired = BTreeSet::new();
     for change in changes {
         if let Some(lease) = change.expired_lease()
-            && expired.insert(lease.clone())
+            && !expired.contains(lease)
         {
+            expired.insert(lease.clone());
             all.push(Change::LeaseExpired { lease: lease.clone() });
         }
         all.push(change);

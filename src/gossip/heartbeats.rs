@@ -23,16 +23,17 @@ pub const DOWN_AFTER_MS: u64 = 1_500;
 /// process may have accepted a keep-alive since.
 pub const SILENCE_EXTRA_MS: u64 = 1_000;
 /// Maximum number of processes tracked. Beyond that, indirect reports of new ones are ignored.
-const HEARD_MAX: usize = 1_000;
+const PROCESSES_MAX: usize = 1_000;
 
 /// The known state of one process. Times before the local process started are negative.
 ///
 /// Invariants, regardless of what peers report:
 /// - `at_ms` never decreases, so a delayed pong cannot make a process look silent.
 /// - `in_reach_ms <= at_ms <= now`. A time in the future would keep a dead process alive.
-/// - `awaited <= last`, so the next correct heartbeat cancels the wait for an invented operation.
+/// - `awaited_operation <= last_operation`, so if a faulty peer invents an operation, the next
+///   correct heartbeat cancels the wait for it.
 #[derive(Clone, Copy, Debug, Default)]
-struct Heard {
+struct LastHeard {
     /// When the process was last heard, through any number of intermediate nodes.
     at_ms: i64,
     /// When it was last heard through at most one intermediate node, which is as far as messages
@@ -41,12 +42,12 @@ struct Heard {
     /// When a peer last mentioned the process.
     mentioned_ms: u64,
     /// The number of the process's last operation at `at_ms`.
-    last: u64,
+    last_operation: u64,
     /// The operation number that this node must reach before it trusts the process's timers.
-    awaited: u64,
+    awaited_operation: u64,
 }
 
-impl Heard {
+impl LastHeard {
     /// Records a heartbeat from the response to a ping that was sent at `sent_ms`.
     fn update(&mut self, heartbeat: &Heartbeat, sent_ms: u64, now: Now) {
         let at_ms = (sent_ms as i64).saturating_sub_unsigned(heartbeat.age_ms);
@@ -56,12 +57,16 @@ impl Heard {
         // forever.
         if at_ms >= self.at_ms {
             self.at_ms = at_ms;
-            self.last = heartbeat.last;
+            self.last_operation = heartbeat.last;
         }
 
         // A process may have ended timers while it was silent. They must not become active again
         // before those operations have arrived (protocol A2).
-        self.awaited = if was_silent { self.last } else { self.awaited.min(self.last) };
+        self.awaited_operation = if was_silent {
+            self.last_operation
+        } else {
+            self.awaited_operation.min(self.last_operation)
+        };
 
         if heartbeat.is_direct {
             self.in_reach_ms = self.in_reach_ms.max(Some(at_ms));
@@ -74,7 +79,7 @@ impl Heard {
 /// The latest heartbeat of each process that a peer has mentioned.
 #[derive(Debug, Default)]
 pub struct HeartbeatTable {
-    heard: BTreeMap<Incarnation, Heard>,
+    heard: BTreeMap<Incarnation, LastHeard>,
 }
 
 impl HeartbeatTable {
@@ -86,12 +91,12 @@ impl HeartbeatTable {
             // A faulty peer can fill the table with invented processes. The sender's own
             // heartbeat is always recorded, so that a restarted peer can still come back.
             let is_sender = index == 0 && heartbeat.incarnation.node == from;
-            let is_full = self.heard.len() >= HEARD_MAX;
+            let is_full = self.heard.len() >= PROCESSES_MAX;
             if is_full && !is_sender && !self.heard.contains_key(&heartbeat.incarnation) {
                 continue;
             }
 
-            let never_heard = Heard { at_ms: i64::MIN, ..Heard::default() };
+            let never_heard = LastHeard { at_ms: i64::MIN, ..LastHeard::default() };
             let heard = self.heard.entry(heartbeat.incarnation).or_insert(never_heard);
             heard.update(heartbeat, sent_ms, now);
         }
@@ -109,19 +114,23 @@ impl HeartbeatTable {
 
     /// Returns the number of the last operation that a process is known to have made.
     pub fn last(&self, incarnation: Incarnation) -> u64 {
-        self.heard.get(&incarnation).map_or(0, |heard| heard.last)
+        self.heard.get(&incarnation).map_or(0, |heard| heard.last_operation)
     }
 
     /// Awaits all operations that any process is known to have made so far.
     pub fn await_all(&mut self) {
-        self.heard.values_mut().for_each(|heard| heard.awaited = heard.last);
+        for heard in self.heard.values_mut() {
+            heard.awaited_operation = heard.last_operation;
+        }
     }
 
     /// Returns whether a version vector lacks awaited operations of a process: those that it made
     /// while it was silent, or before [`await_all`](Self::await_all). Heartbeats travel faster and
     /// further than operations.
     pub fn is_ahead_of(&self, incarnation: Incarnation, version: &VersionVector) -> bool {
-        self.heard.get(&incarnation).is_some_and(|heard| version.get(incarnation) < heard.awaited)
+        self.heard
+            .get(&incarnation)
+            .is_some_and(|heard| version.get(incarnation) < heard.awaited_operation)
     }
 
     /// Returns the node's incarnation that currently responds to this node or to one of its peers.

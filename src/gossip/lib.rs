@@ -43,6 +43,7 @@ mod leases;
 mod message;
 mod operation_log;
 mod pages;
+mod past_incarnations;
 mod peers;
 mod progress;
 mod pushes;

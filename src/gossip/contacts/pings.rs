@@ -14,7 +14,8 @@ impl PeerContacts {
     /// Pings all members, if it is time.
     pub(crate) fn ping_all(&mut self, now: Now, effects: &mut Effects) {
         if now.ms >= self.next_ping_ms {
-            self.next_ping_ms = now.ms - now.ms % PING_PERIOD_MS + PING_PERIOD_MS;
+            // A fixed schedule keeps a late tick from delaying all later pings.
+            self.next_ping_ms = (now.ms + 1).next_multiple_of(PING_PERIOD_MS);
             effects.extend(self.members().map(|(node, _)| self.ping(node, now)));
         }
     }

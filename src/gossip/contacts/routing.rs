@@ -11,6 +11,8 @@ use crate::message::{Message, Relay};
 /// to allow for slow networks.
 const RESPONSE_TIMEOUT_MS: u64 = 500;
 const RESPONSE_TIMEOUT_MS_MAX: u64 = 4_000;
+/// The number of doublings that take the shortest response timeout to the longest.
+const DOUBLINGS_MAX: u32 = 3;
 /// Maximum number of nodes that are asked in parallel to relay a message.
 const RELAYS_MAX: usize = 3;
 
@@ -19,11 +21,11 @@ impl PeerContacts {
     pub(crate) fn post(&self, to: NodeId, message: Message) -> Effect {
         match self.peers.get(&to).and_then(|peer| peer.via) {
             None => Effect::Send { to, relay: None, message },
-            Some(via) => self.post_by(via, to, message),
+            Some(via) => self.post_via(via, to, message),
         }
     }
 
-    fn post_by(&self, via: NodeId, to: NodeId, message: Message) -> Effect {
+    fn post_via(&self, via: NodeId, to: NodeId, message: Message) -> Effect {
         Effect::Send { to: via, relay: Some(Relay { from: self.me.node, to }), message }
     }
 
@@ -37,7 +39,7 @@ impl PeerContacts {
     ) {
         if self.peers.get(&to).is_some_and(|peer| peer.timeouts > 0) {
             for via in self.choose_relays(to) {
-                effects.push(self.post_by(via, to, message.clone()));
+                effects.push(self.post_via(via, to, message.clone()));
             }
         }
         effects.push(self.post(to, message));
@@ -55,7 +57,8 @@ impl PeerContacts {
             .collect::<Vec<_>>();
 
         while relays.len() > RELAYS_MAX {
-            relays.swap_remove(self.rng.random_range(0..relays.len()));
+            let index = self.rng.random_range(0..relays.len());
+            relays.swap_remove(index);
         }
         relays
     }
@@ -72,7 +75,8 @@ impl PeerContacts {
         let Some(peer) = self.peers.get(&node) else { return RESPONSE_TIMEOUT_MS };
 
         let initial_ms = RESPONSE_TIMEOUT_MS.max(2 * peer.window.round_trip_ms());
-        (initial_ms << peer.timeouts.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
+        let doublings = peer.timeouts.min(DOUBLINGS_MAX);
+        (initial_ms << doublings).min(RESPONSE_TIMEOUT_MS_MAX)
     }
 
     /// Records that a peer has responded in time, which resets its response timeout.
