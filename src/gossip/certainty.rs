@@ -1,24 +1,41 @@
-//! Tracks whether this node is sure that it knows all live entries (protocol A15).
+//! Tracks whether this node is *sure*, or may be missing live entries (protocol A15).
+//!
+//! When a node is partitioned from the majority, clients renew their leases elsewhere. The leases
+//! expire on the partitioned node, and it lists an empty group although all members are running.
+//! The node cannot prevent that, but it can warn its clients by calling itself *unsure*.
+//!
+//! A node is unsure while it is starting, paused or without a majority. It stays unsure for another
+//! 10 s, in which the live clients return and register again:
+//!
+//! ```text
+//!  majority lost         majority regained         10 s later
+//! ──────┼────────────────────────┼──────────────────────┼──────▶ time
+//!  sure │         unsure         │        unsure        │ sure
+//! ```
 
 use crate::clock::Now;
 use crate::heartbeats::DOWN_AFTER_MS;
 
-/// Twice the clients' longest renewal period, which is enough for live services to re-register.
+/// How long a node stays unsure after the cause has passed. This is twice the clients' longest
+/// renewal period, which is enough for live services to register again.
 const UNSURE_FOR_MS: u64 = 10_000;
 
-/// The time from which this node is sure.
+/// The state from which a node decides whether it is sure.
 ///
 /// Invariants:
-/// - A node that clients cannot use is unsure, and its 10 s have not started. That period exists so
-///   that clients can return, so a slow start must not use it up.
-/// - Only a new process can skip the 10 s, by receiving the state of a sure peer. That state is out
-///   of date once the process has lost its majority or was paused.
+/// - A node that clients cannot use yet is unsure, and its 10 s have not started. That period
+///   exists so that clients can return, so a slow start must not use it up.
+/// - Only a starting process can skip the 10 s, by receiving the state of a sure peer. That state
+///   is out of date once the process has lost its majority or was paused.
 #[derive(Debug)]
 pub struct Certainty {
+    /// The time at which the node becomes sure, unless an update postpones it.
     sure_from_ms: u64,
-    /// The time of the last update, and the node's situation then.
+    /// The time of the last update. A long gap since then reveals a pause.
     updated_ms: u64,
+    /// True if clients could use the node at the last update.
     is_serving: bool,
+    /// True if more than half of the voters were alive at the last update.
     has_majority: bool,
     /// True if this process has received the state of a sure peer.
     has_sure_state: bool,
@@ -53,8 +70,9 @@ impl Certainty {
         self.has_sure_state = true;
     }
 
-    /// Updates the state, and must be called in every step. `is_serving` says whether clients can
-    /// use the node.
+    /// Postpones the time at which the node becomes sure, as long as there is a cause. Call this in
+    /// every step, because a gap counts as a pause. `is_serving` is true if clients can use the
+    /// node.
     pub fn update(&mut self, has_majority: bool, is_serving: bool, now: Now) {
         // The node may have missed operations since it received the state of a sure peer.
         let was_paused = self.was_paused(now);

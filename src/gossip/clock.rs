@@ -1,9 +1,20 @@
-//! The hybrid logical clock. Its timestamps always respect causality, and follow the wall clock
-//! where possible.
+//! The hybrid logical clock (Kulkarni et al. 2014, *Logical Physical Clocks*), and the time that
+//! the runtime passes in.
 //!
-//! Based on Kulkarni et al. 2014, *Logical Physical Clocks*. A timestamp is the number of
-//! milliseconds since the Unix epoch, shifted left by 16 bits, plus a counter. The counter carries
-//! into the milliseconds, so the clock never stalls when the wall clock jumps back.
+//! Timestamps decide which grant wins a conflict, and which metadata is the latest. Wall clocks
+//! alone cannot do that, because they differ between nodes and can jump back. A hybrid clock
+//! follows the wall clock where it can, but stays above the timestamps that it has issued or seen.
+//!
+//! A timestamp is the milliseconds since the Unix epoch, shifted left by 16 bits, plus a counter.
+//! The counter carries into the milliseconds, so it never runs out. For example:
+//!
+//! | wall clock | event | timestamp (milliseconds, counter) |
+//! |---|---|---|
+//! | 1000 | issue a timestamp | (1000, 0) |
+//! | 1000 | issue another one | (1000, 1) |
+//! | 1000 | see the timestamp of a peer whose clock is ahead | (5000, 0) |
+//! | 1000 | issue a timestamp | (5000, 1) |
+//! | 1200 | issue a timestamp 200 ms later | (5200, 0) |
 
 /// The current time, which the runtime passes to the core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,11 +32,12 @@ pub const TIME_MAX: u64 = 1 << 62;
 /// The amount by which two millisecond clocks can differ through rounding alone.
 const ROUNDING_MS: u64 = 2;
 
-/// The clock of one node. Each timestamp is greater than all timestamps that the node has issued or
-/// seen.
+/// The hybrid logical clock of one node. Each timestamp is greater than all that the node has
+/// issued, and all that it has seen up to the accepted maximum.
 ///
-/// A clock that is ahead of the wall clock stays ahead, and keeps advancing in real time. If it
-/// only counted operations, the grants of a less busy node would look older.
+/// A clock that is ahead of the wall clock stays ahead, and keeps advancing in real time. If only
+/// its counter advanced, a later grant on an idle node would look older than an earlier grant on a
+/// busy node.
 #[derive(Clone, Debug, Default)]
 pub struct HybridClock {
     /// The highest timestamp so far. It never decreases, even if the wall clock does.
@@ -56,7 +68,8 @@ impl HybridClock {
     fn advance_to(&mut self, stamp: u64, now: Now) -> u64 {
         debug_assert!(stamp >= self.last, "the clock goes back from {} to {stamp}", self.last);
 
-        // A clock that is ahead gets no help from the wall clock, so it follows monotonic time.
+        // Add the real time that has passed to the last timestamp. If the result is ahead of the
+        // wall clock, it takes the wall clock's place.
         let elapsed_ms = now.ms.saturating_sub(self.last_set_ms);
         let projected_ms = (self.last >> COUNTER_BITS) + elapsed_ms;
         let is_ahead = projected_ms > now.wall_ms.saturating_add(ROUNDING_MS);
@@ -66,7 +79,7 @@ impl HybridClock {
         self.last
     }
 
-    /// Converts milliseconds to this clock's unit.
+    /// Returns the first timestamp of a millisecond since the Unix epoch.
     pub fn time_of(ms: u64) -> u64 {
         ms.min(TIME_MAX >> COUNTER_BITS) << COUNTER_BITS
     }

@@ -1,5 +1,24 @@
-//! Executes commands immediately against this node's local state. The checks are made in the order
-//! of protocol C6.
+//! Executes client commands against this node's own state: register, unregister, join and leave.
+//! Commands for leases are passed on to `leases.rs`.
+//!
+//! A command is checked in the same order as in `cp` (protocol C6), and then becomes an operation
+//! that is applied immediately and replicated later. Only the registration of a free name may first
+//! wait for another node: see [`CommandHandler::attempt`].
+//!
+//! A *grant* is one registration or membership, and its *holder* is a name with its owner, or a
+//! group with its member. Nodes grant independently, so one key (a name, or a member of a group)
+//! can have several grants. After a partition, a name might have these:
+//!
+//! | owner | lease | the grant is |
+//! |---|---|---|
+//! | Alice | live | active and best-ranked, so clients see Alice's entry |
+//! | Alice | another live one | active, and a *sibling*: part of the same visible entry |
+//! | Bob | live | active, until the conflict is resolved against it |
+//! | Carol | hidden, as its nodes are silent | inactive, but it may come back |
+//!
+//! A registration can replace grants in two ways. A *takeover* replaces all of them, whoever holds
+//! them. A *handover* has a condition that the visible entry meets, such as its fencing token, and
+//! leaves the inactive grants of other owners alone.
 
 use std::sync::Arc;
 
@@ -20,21 +39,23 @@ use crate::effects::Executed;
 use crate::leases::{LeaseHandler, LeaseView, may_act};
 use crate::reservations::{Advice, Attempt, Claims, Inquiry};
 
-/// Maximum number of pending removals of grants that have not arrived. The limit is needed because
-/// clients can forge fencing tokens (protocol T7).
+/// Maximum number of removals that wait for their grant to arrive from a peer. The limit is needed
+/// because clients can forge fencing tokens (protocol T7).
 const PENDING_REMOVALS_MAX: usize = 4_096;
 
-/// Boxed because entries are large and rejections are rare.
+/// A rejection, which is boxed because it may contain a whole entry.
 type Rejected = Box<Rejection>;
 
 /// The facts about a name's current holder that are needed to check a registration.
 struct CurrentHolder {
+    /// The name's visible entry.
     entry: Entry,
-    /// The grant that the client already has with this lease, if any.
+    /// The holder's grant with the request's owner and lease. If there is one, the request repeats
+    /// an earlier registration.
     own_grant: Option<OpId>,
     /// True if the request's fencing token is that of one of the holder's active grants.
     token_matches: bool,
-    /// True if one of those grants took over the grant with the request's fencing token.
+    /// True if the holder got the name by replacing the grant with the request's fencing token.
     token_superseded: bool,
     /// The grants that a handover replaces: all active grants, and the holder's inactive ones.
     replaced_grants: Vec<OpId>,
@@ -42,6 +63,7 @@ struct CurrentHolder {
 
 /// The executor of client commands, for the duration of one call.
 pub struct CommandHandler<'a> {
+    /// The handler for leases, through which commands also reach the replica and the current time.
     pub leases: LeaseHandler<'a>,
 }
 
@@ -92,8 +114,13 @@ impl CommandHandler<'_> {
         is_live && leases.terms(lease).is_some_and(|terms| !may_act(by, &terms))
     }
 
-    /// Executes a command, unless it would grant a free name for which the inquiry has no
-    /// reservation yet (protocol A16).
+    /// Executes a command, unless it would grant a free name that is not reserved yet (protocol
+    /// A16).
+    ///
+    /// To keep two nodes from granting a name simultaneously, each first sends a *claim* to the
+    /// name's *arbiter*, a node that reserves the name for one claim at a time. `claims` sends
+    /// those messages, and `inquiry` is the progress of this request, which the caller keeps
+    /// between attempts.
     pub fn attempt(
         &mut self,
         claims: &mut Claims,
@@ -123,7 +150,7 @@ impl CommandHandler<'_> {
             }
             Advice::Wait { until_ms } => Attempt::Pending { until_ms },
 
-            // The arbiter considers the name taken or reserved. Record who gets it meanwhile.
+            // Another owner may be about to get the name. If so, remember its grant for `GiveUp`.
             Advice::Defer { until_ms } => {
                 inquiry.watch(competitors, name, owner);
                 Attempt::Pending { until_ms }
@@ -185,12 +212,14 @@ impl CommandHandler<'_> {
             return Advice::Execute { is_reserved: false };
         }
 
-        // The name has only inactive grants, which a late keep-alive at a peer could bring back.
+        // The name has only inactive grants. A peer that has not heard of a lease's expiry could
+        // still accept a keep-alive and bring one back, so wait until all peers have heard of it.
         if slot.is_some() {
             inquiry.await_peers(&replica.map, *now);
         }
 
-        // The client may be unable to keep its lease alive until it has the response.
+        // The client may be unable to renew its lease until it has the response, so stop waiting
+        // well before the lease expires.
         if let Some(terms) = lease.and_then(|lease| self.leases.view().terms(lease)) {
             let wait_ms_max = terms.ttl_ms * 3 / 4;
             inquiry.limit(wait_ms_max);
@@ -305,7 +334,8 @@ impl CommandHandler<'_> {
         let shown = self.visible_entry_for(holder).expect("the caller holds it");
         let newest = shown.newest();
 
-        // Metadata that only a sibling grant has would disappear with that grant.
+        // Equal metadata is not enough if it is stored in a sibling grant, because it would
+        // disappear when the sibling's lease expires.
         let is_up_to_date = newest.grant.id == own_grant && newest.meta() == meta;
         let operation =
             if is_up_to_date { newest.changed().id } else { self.set_meta(own_grant, meta) };
@@ -367,6 +397,7 @@ impl CommandHandler<'_> {
                 None => return Rejection::NotFound.into(),
             },
             Some(Token::Ap(token)) => match grants.get(OpId::of(token)) {
+                // The id is only part of the token, and may be that of an unrelated grant.
                 Some(grant) if GrantKey::of(&grant.holder) == key && grant.token() == *token => {
                     grant.holder.clone()
                 }
@@ -395,7 +426,8 @@ impl CommandHandler<'_> {
     /// Removes a grant that this node does not have, because it was already removed or has not
     /// arrived yet.
     fn remove_absent(&mut self, key: GrantKey, token: &ApToken) -> Executed {
-        // An operation that was applied here, but has no grant now, counts as already removed.
+        // If this node has applied the operation that the token names, the grant was removed since.
+        // Operations are numbered from 1, so a token with the number 0 is forged.
         let id = OpId::of(token);
         if id.number > 0 && self.leases.replica.map.version.covers(id) {
             return Executed { outcome: Outcome::Ended(DeleteOutcome::Before), operation: None };
@@ -406,7 +438,8 @@ impl CommandHandler<'_> {
             return self.reject_stale_token(&key);
         }
 
-        // The removal carries the key and the full fencing token, so that a guessed id cannot
+        // The grant may still be on its way, and is removed wherever it meets this operation. The
+        // operation carries the key and the full fencing token, so that a guessed id cannot
         // remove another client's grant (protocol T5).
         let stamp = self.leases.replica.next_stamp(self.leases.now);
         let grant = UnseenGrant { id, hlc: token.hlc, key };
@@ -486,7 +519,8 @@ fn rejection_naming(grant: Arc<Grant>, condition: &Condition) -> Rejection {
     }
 }
 
-/// Returns whether a command is a delete that would find nothing.
+/// Returns whether a command is a delete that would find nothing here. Its target may still be on
+/// the way from a peer, so the caller catches up first (protocol A17).
 pub fn finds_nothing(leases: LeaseView, action: &Action) -> bool {
     let key = match action {
         Action::Unregister { name, token: None } => GrantKey::Name(name.clone()),
@@ -505,8 +539,9 @@ pub fn finds_nothing(leases: LeaseView, action: &Action) -> bool {
     leases.replica.map.grants.shown_entry(&key).is_none()
 }
 
-/// Returns another owner whose grant is hidden, unless the new grant replaces that grant. The
-/// client is warned, because the two conflict if the hidden lease reappears (protocol A6).
+/// Returns another owner whose grant of the name has a hidden lease, unless the new grant replaces
+/// it. The response warns the client, because the two grants conflict if the lease comes back
+/// (protocol A6).
 fn hidden_owner(
     slot: &GrantSlot,
     visibility: &Visibility,
@@ -522,8 +557,9 @@ fn hidden_owner(
     Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(hidden.token()) })
 }
 
-/// Returns the lineage of a grant that takes over others. It extends the lineage of the best of
-/// them, so that the new grant outranks each of them on every node.
+/// Returns the lineage of a grant that replaces the grants `takes`: the first grant in its chain of
+/// takeovers, and the length of that chain. Continuing the chain of the best replaced grant makes
+/// the new grant outrank all of them on every node (protocol A4).
 fn lineage(slot: &GrantSlot, takes: &[OpId], policy: RankPolicy) -> Option<Lineage> {
     let taken = slot.all().iter().filter(|held| takes.contains(&held.grant.id));
     let best = taken.min_by_key(|held| Rank::of(policy, &held.grant))?;

@@ -1,8 +1,14 @@
 //! Remembers who got a name while a registration was waiting for it (protocol A16).
 //!
-//! If a name is held for less than a round trip, each grant arrives together with its removal. A
-//! registration that loses every race then never sees the name taken. It must not conclude at its
-//! deadline that the arbiter has failed, because the name is only busy.
+//! Before a node grants a free name, it asks the name's *arbiter*, a node that reserves the name
+//! for one registration at a time and defers the others. A registration that has no reservation by
+//! its deadline normally assumes that the arbiter has failed, and takes the name anyway.
+//!
+//! That is wrong for a busy name. Suppose that clients of node 1 each hold a lock for less than a
+//! round trip. Each grant then reaches node 2 together with its removal, so the name always looks
+//! free there, although the arbiter keeps deferring Bob's registration. Node 2 therefore records
+//! the grants that pass by. If there was one, it rejects Bob's registration at the deadline, and
+//! names that grant as the reason.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,16 +17,16 @@ use quorate_api::{Holder, Name, Owner};
 
 use crate::crdt::operation::Grant;
 
-/// The registrations at this node that have been deferred, by name and by the id of their inquiry.
+/// The deferred registrations at this node, each with the latest grant that it has lost to.
 ///
 /// A registration is removed when its request ends, and a name together with its last registration.
 /// The memory is therefore bounded by the requests in progress.
 #[derive(Debug, Default)]
 pub struct Competitors {
+    /// For each name, the registrations by the id of their inquiry (their request to the arbiter).
     by_name: BTreeMap<Name, BTreeMap<u64, WaitingRegistration>>,
 }
 
-/// A deferred registration.
 #[derive(Debug)]
 struct WaitingRegistration {
     owner: Owner,

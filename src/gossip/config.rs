@@ -15,28 +15,31 @@ const KEPT_BYTES_DEFAULT: usize = 32 << 20;
 /// The settings of a [`Core`](crate::Core). Start from [`CoreConfig::new`].
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
-    /// This process's incarnation.
+    /// The id of this process: the node's id, and random bits that are new at each start.
     pub incarnation: Incarnation,
     /// The other members of the cluster.
     pub peers: Vec<NodeId>,
     /// Nodes that were permanently removed from the cluster.
     pub removed: BTreeSet<NodeId>,
-    /// True if the cluster has not accepted this node as a member yet. No peer would respond until
-    /// then, so the node does not serve requests.
+    /// True if the cluster has not accepted this node as a member yet. Until it has, no peer sends
+    /// its state, so the node does not serve requests.
     pub is_joining: bool,
-    /// False if clients reach this node only after [`crate::Core::open_to_clients`].
+    /// True if clients can reach this node from the start. Otherwise, call
+    /// [`crate::Core::open_to_clients`] once they can.
     pub is_open_to_clients: bool,
     /// The rule that resolves conflicts. It must be the same on all nodes.
     pub policy: RankPolicy,
     /// Maximum number of operations retained for lagging peers. A peer that needs an older
-    /// operation gets a state transfer instead.
+    /// operation gets a copy of the whole state instead.
     pub kept_operations: usize,
     /// Maximum size of the retained operations in bytes. The same limit applies separately to
     /// conflict records.
     pub kept_bytes: usize,
-    /// The approximate size of one batch of a pull, in bytes. A response has up to 16 batches.
+    /// The approximate size in bytes of one batch of the operations or state that a lagging peer
+    /// fetches. A response has up to 16 batches.
     pub page_bytes: usize,
-    /// The seed for choosing the peers for anti-entropy and for relaying.
+    /// The seed for the random choice of peers with which to compare state, or through which to
+    /// relay.
     pub seed: u64,
     /// The bugs that a test injects.
     #[doc(hidden)]

@@ -1,5 +1,19 @@
-//! Resolves conflicts (protocol A4, A6). When several owners hold a name, the best-ranked one keeps
-//! it. Each losing grant is withdrawn (removed), and gets exactly one conflict record.
+//! Resolves conflicts between the owners of a name, and expires the records of those conflicts
+//! (protocol A4, A5, A6).
+//!
+//! During a partition, node 1 may grant a name to Alice while node 2 grants it to Bob. Afterwards,
+//! every node has both grants and ranks them in the same way, so all show the same winner, say
+//! Alice. Bob's grant is then *withdrawn*: an operation removes it, and creates the conflict record
+//! that tells Bob that he has lost.
+//!
+//! Each node asks two questions before it withdraws a grant:
+//!
+//! 1. Does the winner still exist? If Alice has unregistered, and only that operation has yet to
+//!    arrive, withdrawing Bob's grant would leave the name without an owner.
+//! 2. Is it this node's job? Normally the loser's *home*, the node that created the grant, does it.
+//!
+//! If the node cannot act, it keeps the name in [`UndecidedNames`] and retries on later ticks.
+//! [`RecordRetention`] forgets the conflict records again.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -24,8 +38,8 @@ const FORGET_LEN_MAX: usize = 2_000;
 /// winner may have been deleted, or because other nodes are responsible for removing the losers.
 ///
 /// A name stays here until this node has seen it without a loser, or has withdrawn the losers
-/// itself. Otherwise the name is examined only when it changes, and a loser might never be
-/// notified.
+/// itself. Without this list, a name would be examined only when its grants change, and a loser
+/// might never be notified.
 #[derive(Debug, Default)]
 pub struct UndecidedNames {
     pub(super) names: BTreeSet<Name>,
@@ -34,7 +48,7 @@ pub struct UndecidedNames {
 }
 
 impl UndecidedNames {
-    /// Resolves the conflicts of one batch of names that have changed.
+    /// Resolves one batch of the names that have several owners and whose grants have changed.
     pub fn resolve_changed(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         let names = replica.map.grants.take_contested(SCAN_LEN_MAX);
         self.resolve(names, replica, contacts, now);
@@ -99,7 +113,8 @@ fn withdraw(defeat: Defeat, replica: &mut Replica, now: Now) {
 #[derive(Debug)]
 pub struct RecordRetention {
     bytes_max: usize,
-    /// The losers of the acknowledged records, by the time at which they are forgotten.
+    /// The acknowledged records in the order in which they are forgotten, as (due time in
+    /// milliseconds, id of the losing grant).
     due: BTreeSet<(u64, OpId)>,
 }
 
@@ -108,14 +123,15 @@ impl RecordRetention {
         Self { bytes_max, due: BTreeSet::new() }
     }
 
-    /// Forgets some records, and returns whether more are left to forget.
+    /// Forgets the records that are due, and a batch of those beyond the memory limit. Returns true
+    /// if the batch was full, so that the records may still exceed the limit.
     pub fn forget_some(&mut self, records: &mut LossRecords, now: Now) -> bool {
         for loser in records.take_new_acks() {
             self.due.insert((now.ms + KEPT_ACKNOWLEDGED_MS, loser));
         }
 
-        // A record that was dropped to free memory leaves the queue early, so that the queue does
-        // not keep growing for an hour.
+        // Also pop records that were already dropped to free memory, although they are not due.
+        // Otherwise the queue could keep growing for an hour.
         while let Some((due_ms, loser)) = self.due.first().copied()
             && (due_ms <= now.ms || records.get(loser).is_none())
         {
@@ -138,7 +154,7 @@ impl RecordRetention {
 struct Decision {
     /// The losers that this node withdraws.
     defeats: Vec<Defeat>,
-    /// True if the name has no other losers.
+    /// True if no loser is left after those withdrawals.
     is_resolved: bool,
 }
 
@@ -162,7 +178,8 @@ impl ConflictResolver<'_> {
         let Some(shown) = slot.shown(&grants.visibility) else { return Decision::NO_CONFLICT };
         let winner = &shown.grant;
 
-        // Grants to the same owner never conflict (protocol A7), and an inactive grant cannot lose.
+        // Grants to the same owner never conflict (protocol A7). A grant whose lease is not live is
+        // inactive, and cannot lose.
         let losers = slot
             .all()
             .iter()
@@ -190,14 +207,14 @@ impl ConflictResolver<'_> {
             })
             .collect::<Vec<_>>();
 
-        // A node that must withdraw one of the other losers may go down before it has done so.
+        // Keep the name if other nodes must withdraw some of the losers. If such a node goes down
+        // first, its job may pass to this one.
         let is_resolved = defeats.len() == losers.len();
         Decision { defeats, is_resolved }
     }
 
     /// Returns whether the winner may already have been deleted, so that resolution has to wait
-    /// (protocol A5). That is the case while this node is catching up, or if only silent processes
-    /// have timers for the winner's lease.
+    /// (protocol A5).
     fn may_have_ended(&self, winner: &Grant) -> bool {
         // The operations that this node is still fetching may include the winner's removal.
         if self.contacts.is_catching_up() {
@@ -225,7 +242,8 @@ impl ConflictResolver<'_> {
         timer_processes.contains(&me)
     }
 
-    /// Returns the processes that are alive and have a timer for the grant's lease.
+    /// Returns the processes that are alive and run a timer for the grant's lease, which a process
+    /// does after it has received a keep-alive.
     fn timer_processes(&self, grant: &Grant) -> Vec<Incarnation> {
         let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of(lease));
         timers

@@ -1,5 +1,24 @@
-//! This node's view of each peer (protocol A1, A5): whether it is alive, its version vector,
-//! and the route to it.
+//! This node's view of its peers (protocol A1, A5).
+//!
+//! Nodes do not agree on who is up. Each one pings the others, and moves every peer through this
+//! cycle by itself:
+//!
+//! ```text
+//!         responds               its operations have been fetched
+//!   Down ──────────▶ CatchingUp ──────────────────────────────────▶ Alive
+//!    ▲                   │                                            │
+//!    └───────────────────┴────────────── silent for 1.5 s ────────────┘
+//! ```
+//!
+//! A peer that restarts is a new process, or *incarnation*, and is catching up again. A peer that
+//! is not down is *reachable*, or *in reach*. From these states, [`PeerContacts`] derives:
+//!
+//! - whether this node has a majority, and how stale its responses may be
+//! - its *side* of a partition, which is the set of reachable nodes, for garbage collection
+//! - how many nodes have applied a write
+//! - the *arbiter* of a name, which is the node to ask before granting the name
+//!
+//! `contacts/pings.rs` gathers the evidence, and `contacts/routing.rs` picks the route to a peer.
 
 mod pings;
 mod routing;
@@ -28,8 +47,9 @@ pub enum Liveness {
     /// The process has not responded for a while, or another incarnation has replaced it.
     #[default]
     Down,
-    /// The process responds, but this node has not applied all of its state yet.
+    /// The process responds, but this node is still fetching the operations that it missed.
     CatchingUp,
+    /// The process responds, and this node has caught up with it.
     Alive,
 }
 
@@ -45,47 +65,56 @@ pub enum Liveness {
 pub struct Peer {
     /// False once the peer was removed from the cluster.
     pub is_member: bool,
-    /// The peer's incarnation that responded most recently, and its liveness.
+    /// The peer's incarnation that responded most recently. `None` if none has responded yet.
     pub incarnation: Option<Incarnation>,
     pub liveness: Liveness,
     /// The send time of the last ping that the peer responded to directly.
     pub responded_ms: Option<u64>,
-    /// The round-trip time of that ping. Reservations do not use the window's slowly rising
-    /// estimate, because they must allow for a link that has just become slow.
+    /// The round-trip time of that ping. Requests to an arbiter use it instead of the slowly rising
+    /// estimate in `window`, because their deadline must allow for a link that has just become
+    /// slow.
     round_trip_ms: u64,
-    /// True if the peer was sure in its last pong.
+    /// True if the peer's last pong said that it is sure to have all live entries (protocol A15).
     says_sure: bool,
-    /// When contact was lost or, if there has never been any, when this process learnt of the peer.
+    /// When the peer last stopped being alive or, if it never was, when this process learnt of it.
     pub down_since_ms: u64,
-    /// When contact was last restored or lost.
+    /// When the peer last came back, restarted or went down.
     pub returned_ms: u64,
     /// When the peer's port last began to refuse connections.
     refused_ms: Option<u64>,
-    /// The version vector that the peer has reported.
+    /// The operations that the peer is known to have applied, accumulated from its messages.
     pub applied: VersionVector,
+    /// The peer's latest report. All reports are discarded when any peer comes or goes.
     pub report: Option<PeerReport>,
     /// The number of this process's last operation that was pushed to the peer or skipped.
     pub pushed: u64,
-    /// The deadline for the confirmation of the pushes in flight, and their number.
+    /// The time by which the peer must confirm the pushes in flight, if there are any.
     pub push_due_ms: Option<u64>,
+    /// The number of pushed batches that the peer has yet to confirm.
     pub unconfirmed: usize,
+    /// Whether the peer keeps up with this node's pushes.
     pub progress: PushProgress,
+    /// The limit on how much this node sends to the peer without a confirmation.
     pub window: SendWindow,
-    /// True if this process has fetched the peer's state, or knows that it cannot.
+    /// True if startup no longer waits for the peer, because this process has fetched the peer's
+    /// state or knows that it cannot.
     pub was_asked: bool,
     /// True if the peer has sent a message that no correct node would send.
     pub has_sent_invalid: bool,
     /// The number of consecutive pulls and pushes that timed out.
     timeouts: u32,
-    /// The node that relays messages to the peer.
+    /// The node that relays messages to the peer. `None` if they are sent directly.
     via: Option<NodeId>,
 }
 
-/// A peer's latest report of the operations that it has applied.
+/// A peer's response to [`PeerContacts::ask_applied`].
 #[derive(Clone, Debug)]
 pub struct PeerReport {
+    /// The operations that the peer had applied.
     pub version: VersionVector,
+    /// The peer's own side of a partition.
     pub side: SideId,
+    /// When the report arrived.
     pub at_ms: u64,
 }
 
@@ -98,9 +127,9 @@ struct VoterCount {
 /// A node's knowledge of its peers: which of them are alive, and what they have applied.
 ///
 /// Invariants:
-/// - Only heartbeats make a peer go down or come back, so that peers and their leases are judged by
-///   the same evidence (protocol A1).
-/// - The side epoch changes before any operation can reach a peer that was down. Garbage collection
+/// - A member goes down or comes back only by its heartbeats, and not when a connection closes or
+///   opens. Peers and their leases are therefore judged by the same evidence (protocol A1).
+/// - `side_epoch` changes before any operation can reach a peer that was down. Garbage collection
 ///   relies on that to know which leases cannot have crossed a partition (protocol A3).
 pub struct PeerContacts {
     /// This process.
@@ -111,13 +140,15 @@ pub struct PeerContacts {
     /// Members without a vote. They are not part of any majority, so that a quorum of `cp` is
     /// always a majority of `ap`.
     pub(crate) learners: BTreeSet<NodeId>,
-    /// The learners that have not finished joining. Their absence makes no response stale.
+    /// The learners that have not finished joining. Their absence does not count as staleness.
     pub(crate) joining: BTreeSet<NodeId>,
     pub(crate) heartbeats: HeartbeatTable,
     pub(crate) certainty: Certainty,
     next_ping_ms: u64,
-    /// A counter of returning peers. It starts at a random value, so that a restart changes it too.
+    /// A counter that increases at each contact with a peer that was down. It starts at a random
+    /// value, so that a restart changes it too.
     side_epoch: u64,
+    /// The source for the random choice of peers and relays.
     rng: StdRng,
 }
 
@@ -157,7 +188,8 @@ impl Peer {
 
     /// Records the peer's own response to a ping that was sent at `sent_ms`.
     fn note_pong(&mut self, sent_ms: u64, is_sure: bool, now: Now) {
-        // A late peer is pinged over both connections, so its pongs can arrive out of order.
+        // Two nodes have two connections. A peer whose pong is late is pinged over both, so its
+        // pongs can arrive out of order.
         let round_trip_ms = now.ms - sent_ms;
         if self.responded_ms < Some(sent_ms) {
             self.responded_ms = Some(sent_ms);
@@ -293,8 +325,8 @@ impl PeerContacts {
         self.members().all(|(_, peer)| peer.liveness == Liveness::Alive)
     }
 
-    /// Returns whether this node is still fetching operations, which may remove visible or hidden
-    /// entries.
+    /// Returns whether this node is still fetching operations from a peer that has come back. Those
+    /// operations may remove any entry that this node has.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.count(Liveness::CatchingUp) > 0
     }
@@ -339,15 +371,15 @@ impl PeerContacts {
 
             match peer.liveness {
                 Liveness::Alive => peer.down_since_ms = now.ms,
-                // The catch-up was interrupted. It may have delivered the start of a timer that
-                // ended long ago, but not yet its end.
+                // The catch-up was interrupted. It may have delivered the start of a lease timer
+                // but not its end, so that an expired lease would look live (protocol A2).
                 Liveness::CatchingUp => self.heartbeats.await_all(),
                 Liveness::Down => {}
             }
             peer.set_responding(responding, now);
             changed.push(*node);
 
-            // The peer may learn of leases that only this side has known (protocol A3).
+            // A returning peer will learn of the leases created in its absence (protocol A3).
             if responding.is_some() {
                 self.side_epoch = self.side_epoch.wrapping_add(1);
             }
@@ -383,8 +415,8 @@ impl PeerContacts {
         }
     }
 
-    /// Returns the id of this node's side of a partition: a hash of the reachable nodes, including
-    /// this one, and the side epoch.
+    /// Returns the id of this node's side of a partition. While the id stays the same, this node
+    /// has reached the same peers and has sent no operation to any other.
     pub(crate) fn side(&self) -> SideId {
         let mut nodes = BTreeSet::from_iter(self.peers_in_reach());
         nodes.insert(self.me.node);
@@ -396,8 +428,8 @@ impl PeerContacts {
         SideId { nodes: hash.finish() as u64, epoch: self.side_epoch }
     }
 
-    /// Returns the sides that the reachable nodes report, if all of them agree on the set of
-    /// reachable nodes.
+    /// Returns the sides that the reachable peers have reported, followed by this node's own.
+    /// Returns `None` if a report is missing, or the nodes disagree on which nodes are reachable.
     pub(crate) fn reported_sides(&self) -> Option<Vec<SideId>> {
         let own = self.side();
 
@@ -417,15 +449,18 @@ impl PeerContacts {
 
 /// The operations that the peers have applied (protocol A8).
 impl PeerContacts {
-    /// Asks all reachable peers for their version vectors. `read` is the id of a quorum read.
+    /// Asks all reachable peers which operations they have applied. `read` is the id of the quorum
+    /// read that waits for the responses, or `None` if they are only to be recorded.
     pub fn ask_applied(&self, read: Option<u64>, effects: &mut Effects) {
         for peer in self.peers_in_reach() {
             effects.push(self.post(peer, Message::AskApplied { read }));
         }
     }
 
-    /// Returns how many nodes, including this one, have all of these operations, and how many
-    /// either have them or are reachable and so may have them soon.
+    /// Counts the copies of these operations, and returns `(holding, expected)`:
+    ///
+    /// - `holding` is the number of nodes that have them all, including this node.
+    /// - `expected` adds the reachable peers that lack some, and so may have them soon.
     pub fn holders(&self, operations: &VersionVector) -> (usize, usize) {
         let mut holding = 1;
         let mut expected = 1;
@@ -440,8 +475,8 @@ impl PeerContacts {
         (holding, expected)
     }
 
-    /// Returns whether this process's operation with this number is still on its way to some peer
-    /// that is making steady progress.
+    /// Returns whether some peer is worth waiting for: it has yet to confirm this process's
+    /// operation with this number, but is alive and keeps up with the pushes.
     pub fn is_in_transit(&self, number: u64, now: Now) -> bool {
         self.peers.values().any(|peer| {
             peer.applied.get(self.me) < number
@@ -450,7 +485,8 @@ impl PeerContacts {
         })
     }
 
-    /// Records what a peer has applied, and wakes the requests that wait for confirmations.
+    /// Adds `version` to what a peer is known to have applied, and wakes the requests that wait for
+    /// confirmations.
     pub(crate) fn set_applied(
         &mut self,
         node: NodeId,
@@ -460,7 +496,7 @@ impl PeerContacts {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.applied.merge(version);
 
-        // Incarnations that only this peer has ever mentioned must not accumulate.
+        // A faulty peer could make the vector grow forever by inventing incarnations.
         if peer.applied.len() > APPLIED_INCARNATIONS_MAX {
             peer.applied = version.clone();
         }
@@ -469,7 +505,8 @@ impl PeerContacts {
     }
 }
 
-/// Arbiters (protocol A16).
+/// Arbiters (protocol A16). A name's arbiter reserves the name for one node at a time, so that two
+/// nodes do not grant it simultaneously.
 impl PeerContacts {
     /// Returns a name's arbiter among the reachable nodes, or `None` if it is this node.
     ///
@@ -509,14 +546,16 @@ impl PeerContacts {
     }
 
     /// Returns whether a peer's process is gone, which a refused connection shows long before the
-    /// heartbeats time out. A later heartbeat disproves that, because a firewall can refuse the
-    /// connections of one node while the others keep asking the peer.
+    /// heartbeats time out.
+    ///
+    /// A later heartbeat disproves the refusal. A firewall may reject only this node, which must
+    /// then choose the same arbiter as the nodes that still reach the peer.
     fn has_stopped(&self, node: NodeId, peer: &Peer) -> bool {
         peer.refused_ms.is_some_and(|refused_ms| !self.has_heard_since(node, refused_ms))
     }
 
-    /// Returns whether no peer has come or gone lately. After such a change, another node may not
-    /// have noticed it yet, and may be asking another arbiter.
+    /// Returns whether no peer has come or gone lately, or is catching up. Nodes notice such a
+    /// change at different times, and may choose different arbiters for a name until all have.
     pub(crate) fn is_stable(&self, now: Now) -> bool {
         self.peers.values().all(|peer| {
             let changed_ms = peer.returned_ms.max(peer.refused_ms.unwrap_or(0));

@@ -1,8 +1,19 @@
 //! The `ap` protocol of one node: a command, message or timer comes in, effects come out.
 //!
-//! The core reads no clock and touches no socket or disk. [`Core::step`] does everything that must
-//! follow a change, regardless of its cause. The work itself is done by handlers that borrow parts
-//! of the core: `commands.rs` and `leases.rs` for clients, and `peers.rs` for other nodes.
+//! [`Core`] owns the node's state, and is the interface for its runtime. It reads no clock and
+//! touches no socket or disk, so the same code runs in a server and in a simulation. The runtime
+//! wraps each input in a *step*:
+//!
+//! ```text
+//! core.step(now, &mut effects, |core, now, effects| core.receive(peer, envelope, now, effects));
+//! ```
+//!
+//! The closure applies the input, and [`Core::step`] then does what must follow any change, such as
+//! resolving conflicts and pushing new operations to peers. The runtime holds a lock during a step,
+//! so large jobs are done in batches, and [`Effect::Unfinished`] asks for the next batch.
+//!
+//! Most methods delegate to handlers that borrow parts of the core: `commands.rs` and `leases.rs`
+//! for clients, and `peers.rs` for other nodes.
 
 #[cfg(any(test, feature = "injected-bugs"))]
 pub(crate) mod tests;
@@ -38,7 +49,7 @@ use crate::startup::Startup;
 use crate::sync::Exchange;
 use crate::validate::is_plausible;
 
-/// After a gap this long, the process assumes that it or its machine was paused.
+/// After this long without a tick, the process assumes that it or its machine was paused.
 const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 /// One node of the registry, as a state machine without I/O.
@@ -50,29 +61,35 @@ const PAUSE_THRESHOLD_MS: u64 = 1_000;
 /// - Each change of the registry has woken the waiting requests, and each new operation has been
 ///   pushed to the peers that are ready for it. No handler has to remember either.
 /// - If work was left over to keep the step short, [`Effect::Unfinished`] asks for the next tick.
-/// - A change of the node's certainty has been announced with [`Effect::Certainty`], so that
-///   watchers learn that the node is unsure (protocol A15).
+/// - If the node has become *unsure* (it may be missing live entries) or sure again,
+///   [`Effect::Certainty`] has woken the watchers (protocol A15).
 pub struct Core {
     #[cfg(any(test, feature = "injected-bugs"))]
     bugs: crate::injected_bugs::BugInjector,
+    /// This node's copy of the registry, with its clock and its log of operations.
     replica: Replica,
     contacts: PeerContacts,
+    /// The progress of fetching missing operations or state from peers.
     exchange: Exchange,
+    /// The deadlines of the lease timers that this process runs.
     leases: OwnDeadlines,
+    /// This node's requests to reserve free names before it grants them.
     claims: Claims,
     garbage: GarbageCollector,
+    /// The names with a conflict that has to be retried.
     undecided: UndecidedNames,
+    /// The schedule for forgetting conflict records.
     retention: RecordRetention,
     startup: Startup,
     is_open_to_clients: bool,
     last_tick_ms: u64,
     /// The number of the first event since this node became sure. `None` while it is unsure.
     first_sure_event: Option<u64>,
-    /// True if work is left over. Steps are kept short so that other tasks can get the lock.
+    /// True if the current step has left work for the next tick.
     is_unfinished: bool,
-    /// The map's change counter after the last step.
+    /// The map's change counter when waiting requests were last woken.
     announced_changes: u64,
-    /// The number of this process's last operation after the last step.
+    /// The number of this process's last operation that was handed to the [`PushSender`].
     pushed_number: u64,
 }
 
@@ -119,10 +136,13 @@ impl Core {
         work: impl FnOnce(&mut Self, Now, &mut Effects) -> T,
     ) -> T {
         observe!(self.replica, Stepping(now));
+
+        // When a lease expires or comes back, the events for all its entries have to be produced
+        // (a *recount*). A large lease is spread over several steps.
         self.replica.map.grants.limit_recounts(VIEW_LEN_MAX);
 
-        // Input that queued up in the sockets during a pause must not be evaluated against the
-        // state from before the pause.
+        // After a pause, tick first. Otherwise a keep-alive that has waited in a socket could renew
+        // a lease that expired during the pause.
         if now.ms > self.last_tick_ms + PAUSE_THRESHOLD_MS {
             self.tick(now, effects);
         }
@@ -144,7 +164,7 @@ impl Core {
         result
     }
 
-    /// Removes the losing grants of the contested names that have changed.
+    /// Removes the losing grants of the names that have several owners and have changed.
     fn resolve_conflicts(&mut self, now: Now) {
         #[cfg(any(test, feature = "injected-bugs"))]
         tests::damage_state(self, now);
@@ -201,8 +221,8 @@ impl Core {
         observe!(self.replica, Ticking);
         self.last_tick_ms = now.ms;
 
-        // Old conflict records go first, so that a record added in this step still exists for its
-        // events.
+        // Forget old conflict records before anything adds new ones. A record that was added and
+        // forgotten in the same step would never reach the watchers.
         let has_more_to_forget = self.retention.forget_some(&mut self.replica.map.records, now);
         self.is_unfinished |= has_more_to_forget;
 
@@ -226,8 +246,8 @@ impl Core {
         self.startup.update(&self.contacts, &self.replica, now.ms);
     }
 
-    /// Ends a batch of expired and abandoned timers, and continues to remove the entries of revoked
-    /// leases.
+    /// Ends a batch of the lease timers that have expired or whose process is gone, and continues
+    /// to remove the entries of revoked leases.
     fn end_leases(&mut self, now: Now) {
         let is_serving = self.is_serving();
         let mut leases = self.lease_handler(now);
@@ -278,15 +298,18 @@ impl Core {
         self.is_open_to_clients = true;
     }
 
-    /// Executes a command immediately, without asking an arbiter. `by` is the client's credential,
-    /// or `None` for an admin.
+    /// Executes a command immediately, without reserving a free name first as [`Core::attempt`]
+    /// does. `by` is the client's credential, or `None` for an admin.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action, now: Now) -> Executed {
         CommandHandler { leases: self.lease_handler(now) }.execute(by, action)
     }
 
-    /// Executes a command, unless it would grant a free name for which the inquiry has no
-    /// reservation yet (protocol A16). Repeat the attempt, each time in a new step, until the
-    /// command is executed, or else call [`Core::abandon`].
+    /// Executes a command, unless it would grant a free name that is not reserved yet (protocol
+    /// A16).
+    ///
+    /// The reservation comes from the name's *arbiter*, a node that lets only one node at a time
+    /// grant the name. `inquiry` tracks this request's wait for it. Repeat the attempt, each time
+    /// in a new step, until the command is executed, or else call [`Core::abandon`].
     pub fn attempt(
         &mut self,
         inquiry: &mut Inquiry,
@@ -307,7 +330,8 @@ impl Core {
         inquiry.unwatch(&mut self.replica.competitors);
     }
 
-    /// Returns whether a command is a delete that would find nothing (protocol A17).
+    /// Returns whether a command is a delete that would find nothing here. Its target may still be
+    /// on the way from a peer, so catch up before executing it (protocol A17).
     pub fn finds_nothing(&self, action: &Action) -> bool {
         commands::finds_nothing(self.leases(), action)
     }
@@ -332,7 +356,8 @@ impl Core {
         self.lease_handler(now).clear_for_reuse(lease, by)
     }
 
-    /// Returns whether a request that needs this lease can stop waiting to learn of it.
+    /// Returns whether this node knows enough about a lease to handle a request for it. If not, the
+    /// lease may still be on its way from a peer: see [`Core::look_for`].
     pub fn is_lease_decided(&self, lease: &LeaseId) -> bool {
         self.leases().is_decided(lease)
     }
@@ -352,7 +377,8 @@ impl Core {
 
 /// Queries, conflict records, and the state of this node.
 impl Core {
-    /// Evaluates a query locally. `include_hidden` adds the entries whose lease is hidden.
+    /// Evaluates a query locally. `include_hidden` adds the entries whose lease is *hidden*,
+    /// because the nodes that run its timers are silent.
     pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> QueryResult {
         let result = match query {
             Query::Lease { lease, page } => self.leases().status(lease, page, now),
@@ -489,7 +515,8 @@ impl Core {
         EventPosition { incarnation: self.incarnation(), next: self.replica.events.next() }
     }
 
-    /// Returns whether this node has been continuously sure since it produced this event.
+    /// Returns whether this node has been continuously sure since it produced the event with this
+    /// number.
     pub fn is_sure_since(&self, event: u64, now: Now) -> bool {
         self.first_sure_event.is_some_and(|first| first <= event)
             && self.contacts.certainty.is_sure(now)
@@ -510,7 +537,8 @@ impl Core {
 
 /// Messages.
 impl Core {
-    /// Handles or relays a message from a peer's connection.
+    /// Handles a message that arrived on the connection to `peer`, or relays it if its envelope
+    /// names another recipient.
     pub fn receive(&mut self, peer: NodeId, envelope: Envelope, now: Now, effects: &mut Effects) {
         let Envelope { relay, message } = envelope;
         let Some(Relay { from, to }) = relay else {
@@ -524,9 +552,9 @@ impl Core {
             return;
         }
 
-        // Relay only one hop, and only the peer's own messages, so that it cannot impersonate
-        // another node. The recipient may be marked as down here, because a new process requests
-        // its state before it has been pinged.
+        // Relay only the peer's own messages, which allows a single hop and keeps the peer from
+        // impersonating another node here. Relay even to a member that is marked as down, because a
+        // restarted node fetches state before this node has had a pong from it.
         if from == peer && self.contacts.members().any(|(node, _)| node == to) {
             effects.push(Effect::Send { to, relay, message });
         }
@@ -563,7 +591,8 @@ impl Core {
         self.push_sender(now).resume(node, effects);
     }
 
-    /// Handles the first refusal by a peer to which there was a connection (protocol A16).
+    /// Records that a peer to which there was a connection has begun to refuse connections. Its
+    /// process has probably stopped, so it is no longer chosen as an arbiter (protocol A16).
     pub fn refused(&mut self, node: NodeId, now: Now) {
         observe!(self.replica, Dialled(node, DialProgress::Lost(now)));
         self.contacts.note_refusal(node, now);
@@ -580,7 +609,7 @@ impl Core {
         self.peer_handler(now).set_members(members, removed, effects);
     }
 
-    /// Sets the members without a vote, and those among them that are waiting for one.
+    /// Sets the members without a vote. `joining` are those among them that are waiting to get one.
     pub fn set_learners(&mut self, learners: BTreeSet<NodeId>, joining: BTreeSet<NodeId>) {
         self.contacts.learners = learners;
         self.contacts.joining = joining;

@@ -5,12 +5,14 @@ use quorate_api::{NodeId, Outcome, Rejection};
 use crate::crdt::version_vector::{OpId, VersionVector};
 use crate::message::{Message, Relay};
 
-/// The outcome of a command, and the operation that another node must apply to reflect it.
+/// The result of executing a command on this node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Executed {
     /// The outcome to report to the client.
     pub outcome: Outcome,
-    /// `None` if the command was rejected, or its target had already been deleted.
+    /// The operation that another node must have applied to reflect the command, so a replicated
+    /// write waits for it. `None` if the command was rejected, or its target had already been
+    /// deleted.
     pub operation: Option<OpId>,
 }
 
@@ -20,13 +22,16 @@ impl From<Rejection> for Executed {
     }
 }
 
-/// An arbiter's response to one claim.
+/// The response to a *claim*, which is a request to reserve a free name before granting it. It
+/// comes from the name's *arbiter*, the node that reserves the name for one claim at a time
+/// (protocol A16).
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum ArbiterResponse {
-    /// The name is reserved, and may be granted once this node has applied the operations `after`.
+    /// The name is reserved. It may be granted once this node has applied the operations `after`,
+    /// which cover the grants that the arbiter has removed.
     Yes { after: VersionVector },
-    /// The arbiter has deferred the claim, so the name is not reserved yet.
+    /// The name is not reserved, usually because it is taken or reserved for another claim.
     Wait,
 }
 
@@ -46,10 +51,12 @@ pub enum Effect {
     Changed,
     /// Wake waiting requests: a peer has confirmed operations, or was marked as down.
     Confirmed,
-    /// Wake watchers: this node has become sure, or unsure.
+    /// Wake watchers: this node has become unsure (it may be missing live entries), or sure again.
     Certainty,
-    /// A peer has responded to a quorum read with its version vector.
+    /// The peer `from` has responded to the quorum read with the id `read`. It has applied the
+    /// operations `version`.
     Applied { from: NodeId, read: u64, version: VersionVector },
-    /// An arbiter has responded to a claim. Pass the response to [`crate::Inquiry::record`].
+    /// An arbiter has responded to a claim, not necessarily with a reservation. Pass the response
+    /// to [`crate::Inquiry::record`] of the inquiry with this id.
     Reserved { inquiry: u64, response: ArbiterResponse },
 }

@@ -1,9 +1,18 @@
-//! The initial state of a watch. Pages are built only as the watcher reads them, so a watcher that
-//! does not read costs nothing.
+//! The initial state of a watch: all matching entries, in pages.
 //!
-//! Entries keep changing while the pages are sent, so each page records the number of the next
-//! event. The page reflects all earlier events for its keys, and later events are sent after the
-//! last page.
+//! A snapshot for each new watcher would block writers and take memory. Instead, each page is built
+//! from the live state when the watcher is ready for it, and the events produced in the meantime
+//! are sent after the last page. A later page may already show the result of such an event:
+//!
+//! | what happens | what the watcher gets |
+//! |---|---|
+//! | page 1 is built, with the names a to m | page 1 |
+//! | event 7 changes the names b and x | nothing yet |
+//! | page 2 is built, with the names n to z | page 2, which has the new x |
+//! | the scan has ended | event 7, but only its change of b |
+//!
+//! To filter the events like this, the scan remembers the keys of each page, and the number of the
+//! next event when the page was built. The page *reflects* all earlier events for its keys.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -14,10 +23,11 @@ use crate::crdt::grants::GrantTable;
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::operation::GrantKey;
 
-/// Maximum number of keys examined while writers are blocked.
+/// Maximum number of keys examined for one page, during which writers are blocked.
 const SCAN_LEN_MAX: usize = 1_000;
-/// Maximum number of entries in a page, and approximate maximum size of their metadata in bytes.
+/// Maximum number of entries in a page.
 const PAGE_LEN_MAX: usize = 500;
+/// Approximate maximum size of the metadata in a page.
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// The two key spaces, which are scanned separately.
@@ -30,6 +40,7 @@ enum KeySpace {
 /// One name or group, or all that have a given prefix.
 struct KeyRange {
     space: KeySpace,
+    /// The name or group or, if `is_prefix` is set, the prefix.
     text: String,
     is_prefix: bool,
     /// The pages that were built so far. Each covers the keys after those of the previous page.
@@ -56,8 +67,8 @@ impl PageSummary {
 /// Invariants:
 /// - The ranges do not overlap, and the pages of a range are in the order of their keys. So each
 ///   key belongs to at most one page, and no entry is sent twice.
-/// - A page reflects exactly the events before its `next_event`. [`EntryScan::rest`] drops those
-///   changes, which would otherwise take the watcher back to an older state.
+/// - A page reflects exactly the events that were produced before it was built.
+///   [`EntryScan::rest`] drops their changes, which would take the watcher back to an older state.
 pub struct EntryScan {
     /// The ranges of names and then those of groups, each in byte order.
     ranges: Vec<KeyRange>,
@@ -83,8 +94,8 @@ impl EntryScan {
         Self { ranges, current: 0 }
     }
 
-    /// Returns the next page, which may be empty, or `None` at the end. `next` is the number of the
-    /// next event.
+    /// Returns the next page, which may be empty, or `None` at the end. `next_event` is the number
+    /// that the node's next event will have.
     pub fn page(&mut self, map: &ReplicatedMap, next_event: u64) -> Option<Vec<Entry>> {
         let range = self.ranges.get_mut(self.current)?;
         let after = range.pages.last().and_then(|page| page.last_key.clone());
@@ -93,7 +104,8 @@ impl EntryScan {
         let mut bytes = 0;
         let mut last_key = None;
         for (index, (key, slot)) in range.slots(&map.grants, after).enumerate() {
-            // Use the counted entry, because lookups may be ahead of the events.
+            // The events of a large lease can lag behind lookups. The counted entry is the one that
+            // the events so far describe, so the later events will fit the page.
             if let Some(entry) = slot.counted_entry() {
                 bytes += entry.meta.size();
                 entries.push(entry);
@@ -107,6 +119,7 @@ impl EntryScan {
             }
         }
 
+        // A page that did not hit a limit has reached the end of its range.
         if last_key.is_none() {
             self.current += 1;
         }
@@ -114,13 +127,15 @@ impl EntryScan {
         Some(entries)
     }
 
-    /// Returns the number of the first event that no page reflects.
+    /// Returns the event number from which no page reflects any event, so that [`EntryScan::rest`]
+    /// is no longer needed.
     pub fn end(&self) -> u64 {
         let pages = self.ranges.iter().flat_map(|range| &range.pages);
         pages.map(|page| page.next_event).max().unwrap_or(0)
     }
 
-    /// Returns the part of an event that no page reflects, or `None` if that is the whole event.
+    /// Returns a copy of an event without the changes that a page already reflects. Returns `None`
+    /// if there are no such changes, so that the event can be sent as it is.
     pub fn rest(&self, event_number: u64, event: &ChangeSet) -> Option<ChangeSet> {
         if !event.changes.iter().any(|change| self.reflects(event_number, change)) {
             return None;
@@ -201,6 +216,7 @@ impl KeyRange {
 /// Returns the ranges of these prefixes and keys in byte order, without those that lie within
 /// another one.
 fn disjoint_ranges(space: KeySpace, prefixes: &[String], keys: Vec<&str>) -> Vec<KeyRange> {
+    // Each pattern is a pair (text, is_prefix).
     let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), true));
     let keys = keys.into_iter().map(|key| (key, false));
     let mut patterns = prefixes.chain(keys).collect::<Vec<_>>();

@@ -1,8 +1,21 @@
 //! Produces the events for watchers (protocol A10).
 //!
-//! An event is the difference between a key's previous and current visible entry, regardless of the
-//! cause. A watcher that applies the events therefore has this node's visible state. Only the
-//! *reason* given for a deletion depends on the cause.
+//! Events cannot simply describe operations. An entry also changes without one, for example when
+//! its lease is hidden because a node is silent, and an operation may change only an invisible
+//! grant. The map therefore logs each changed key with its previous visible entry, and this file
+//! reports the difference to the current one:
+//!
+//! | before | after | change for a name |
+//! |---|---|---|
+//! | none | Alice | `Registered` |
+//! | Alice | Alice, with other metadata | `Updated` |
+//! | Alice | none | `Ended`, with a reason |
+//! | Alice | Bob, who took the name over | `Registered`, with the previous entry |
+//! | Alice | Bob, who won a conflict | `Ended`, and then `Registered` |
+//!
+//! A watcher that applies the changes has this node's visible state. Only the reason for a deletion
+//! depends on the cause, which [`end_reason`] works out. An *event* is a numbered set of changes,
+//! and also announces new conflict records.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +39,7 @@ const KEYS_MAX: usize = 100;
 #[derive(Debug, Default)]
 pub struct EventQueue {
     pending: Vec<ChangeSet>,
+    /// The number of the next event.
     next: u64,
 }
 
@@ -41,14 +55,15 @@ impl EventQueue {
     }
 
     /// Produces events for the changes since the last call. `operation` is their cause, if there is
-    /// one.
+    /// one. Names with several owners are held back until the end of the step, by which time their
+    /// conflict may have been resolved.
     pub fn make(&mut self, map: &mut ReplicatedMap, operation: Option<&Operation>) {
         let is_end_of_step = false;
         let log = map.grants.take_changes(is_end_of_step);
         self.add(log, map, operation);
     }
 
-    /// Produces the last events of a step.
+    /// Produces the last events of a step, including those that were held back.
     pub fn finish_step(&mut self, map: &mut ReplicatedMap) {
         let is_end_of_step = true;
         let log = map.grants.take_changes(is_end_of_step);
@@ -142,8 +157,11 @@ fn deletion(entry: Entry, reason: EndReason) -> Change {
     }
 }
 
-/// Returns why an entry is no longer visible, or `None` if it was taken over or its owner has a
-/// better grant.
+/// Returns why the entry `before` is no longer visible, trying the most reliable evidence first.
+/// `EndReason::Given` means that a client deleted the entry, and is also the fallback.
+///
+/// Returns `None` if `after` replaces it without a deletion: the name was taken over, or the same
+/// owner has a better grant.
 fn end_reason(
     map: &ReplicatedMap,
     operation: Option<&Operation>,
@@ -167,7 +185,8 @@ fn end_reason(
 
     let is_removed = map.grants.get(id).is_none();
     if is_removed {
-        // A lying peer may name a lease as the reason for any removal (protocol T2).
+        // An entry without a lease cannot have expired, even if a faulty peer's operation says so
+        // (protocol T2).
         if before.lease.is_none() {
             return Some(EndReason::Given);
         }
@@ -188,14 +207,14 @@ fn end_reason(
         }
     }
 
-    // A peer's state does not say why it lacks a grant.
+    // The reason is unknown, for example if the removal came with a copy of a peer's state.
     if is_removed {
         return Some(EndReason::Given);
     }
 
     // The grant still exists, and its lease, if any, is live.
     match after {
-        // The lease is live again, and this key has yet to be recounted.
+        // The lease was hidden and is live again, but the events for its entries lag behind.
         None => Some(EndReason::LeaseExpired),
         // Another owner's grant ranks better, and the conflict is not resolved yet.
         Some(after) if after.holder != before.holder => {
@@ -207,8 +226,8 @@ fn end_reason(
 
 /// Returns the reason that an operation gives for removing this grant, if it gives one.
 ///
-/// The event of a contested name is held back, so it may follow an operation that has removed
-/// another grant of the name, for another reason.
+/// The operation may be about another grant, because the events of a name with several owners are
+/// held back and can be produced after a later operation.
 fn removal_reason(operation: &Operation, grant: OpId) -> Option<EndReason> {
     match operation {
         Operation::Remove { grants, reason, .. } if grants.contains(&grant) => match reason {

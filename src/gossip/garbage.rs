@@ -1,7 +1,21 @@
-//! Garbage collection of entries whose lease has ended on all nodes (protocol A3), and of state
-//! left behind by past incarnations (protocol A14).
+//! Removes the grants of leases that have ended on all nodes (protocol A3).
 //!
-//! Both wait for a [`Round`], after which no relevant operation can still be in flight.
+//! Each node that receives keep-alives for a lease runs a timer for it. When the last known timer
+//! ends, the lease is an *orphan*: its grants are invisible, but still take memory. They cannot be
+//! removed immediately, because another node may have a timer that this node does not know of:
+//!
+//! - The news of that timer may be in flight. The collector therefore waits for a [`Round`], an
+//!   exchange of version vectors after which it has all operations that its reachable peers had.
+//! - The timer may run on a member that is down, but is only partitioned. While a member is down,
+//!   the collector therefore takes only leases that the member cannot have heard of.
+//!
+//! For example, node 1 creates the lease `old`, and then node 3 is partitioned. Nodes 1 and 2
+//! report to each other that they reach only each other, and so agree on their *side* of the
+//! partition. Node 1 then creates the lease `new`, and later both leases expire there. The grants
+//! of `old` stay, because its holder may be renewing it at node 3. The grants of `new` are removed.
+//!
+//! [`GarbageCollector::tick`] also removes the grants of a lease whose id has passed to another
+//! credential, and runs the two jobs of `past_incarnations.rs`.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -21,26 +35,25 @@ use crate::round::Round;
 const PERIOD_MS: u64 = 500;
 /// Maximum number of leases examined for one round.
 const LEASES_MAX: usize = 10_000;
-/// Maximum number of entries examined in one step. Entries that other nodes must remove count too,
+/// Maximum number of grants examined in one scan. Grants that other nodes must remove count too,
 /// but they soon disappear, so they cannot block the scan for long.
 const SCAN_LEN_MAX: usize = 20_000;
 
 /// The progress of this node's garbage collection.
 ///
 /// Invariants:
-/// - Entries are removed only after a round that began when their lease had no timer. Otherwise a
-///   new timer could still be in flight, and a live lease would lose its entries.
-/// - A round for leases is abandoned when `side` changes, because a member that was down may have
-///   learnt of the leases.
-/// - Incarnations are closed only while all members are alive, because any member may have the only
-///   copy of an operation.
-/// - No round runs without work, because peers are asked for their vectors while one runs.
+/// - An orphan's grants are removed only after a round that began when the lease had no timer.
+///   Otherwise a new timer could still be in flight, and a live lease would lose its entries.
+/// - That round is abandoned when `side` changes, because a member that was down may have learnt of
+///   the leases.
+/// - No round starts without work, because peers are asked for reports while one runs.
 #[derive(Debug, Default)]
 pub struct GarbageCollector {
     /// When this node next looks for garbage.
     next_search_ms: u64,
+    /// The leases that are being collected, if any.
     orphans: Option<OrphanedLeases>,
-    /// The next round begins after this lease.
+    /// The last lease of the previous search, after which the next search continues.
     last_examined: Option<LeaseId>,
     incarnations: IncarnationCloser,
     /// Set while a member is down and all reachable nodes agree on who is reachable.
@@ -57,9 +70,11 @@ struct OrphanedLeases {
 /// This node's side of a partition, as all nodes on that side report it.
 #[derive(Debug)]
 struct AgreedSide {
+    /// The side as each reachable node sees it. A node's report changes when it has contact with a
+    /// member that was down.
     reports: Vec<SideId>,
-    /// This incarnation's last operation number when the reports first agreed. No later operation
-    /// can have reached the members that are down.
+    /// The number of this process's last operation when the reports first agreed. No later
+    /// operation can have reached the members that are down.
     last_shared: u64,
 }
 
@@ -119,7 +134,7 @@ impl GarbageCollector {
     }
 
     /// Starts a round for the next batch of collectable leases. A lease is collectable if it has no
-    /// timer, no unreachable member can know of it, and this node must remove some of its entries.
+    /// timer, no member that is down can know of it, and this node must remove some of its grants.
     fn find_orphans(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) {
         debug_assert!(
             self.side.is_some() || contacts.count(Liveness::Down) == 0,
@@ -169,7 +184,7 @@ impl GarbageCollector {
         !has_stayed_on_side
     }
 
-    /// Removes some entries of the leases whose round is complete.
+    /// Removes as many grants as fit into one operation, from the leases whose round is complete.
     fn remove_orphaned_grants(
         &mut self,
         replica: &mut Replica,
@@ -193,7 +208,7 @@ impl GarbageCollector {
             .collect::<Vec<_>>();
         replica.remove_all(&garbage, &RemoveReason::LeaseEnded, now);
 
-        // After a full operation, the same leases may have more entries.
+        // If the operation was full, these leases may have more grants, so they stay in the list.
         if garbage.len() < REMOVE_LEN_MAX {
             leases.drain(..batch_len);
         }
@@ -205,8 +220,10 @@ impl GarbageCollector {
     }
 }
 
-/// Removes a batch of the grants whose lease id has passed to another credential. That needs no
-/// round, because their holder can no longer keep them alive here.
+/// Removes a batch of the grants whose lease id has passed to another credential, which happens if
+/// two credentials create the same id during a partition (protocol A2).
+///
+/// This needs no round, because the former credential can no longer keep the grants alive here.
 fn remove_disowned(replica: &mut Replica, now: Now) {
     let map = &mut replica.map;
     let mut batch = map.disowned.split_off(map.disowned.len().saturating_sub(REMOVE_LEN_MAX));
@@ -215,9 +232,7 @@ fn remove_disowned(replica: &mut Replica, now: Now) {
 }
 
 /// Returns whether this node must remove a grant whose lease has ended. Normally that is the job of
-/// the grant's home (the node that created it), or of the lowest node id if the home was removed.
-/// While a member is down, each node collects only leases that it created, and removes all of their
-/// grants.
+/// the grant's *home*, the node that created it.
 fn is_mine_to_remove(grant: OpId, replica: &Replica, contacts: &PeerContacts) -> bool {
     let home = grant.incarnation.node;
     if home == replica.incarnation.node {

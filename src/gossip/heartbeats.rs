@@ -1,10 +1,18 @@
 //! Tracks when each process was last known to be alive (protocol A1). This is a node's only
 //! evidence for the liveness of its peers and of their leases.
 //!
-//! A node pings every member, and each pong says how long ago its sender heard from each process.
-//! The ages are counted back from when the *ping was sent*, so a recorded time is never later than
-//! the true time. Neither a pong that waited in a buffer nor a report that circulates among peers
-//! can keep a dead process alive.
+//! A node pings every member. Each pong has *heartbeats*, which say how long ago its sender heard
+//! from each process, so a node also hears of processes that it cannot reach. For example, node 1
+//! sends a ping at 1000 ms, and node 2's pong arrives at 1400 ms and says "I heard node 3 150 ms
+//! ago". Node 1 records that node 3 was alive at 850 ms.
+//!
+//! The age is counted back from when the *ping was sent*, so the recorded time is never later than
+//! the true time. Neither a pong that waited in a buffer nor a heartbeat that circulates among
+//! peers can keep a dead process alive.
+//!
+//! A heartbeat also has the number of the process's last operation. When a silent process returns,
+//! its heartbeat arrives before the operations that it made meanwhile, which may have ended lease
+//! timers. Those operations are *awaited*: the timers do not count again until they have arrived.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +27,15 @@ pub const PING_PERIOD_MS: u64 = 200;
 /// A process is down after this much silence. TCP can retransmit a segment twice in that time, and
 /// the shortest lease stays live for another half second, in which its holder can fail over.
 pub const DOWN_AFTER_MS: u64 = 1_500;
-/// After its process was last heard, a timer stays active for its TTL plus this margin, because the
-/// process may have accepted a keep-alive since.
+/// After its process was last heard, a lease timer counts for its TTL plus this margin, because the
+/// process may have accepted a keep-alive since. A process that was silent for longer than the
+/// margin also has its operations awaited when it returns.
 pub const SILENCE_EXTRA_MS: u64 = 1_000;
 /// Maximum number of processes tracked. Beyond that, indirect reports of new ones are ignored.
 const PROCESSES_MAX: usize = 1_000;
 
-/// The known state of one process. Times before the local process started are negative.
+/// The latest evidence that one process is alive. Times before this process started can be
+/// negative.
 ///
 /// Invariants, regardless of what peers report:
 /// - `at_ms` never decreases, so a delayed pong cannot make a process look silent.
@@ -53,8 +63,8 @@ impl LastHeard {
         let at_ms = (sent_ms as i64).saturating_sub_unsigned(heartbeat.age_ms);
         let was_silent = now.ms.saturating_sub_signed(self.at_ms) >= SILENCE_EXTRA_MS;
 
-        // Use the most recent number rather than the highest, so that a wrong one is not awaited
-        // forever.
+        // Keep the operation number of the most recent heartbeat rather than the highest number.
+        // Otherwise an operation that a faulty peer has invented would be awaited forever.
         if at_ms >= self.at_ms {
             self.at_ms = at_ms;
             self.last_operation = heartbeat.last;
@@ -117,16 +127,15 @@ impl HeartbeatTable {
         self.heard.get(&incarnation).map_or(0, |heard| heard.last_operation)
     }
 
-    /// Awaits all operations that any process is known to have made so far.
+    /// Marks as awaited all operations that any process is known to have made so far.
     pub fn await_all(&mut self) {
         for heard in self.heard.values_mut() {
             heard.awaited_operation = heard.last_operation;
         }
     }
 
-    /// Returns whether a version vector lacks awaited operations of a process: those that it made
-    /// while it was silent, or before [`await_all`](Self::await_all). Heartbeats travel faster and
-    /// further than operations.
+    /// Returns whether `version` lacks awaited operations of a process: those that it made while it
+    /// was silent, or before [`await_all`](Self::await_all).
     pub fn is_ahead_of(&self, incarnation: Incarnation, version: &VersionVector) -> bool {
         self.heard
             .get(&incarnation)

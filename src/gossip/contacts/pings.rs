@@ -1,4 +1,15 @@
-//! Pings and pongs. They are never relayed, because their purpose is to find out which links work.
+//! Sends pings, and builds and handles the pongs that respond to them (protocol A1).
+//!
+//! Each node pings every member five times a second. A pong has *heartbeats*, which say how long
+//! ago its sender heard from each process. A pong from node 3 might say:
+//!
+//! | process | age | responds directly to node 3 |
+//! |---|---|---|
+//! | node 3 itself | 0 ms | yes |
+//! | node 2 | 150 ms | yes, so node 3 can relay messages to it |
+//! | a stopped process that still has lease timers | 8,000 ms | no |
+//!
+//! Pings and pongs are never relayed, because their purpose is to find out which links work.
 
 use quorate_api::NodeId;
 
@@ -57,7 +68,8 @@ impl PeerContacts {
             peer.incarnation == Some(incarnation) && peer.responds_directly(now)
         });
 
-        // A process that does not respond matters only while its silence can hide a lease.
+        // Peers need the age of an unreachable process only to decide when its lease timers stop
+        // counting.
         if !is_direct && !map.timers.has_incarnation(incarnation) {
             return None;
         }

@@ -1,4 +1,11 @@
-//! Routing.
+//! Chooses the route of a message to a peer, and the timeout for the response.
+//!
+//! The link between nodes 1 and 2 can fail while both still reach node 3. Node 1 then sends its
+//! messages for node 2 to node 3, which *relays* them. Node 1 learns of that route when node 3's
+//! pong mentions node 2 (see `pings.rs`), or when a message from node 2 arrives through node 3.
+//!
+//! After a timeout, node 1 forgets the route. It sends the next request both directly and through a
+//! few random relays, and keeps the route by which the response arrives.
 
 use quorate_api::NodeId;
 use rand::RngExt;
