@@ -13,7 +13,7 @@ use super::version_vector::OpId;
 /// Invariants:
 /// - A key keeps the entry that it had before its first change, however often it changes before the
 ///   log is drained. An event is the difference between that entry and the current one.
-/// - A key is in at most one of `keys` and `waiting`, or one change would be reported twice.
+/// - A key is in at most one of `keys` and `deferred`, or one change would be reported twice.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeLog {
     is_watched: bool,
@@ -22,7 +22,7 @@ pub struct ChangeLog {
     pub keys: BTreeMap<GrantKey, Option<Entry>>,
     /// Changed keys that wait for the end of the step or their next change. They are kept apart, so
     /// that a step with many of them does not examine them all after each operation.
-    waiting: BTreeMap<GrantKey, Option<Entry>>,
+    deferred: BTreeMap<GrantKey, Option<Entry>>,
     /// The losers of new conflict records.
     pub losers: BTreeSet<OpId>,
 }
@@ -43,7 +43,11 @@ impl ChangeLog {
 
     /// Records that the entry of a holder's key is about to change. `before` returns the current
     /// entry, and is called only if that entry is needed.
-    pub(super) fn note_key(&mut self, holder: &Holder, before: impl FnOnce() -> Option<Entry>) {
+    pub(super) fn record_key(
+        &mut self,
+        holder: &Holder,
+        current_entry: impl FnOnce() -> Option<Entry>,
+    ) {
         self.has_changes = true;
         if !self.is_watched {
             return;
@@ -51,45 +55,46 @@ impl ChangeLog {
 
         // Events are relative to the entry that watchers saw last, so the first change counts.
         let key = GrantKey::of(holder);
-        let earlier = self.waiting.remove(&key);
+        let earlier = self.deferred.remove(&key);
         debug_assert!(
             earlier.is_none() || !self.keys.contains_key(&key),
-            "{key:?} is both changed and waiting"
+            "{key:?} is both changed and deferred"
         );
-        self.keys.entry(key).or_insert_with(|| earlier.unwrap_or_else(before));
+        self.keys.entry(key).or_insert_with(|| earlier.unwrap_or_else(current_entry));
     }
 
     /// Records that this loser has a new conflict record.
-    pub(super) fn note_record(&mut self, loser: OpId) {
+    pub(super) fn record_conflict(&mut self, loser: OpId) {
         self.has_changes = true;
         if self.is_watched {
             self.losers.insert(loser);
         }
     }
 
-    /// Drains the changes, if there are any. Until the end of the step, keys for which `waits`
-    /// returns true stay in the log. `waits` is not called again for such a key until the key
+    /// Drains the changes, if there are any. Until the end of the step, keys for which `should_defer`
+    /// returns true stay in the log. `should_defer` is not called again for such a key until the key
     /// changes, so its result must depend on nothing else.
     pub(super) fn take(
         &mut self,
         is_end_of_step: bool,
-        waits: impl Fn(&GrantKey) -> bool,
+        should_defer: impl Fn(&GrantKey) -> bool,
     ) -> Option<Self> {
         if !self.has_changes {
             return None;
         }
 
-        let mut waiting = std::mem::take(&mut self.waiting);
+        let mut deferred = std::mem::take(&mut self.deferred);
         if is_end_of_step {
-            self.keys.append(&mut waiting);
+            self.keys.append(&mut deferred);
         } else {
-            waiting.extend(self.keys.extract_if(.., |key, _| waits(key)));
+            let newly_deferred = self.keys.extract_if(.., |key, _| should_defer(key));
+            deferred.extend(newly_deferred);
         }
 
         let rest = Self {
             is_watched: self.is_watched,
-            has_changes: !waiting.is_empty(),
-            waiting,
+            has_changes: !deferred.is_empty(),
+            deferred,
             ..Self::default()
         };
         Some(std::mem::replace(self, rest))
@@ -109,15 +114,15 @@ mod tests {
         let mut log = ChangeLog::default();
         log.watch();
         let examined = Cell::new(0);
-        let waits = |_: &GrantKey| {
+        let should_defer = |_: &GrantKey| {
             examined.set(examined.get() + 1);
             true
         };
         for at in 0..100 {
-            log.note_key(&Holder::Owner(text(&format!("n{at}")), text("o")), || None);
-            assert!(log.take(false, waits).unwrap().keys.is_empty());
+            log.record_key(&Holder::Owner(text(&format!("n{at}")), text("o")), || None);
+            assert!(log.take(false, should_defer).unwrap().keys.is_empty());
         }
-        assert_eq!(log.take(true, waits).unwrap().keys.len(), 100);
+        assert_eq!(log.take(true, should_defer).unwrap().keys.len(), 100);
         assert_eq!((examined.get(), log.has_changes()), (100, false));
     }
 }

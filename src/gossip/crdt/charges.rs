@@ -30,20 +30,26 @@ const GENERATED_ID_LEN: usize = 32;
 
 /// Returns the approximate memory of a grant whose strings have this total length.
 pub fn grant_bytes(text_len: usize) -> usize {
-    // Add a quarter to the strings, because the allocator rounds sizes up.
-    GRANT_BYTES + text_len * 5 / 4
+    GRANT_BYTES + string_bytes(text_len)
 }
 
 /// Returns the approximate memory of a lease with one timer. The id is `None` if the node will
 /// choose it.
 pub fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
-    LEASE_BYTES + credential.map_or(0, |_| CREDENTIAL_BYTES) + timer_bytes(lease, credential)
+    let index_bytes = if credential.is_some() { CREDENTIAL_BYTES } else { 0 };
+    LEASE_BYTES + index_bytes + timer_bytes(lease, credential)
 }
 
 fn timer_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
     let id_len = lease.map_or(GENERATED_ID_LEN, |lease| lease.as_str().len());
     let credential_len = credential.map_or(0, |name| name.as_str().len());
-    TIMER_BYTES + (id_len + credential_len) * 5 / 4
+    TIMER_BYTES + string_bytes(id_len + credential_len)
+}
+
+/// Returns the approximate memory of strings: a quarter more than their total length, because the
+/// allocator rounds sizes up.
+fn string_bytes(len: usize) -> usize {
+    len + len / 4
 }
 
 /// The memory of all grants, groups and leases.
@@ -107,30 +113,30 @@ impl MapCharges {
         self.unleased + self.ledger.bytes() + self.garbage
     }
 
-    pub fn add_grant(&mut self, held: &CurrentGrant) {
-        let bytes = grant_bytes(held.weight());
-        self.change_bytes(held.grant.lease.as_ref(), |sum| *sum += bytes);
+    pub fn add_grant(&mut self, current: &CurrentGrant) {
+        let bytes = grant_bytes(current.weight());
+        self.change_bytes(current.grant.lease.as_ref(), |sum| *sum += bytes);
     }
 
     /// Removes the charge for a grant, which must have the metadata with which it was added.
-    pub fn remove_grant(&mut self, held: &CurrentGrant) {
-        let bytes = grant_bytes(held.weight());
-        self.change_bytes(held.grant.lease.as_ref(), |sum| *sum -= bytes);
+    pub fn remove_grant(&mut self, current: &CurrentGrant) {
+        let bytes = grant_bytes(current.weight());
+        self.change_bytes(current.grant.lease.as_ref(), |sum| *sum -= bytes);
     }
 
     /// Moves the charge for a group from one grant to another. `None` means that the group did not
     /// exist before, or no longer exists.
     pub fn move_group(&mut self, from: Option<&Grant>, to: Option<&Grant>) {
         // Charges are kept by lease, so nothing moves between two grants of the same lease.
-        if from.map(|payer| &payer.lease) == to.map(|payer| &payer.lease) {
+        if from.map(|grant| &grant.lease) == to.map(|grant| &grant.lease) {
             return;
         }
 
-        if let Some(payer) = from {
-            self.change_bytes(payer.lease.as_ref(), |sum| *sum -= GROUP_BYTES);
+        if let Some(grant) = from {
+            self.change_bytes(grant.lease.as_ref(), |sum| *sum -= GROUP_BYTES);
         }
-        if let Some(payer) = to {
-            self.change_bytes(payer.lease.as_ref(), |sum| *sum += GROUP_BYTES);
+        if let Some(grant) = to {
+            self.change_bytes(grant.lease.as_ref(), |sum| *sum += GROUP_BYTES);
         }
     }
 

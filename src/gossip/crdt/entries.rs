@@ -13,11 +13,11 @@ use super::visibility::Visibility;
 /// A key has several grants if it was registered concurrently, for example on both sides of a
 /// partition, or while an earlier grant was inactive. Lookups show only the best active grant.
 ///
-/// `counted` refers to `held` by index, so [`GrantSlot::recount`] must follow every change to
-/// `held`. Otherwise events would describe the wrong grant.
+/// `counted` refers to `grants` by index, so [`GrantSlot::recount`] must follow every change to
+/// `grants`. Otherwise events would describe the wrong grant.
 #[derive(Clone, Debug, Default)]
 pub struct GrantSlot {
-    pub(super) held: Vec<CurrentGrant>,
+    pub(super) grants: Vec<CurrentGrant>,
     /// The entry that totals and watch events currently reflect. It lags behind lookups while a
     /// large lease is being recounted.
     counted: Option<CountedEntry>,
@@ -32,35 +32,46 @@ struct CountedEntry {
     newest: u32,
 }
 
+/// A grant that is part of its lease's digests.
+#[derive(PartialEq, Eq)]
+pub(super) struct DigestedGrant {
+    pub grant: Arc<Grant>,
+    /// The stamp of the grant's last change, which determines its revision.
+    pub changed: Stamp,
+}
+
 impl GrantSlot {
     pub fn all(&self) -> &[CurrentGrant] {
-        &self.held
+        &self.grants
     }
 
     /// Returns the best-ranked active grant.
     pub fn shown(&self, visibility: &Visibility) -> Option<&CurrentGrant> {
-        match &self.held[..] {
+        match &self.grants[..] {
             [only] => visibility.is_active(&only.grant).then_some(only),
-            all => visibility.best(all.iter().filter(|held| visibility.is_active(&held.grant))),
+            all => {
+                visibility.best(all.iter().filter(|current| visibility.is_active(&current.grant)))
+            }
         }
     }
 
     /// Returns the best-ranked hidden grant of another holder.
     pub fn hidden(&self, visibility: &Visibility, holder: &Holder) -> Option<&CurrentGrant> {
-        let is_hidden =
-            |held: &&CurrentGrant| visibility.hides(&held.grant) && held.grant.holder != *holder;
-        visibility.best(self.held.iter().filter(is_hidden))
+        let is_hidden = |current: &&CurrentGrant| {
+            visibility.is_hidden(&current.grant) && current.grant.holder != *holder
+        };
+        visibility.best(self.grants.iter().filter(is_hidden))
     }
 
     /// Returns the grant that totals and events currently treat as the visible one.
     pub(super) fn counted(&self) -> Option<&CurrentGrant> {
-        Some(&self.held[self.counted?.best as usize])
+        Some(&self.grants[self.counted?.best as usize])
     }
 
     /// Returns the entry as the events so far describe it.
     pub fn counted_entry(&self) -> Option<Entry> {
         let CountedEntry { best, newest } = self.counted?;
-        Some(entry(&self.held[best as usize], &self.held[newest as usize]))
+        Some(build_entry(&self.grants[best as usize], &self.grants[newest as usize]))
     }
 
     /// Updates the counted entry to the currently visible one.
@@ -72,26 +83,29 @@ impl GrantSlot {
     }
 
     fn index_of(&self, wanted: &CurrentGrant) -> u32 {
-        let index = self.held.iter().position(|held| held.grant.id == wanted.grant.id);
+        let index = self.grants.iter().position(|current| current.grant.id == wanted.grant.id);
         index.expect("the grant is in this slot") as u32
     }
 
     /// Returns the grants that have a lease, except those outranked by another holder's counted
     /// grant. Each comes with the stamp of its last change.
-    pub(super) fn unbeaten(&self) -> Vec<(Arc<Grant>, Stamp)> {
-        let winner = self.counted().map(|held| &held.grant.holder);
-        self.held
+    pub(super) fn digested(&self) -> Vec<DigestedGrant> {
+        let winner = self.counted().map(|current| &current.grant.holder);
+        self.grants
             .iter()
-            .filter(|held| held.grant.lease.is_some())
-            .filter(|held| winner.is_none_or(|winner| *winner == held.grant.holder))
-            .map(|held| (Arc::clone(&held.grant), held.changed()))
+            .filter(|current| current.grant.lease.is_some())
+            .filter(|current| winner.is_none_or(|winner| *winner == current.grant.holder))
+            .map(|current| DigestedGrant {
+                grant: Arc::clone(&current.grant),
+                changed: current.changed(),
+            })
             .collect()
     }
 
     /// Returns whether the slot has grants of different holders, whether they are active or not.
     pub(super) fn is_contested(&self) -> bool {
-        let Some((first, others)) = self.held.split_first() else { return false };
-        others.iter().any(|held| held.grant.holder != first.grant.holder)
+        let Some((first, others)) = self.grants.split_first() else { return false };
+        others.iter().any(|current| current.grant.holder != first.grant.holder)
     }
 }
 
@@ -110,8 +124,8 @@ impl<'a> ShownEntry<'a> {
     pub fn of(slot: &'a GrantSlot, visibility: &Visibility) -> Option<Self> {
         let best = slot.shown(visibility)?;
 
-        let is_sibling = |held: &&CurrentGrant| {
-            held.grant.holder == best.grant.holder && visibility.is_active(&held.grant)
+        let is_sibling = |current: &&CurrentGrant| {
+            current.grant.holder == best.grant.holder && visibility.is_active(&current.grant)
         };
         let siblings = match slot.all() {
             [only] => vec![only],
@@ -123,41 +137,43 @@ impl<'a> ShownEntry<'a> {
 
     /// Returns the best-ranked hidden grant, along with its holder's other hidden grants.
     pub fn of_hidden(slot: &'a GrantSlot, visibility: &Visibility) -> Option<Self> {
-        let hidden = || slot.all().iter().filter(|held| visibility.hides(&held.grant));
+        let hidden = || slot.all().iter().filter(|current| visibility.is_hidden(&current.grant));
         let best = visibility.best(hidden())?;
-        let siblings = hidden().filter(|held| held.grant.holder == best.grant.holder).collect();
+        let siblings =
+            hidden().filter(|current| current.grant.holder == best.grant.holder).collect();
         Some(Self { best, siblings, hidden: true })
     }
 
     /// Returns the grant that has changed last, whose metadata is shown.
     pub fn newest(&self) -> &'a CurrentGrant {
-        self.siblings.iter().copied().max_by_key(|held| held.changed()).unwrap_or(self.best)
+        self.siblings.iter().copied().max_by_key(|current| current.changed()).unwrap_or(self.best)
     }
 
     pub fn entry(&self) -> Entry {
-        Entry { hidden: self.hidden, ..entry(self.best, self.newest()) }
+        Entry { hidden: self.hidden, ..build_entry(self.best, self.newest()) }
     }
 
     /// Returns whether one of the holder's grants has this fencing token.
     pub fn has(&self, token: &ApToken) -> bool {
-        self.siblings.iter().any(|held| held.grant.token() == *token)
+        self.siblings.iter().any(|current| current.grant.token() == *token)
     }
 
     /// Returns whether one of the holder's grants took over the grant with this fencing token. A
     /// retried handover still carries the old token.
     pub fn has_taken(&self, token: &ApToken) -> bool {
         let id = OpId::of(token);
-        self.siblings.iter().any(|held| held.grant.takes.contains(&id))
+        self.siblings.iter().any(|current| current.grant.takes.contains(&id))
     }
 }
 
 /// Converts a grant to an entry, ignoring any other grants of its key.
-pub fn of_grant(held: &CurrentGrant) -> Entry {
-    entry(held, held)
+pub fn of_grant(current: &CurrentGrant) -> Entry {
+    build_entry(current, current)
 }
 
 /// Returns the entry of a grant, with the metadata of its holder's most recently changed grant.
-fn entry(CurrentGrant { grant, .. }: &CurrentGrant, newest: &CurrentGrant) -> Entry {
+fn build_entry(best: &CurrentGrant, newest: &CurrentGrant) -> Entry {
+    let grant = &best.grant;
     Entry {
         holder: grant.holder.clone(),
         meta: newest.meta().clone(),

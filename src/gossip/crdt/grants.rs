@@ -4,22 +4,19 @@
 //! lookups reflect that immediately. Totals and events catch up in batches, which is called
 //! recounting.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_api::{
-    CredentialName, Entry, Group, Holder, LeaseId, Member, Meta, Name, Token, TokenDigest,
-    UnixMillis, lease,
-};
+use quorate_api::{CredentialName, Entry, Group, Holder, LeaseId, Member, Meta, Name, Token};
 
 use super::change_log::ChangeLog;
 use super::charges::MapCharges;
-use super::entries::{GrantSlot, ShownEntry, revision};
+use super::entries::{DigestedGrant, GrantSlot, ShownEntry, revision};
+use super::lease_grants::{BoundGrant, BoundGrants, LeaseDigests};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
-use super::version_vector::{Fingerprint, Incarnation, OpId, Stamp, VersionVector};
+use super::version_vector::{Fingerprint, Incarnation, OpId, VersionVector};
 use super::visibility::Visibility;
 
 /// Totals of the visible entries.
@@ -42,84 +39,10 @@ pub struct GroupMembers {
 
 impl GroupMembers {
     /// Returns the grant whose lease is charged for the group itself.
-    pub(super) fn payer(&self) -> Option<&Arc<Grant>> {
-        self.slots.values().find_map(|slot| slot.held.first()).map(|held| &held.grant)
+    pub(super) fn charged_grant(&self) -> Option<&Arc<Grant>> {
+        self.slots.values().find_map(|slot| slot.grants.first()).map(|current| &current.grant)
     }
 }
-
-/// The grants that are bound to one lease.
-#[derive(Clone, Debug, Default)]
-struct BoundGrants {
-    all: BTreeSet<BoundGrant>,
-    digests: LeaseDigests,
-}
-
-/// The digests of a lease's grants that are not outranked by another holder's grant. These grants
-/// are visible on this node while the lease is live.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LeaseDigests {
-    pub tokens: TokenDigest,
-    pub revisions: TokenDigest,
-}
-
-impl LeaseDigests {
-    /// Adds a grant that is not in the digests, or removes one that is. `changed` is the stamp of
-    /// the grant's last change.
-    fn toggle(&mut self, grant: &Grant, changed: Stamp) {
-        let of_token = TokenDigest::from_iter([Token::Ap(grant.token())]);
-        self.tokens.toggle_all(of_token);
-
-        // The first revision of a grant has the text of its fencing token, so the hash is reused.
-        if changed.id == grant.id && changed.hlc == grant.hlc {
-            self.revisions.toggle_all(of_token);
-        } else {
-            self.revisions.toggle(revision(changed));
-        }
-    }
-}
-
-/// A grant in the index of its lease, ordered as the lease's entries are listed.
-///
-/// It is a pointer instead of a copy of the key, because a B-tree node has room for eleven items,
-/// and most leases have only one grant.
-#[derive(Clone, Debug)]
-struct BoundGrant(Arc<Grant>);
-
-impl BoundGrant {
-    /// Returns a search key that sorts before all grants of this holder.
-    fn before(holder: Holder) -> Self {
-        Self(Arc::new(Grant {
-            id: OpId { incarnation: Incarnation { node: 0, bits: 0 }, number: 0 },
-            hlc: 0,
-            lineage: None,
-            holder,
-            lease: None,
-            meta: Meta::empty(),
-            since: UnixMillis(0),
-            takes: Vec::new(),
-        }))
-    }
-}
-
-impl Ord for BoundGrant {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (&self.0.holder, self.0.id).cmp(&(&other.0.holder, other.0.id))
-    }
-}
-
-impl PartialOrd for BoundGrant {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for BoundGrant {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for BoundGrant {}
 
 /// The grants that have not been removed.
 ///
@@ -134,33 +57,45 @@ impl Eq for BoundGrant {}
 ///   incrementally, and a wrong digest would hide a lost entry from its holder.
 #[derive(Clone, Debug, Default)]
 pub struct GrantTable {
-    pub visibility: Visibility,
-    pub change_log: ChangeLog,
-    /// Incremented by each operation or merge, and whenever the set of active grants changes.
-    pub changes: u64,
-    /// Covers every grant of a name that this process has removed (protocol A16).
-    pub removed_names: VersionVector,
-    /// The index by key, for lookups. Only its slots have the grants' latest metadata.
+    // The grants, in three indexes.
+    /// The index by key, for names. Only the slots have the grants' latest metadata.
     names: BTreeMap<Name, GrantSlot>,
+    /// The index by key, for members of groups.
     groups: BTreeMap<Group, GroupMembers>,
-    /// The index by id, because operations refer to grants by their ids.
+    /// The index by id (incarnation, then operation number), by which operations refer to grants.
     by_incarnation: BTreeMap<Incarnation, BTreeMap<u64, Arc<Grant>>>,
+    /// The index by lease, which omits the grants that have none.
     by_lease: BTreeMap<LeaseId, BoundGrants>,
-    /// Leases with grants and without timers, each with the operation that created it, if known.
+
+    // The state of the leases.
+    pub visibility: Visibility,
+    /// The *orphaned* leases, which have grants but no timers. Garbage collection removes their
+    /// grants, and goes by the operation that created the lease, if that is known (protocol A3).
     pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
     /// The credentials that orphaned leases had.
     pub(super) former_credentials: BTreeMap<LeaseId, CredentialName>,
-    /// Names with several owners that have changed since [`GrantTable::take_contested`].
-    changed_contested: BTreeSet<Name>,
-    totals: ShownTotals,
-    pub(super) charges: MapCharges,
-    /// Orphaned leases that were revoked, with the process that removes their grants.
+    /// Orphaned leases that were revoked, with the incarnation that removes their grants.
     pub revoked: BTreeMap<LeaseId, Incarnation>,
-    /// Leases whose state has changed, with the last grant that was recounted since.
-    stale_leases: BTreeMap<LeaseId, Bound<BoundGrant>>,
-    /// How many more grants may be recounted before the next [`GrantTable::limit_recounts`]. `None`
-    /// means no limit.
-    budget: Option<usize>,
+
+    // Sums, which each change to a slot updates.
+    totals: ShownTotals,
+    /// The memory of the grants and leases, by the credential whose share it counts against.
+    pub(super) charges: MapCharges,
+
+    // What has changed, for the rest of the core.
+    pub change_log: ChangeLog,
+    /// Incremented by each operation or merge, and whenever a lease changes its state.
+    pub changes: u64,
+    /// The changed names that are *contested*: they have grants of several owners.
+    changed_contested: BTreeSet<Name>,
+    /// Covers every grant of a name that this incarnation has removed (protocol A16).
+    pub removed_names: VersionVector,
+
+    // Recounting.
+    /// The leases that are being recounted, each with the position in its grants to resume from.
+    pending_recounts: BTreeMap<LeaseId, Bound<BoundGrant>>,
+    /// How many more grants may be recounted in this step. `None` means no limit.
+    recounts_left: Option<usize>,
 }
 
 /// Lookups.
@@ -214,7 +149,7 @@ impl GrantTable {
     /// Returns a grant with its latest metadata change.
     pub fn current(&self, id: OpId) -> Option<&CurrentGrant> {
         let grant = self.get(id)?;
-        self.slot(&grant.holder)?.held.iter().find(|held| held.grant.id == id)
+        self.slot(&grant.holder)?.grants.iter().find(|current| current.grant.id == id)
     }
 
     /// Returns the ids of the grants that are bound to a lease.
@@ -234,20 +169,9 @@ impl GrantTable {
         lease: &LeaseId,
         cursor: Option<&str>,
     ) -> impl Iterator<Item = &CurrentGrant> {
-        // Seek close to the cursor, so that a late page of a large lease needs no long scan.
-        let first = cursor.and_then(lease::first_after).map(BoundGrant::before);
-        let start = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
-        let range =
-            self.by_lease.get(lease).map(|bound| bound.all.range((start, Bound::Unbounded)));
-
-        let is_after_cursor = move |holder| {
-            cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true))
-        };
-        range
-            .into_iter()
-            .flatten()
-            .skip_while(move |bound| !is_after_cursor(&bound.0.holder))
-            .filter_map(|bound| self.current(bound.0.id))
+        let bound = self.by_lease.get(lease);
+        let ids = bound.into_iter().flat_map(move |bound| bound.ids_after(cursor));
+        ids.filter_map(|id| self.current(id))
     }
 
     /// Returns the leases with grants and without timers.
@@ -257,15 +181,15 @@ impl GrantTable {
 
     /// Returns whether totals and events lag behind lookups.
     pub fn is_stale(&self) -> bool {
-        !self.stale_leases.is_empty()
+        !self.pending_recounts.is_empty()
     }
 }
 
 /// Changes.
 impl GrantTable {
     /// Adds a grant, which must not already exist.
-    pub fn insert(&mut self, held: CurrentGrant) {
-        let grant = Arc::clone(&held.grant);
+    pub fn insert(&mut self, current: CurrentGrant) {
+        let grant = Arc::clone(&current.grant);
         let of_incarnation = self.by_incarnation.entry(grant.id.incarnation).or_default();
         let former = of_incarnation.insert(grant.id.number, Arc::clone(&grant));
         assert!(former.is_none(), "a grant is added once");
@@ -281,10 +205,10 @@ impl GrantTable {
         }
 
         self.change_slot(&grant.holder, |slot, charges| {
-            charges.add_grant(&held);
+            charges.add_grant(&current);
             // Nearly every slot only ever has one grant, so avoid `Vec`'s initial capacity of four.
-            slot.held.reserve_exact(1);
-            slot.held.push(held);
+            slot.grants.reserve_exact(1);
+            slot.grants.push(current);
         });
     }
 
@@ -298,12 +222,12 @@ impl GrantTable {
 
         self.unbind(&grant);
         self.change_slot(&grant.holder, |slot, charges| {
-            for held in slot.held.extract_if(.., |held| held.grant.id == id) {
-                charges.remove_grant(&held);
+            for current in slot.grants.extract_if(.., |current| current.grant.id == id) {
+                charges.remove_grant(&current);
             }
         });
 
-        self.note_removed(&grant);
+        self.record_removal(&grant);
         true
     }
 
@@ -325,7 +249,7 @@ impl GrantTable {
 
     /// Records that a grant was removed, possibly before it arrived. An arbiter passes this on, so
     /// that no node grants the name again and then receives the old grant alone (protocol A16).
-    pub fn note_removed(&mut self, grant: &Grant) {
+    pub fn record_removal(&mut self, grant: &Grant) {
         if let Holder::Owner(..) = grant.holder {
             self.removed_names.raise(grant.id.incarnation, grant.id.number);
         }
@@ -334,26 +258,26 @@ impl GrantTable {
     /// Changes a grant's metadata, unless it already has a later change. Returns whether the grant
     /// exists.
     pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
-        let Some(current) = self.current(id) else { return false };
+        let Some(old) = self.current(id) else { return false };
 
         // Changes from different nodes arrive in any order, and the highest stamp wins everywhere.
-        if change.stamp <= current.changed() {
+        if change.stamp <= old.changed() {
             return true;
         }
 
         // The first change copies the grant without its metadata. No index may keep the original,
         // or the old metadata would stay in memory without a charge.
-        let changed = CurrentGrant::new(Arc::clone(&current.grant), Some(change));
+        let changed = CurrentGrant::new(Arc::clone(&old.grant), Some(change));
         let grant = Arc::clone(&changed.grant);
-        if !Arc::ptr_eq(&grant, &current.grant) {
+        if !Arc::ptr_eq(&grant, &old.grant) {
             self.replace_in_indexes(&grant);
         }
 
         self.change_slot(&grant.holder, |slot, charges| {
-            if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id) {
-                charges.remove_grant(held);
-                *held = changed;
-                charges.add_grant(held);
+            if let Some(current) = slot.grants.iter_mut().find(|current| current.grant.id == id) {
+                charges.remove_grant(current);
+                *current = changed;
+                charges.add_grant(current);
             }
         });
         true
@@ -390,40 +314,46 @@ impl GrantTable {
             former == LeaseState::Absent,
             "{lease:?} was {former:?}, and must be orphaned exactly while it is absent"
         );
-        match state {
-            LeaseState::Live | LeaseState::Hidden => self.orphaned.remove(lease),
-            LeaseState::Absent => self.orphaned.insert(lease.clone(), None),
-        };
+        if state == LeaseState::Absent {
+            self.orphaned.insert(lease.clone(), None);
+        } else {
+            self.orphaned.remove(lease);
+        }
         self.revoked.remove(lease);
         self.former_credentials.remove(lease);
 
         // A recount that is under way starts over, because it used the former state.
-        self.stale_leases.insert(lease.clone(), Bound::Unbounded);
+        self.pending_recounts.insert(lease.clone(), Bound::Unbounded);
         self.recount_some();
     }
 
     /// Limits the number of grants recounted from now on, so that a large lease does not block
     /// other work.
     pub fn limit_recounts(&mut self, len_max: usize) {
-        self.budget = Some(len_max);
+        self.recounts_left = Some(len_max);
     }
 
     /// Recounts the keys of stale leases, up to the limit, so that totals and events catch up.
     pub fn recount_some(&mut self) {
-        while self.budget != Some(0)
-            && let Some((lease, after)) = self.stale_leases.pop_first()
-        {
-            // A lease that has no further grants is not put back, so it is no longer stale.
-            let Some(bound) = self.by_lease.get(&lease) else { continue };
-            let Some(next) = bound.all.range((after, Bound::Unbounded)).next().cloned() else {
-                continue;
-            };
+        while self.recounts_left != Some(0) {
+            let Some((lease, start)) = self.pending_recounts.pop_first() else { return };
 
-            // Every change recounts its slot, even an empty change.
-            self.change_slot(&next.0.holder, |_, _| {});
-            self.stale_leases.insert(lease, Bound::Excluded(next));
-            self.budget = self.budget.map(|left| left - 1);
+            // A lease that has no further grants is done, and is not put back.
+            let Some(bound) = self.by_lease.get(&lease) else { continue };
+            let mut remaining = bound.all.range((start, Bound::Unbounded));
+            let Some(next) = remaining.next().cloned() else { continue };
+
+            self.recount_slot(&next.0.holder);
+            self.pending_recounts.insert(lease, Bound::Excluded(next));
+            if let Some(left) = &mut self.recounts_left {
+                *left -= 1;
+            }
         }
+    }
+
+    /// Makes the counted entry of a key match the shown one, without changing the key's grants.
+    fn recount_slot(&mut self, holder: &Holder) {
+        self.change_slot(holder, |_slot, _charges| {});
     }
 
     /// Drains the change log. Names with several owners stay in it until the end of the step,
@@ -453,7 +383,7 @@ impl GrantTable {
         holder: &Holder,
         change: impl FnOnce(&mut GrantSlot, &mut MapCharges),
     ) {
-        let payer_before = self.group_payer(holder);
+        let charged_before = self.charged_grant_of_group(holder);
         let slot = match holder {
             Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
             Holder::Member(group, member) => {
@@ -463,46 +393,46 @@ impl GrantTable {
         };
 
         // Events, totals and digests all follow from how the slot differs before and after.
-        self.change_log.note_key(holder, || slot.counted_entry());
-        let entry_before = slot.counted().map(fingerprint);
-        let unbeaten_before = slot.unbeaten();
+        self.change_log.record_key(holder, || slot.counted_entry());
+        let fingerprint_before = slot.counted().map(fingerprint);
+        let digested_before = slot.digested();
 
         change(slot, &mut self.charges);
         slot.recount(&self.visibility);
 
-        let entry_after = slot.counted().map(fingerprint);
-        let unbeaten_after = slot.unbeaten();
+        let fingerprint_after = slot.counted().map(fingerprint);
+        let digested_after = slot.digested();
         let is_contested = slot.is_contested();
-        let is_empty = slot.held.is_empty();
+        let is_empty = slot.grants.is_empty();
 
-        self.update_digests(&unbeaten_before, &unbeaten_after);
-        self.update_totals(holder, entry_before, entry_after);
+        self.update_digests(&digested_before, &digested_after);
+        self.update_totals(holder, fingerprint_before, fingerprint_after);
         if is_contested && let Holder::Owner(name, _) = holder {
             self.changed_contested.insert(name.clone());
         }
 
         // The group's first grant pays for the group, and that may now be another grant.
-        let payer_after = self.group_payer(holder);
-        self.charges.move_group(payer_before.as_deref(), payer_after.as_deref());
+        let charged_after = self.charged_grant_of_group(holder);
+        self.charges.move_group(charged_before.as_deref(), charged_after.as_deref());
 
         if is_empty {
             self.remove_slot(holder);
         }
     }
 
-    fn group_payer(&self, holder: &Holder) -> Option<Arc<Grant>> {
+    fn charged_grant_of_group(&self, holder: &Holder) -> Option<Arc<Grant>> {
         let Holder::Member(group, _) = holder else { return None };
-        self.groups.get(group)?.payer().cloned()
+        self.groups.get(group)?.charged_grant().cloned()
     }
 
-    /// Updates the digests of leases, given the unbeaten grants of a key before and after a change.
-    fn update_digests(&mut self, before: &[(Arc<Grant>, Stamp)], after: &[(Arc<Grant>, Stamp)]) {
+    /// Updates the digests of leases, given the digested grants of a key before and after a change.
+    fn update_digests(&mut self, before: &[DigestedGrant], after: &[DigestedGrant]) {
         if before == after {
             return;
         }
 
         // A grant that is in both lists is toggled twice, which leaves its digests unchanged.
-        for (grant, changed) in before.iter().chain(after) {
+        for DigestedGrant { grant, changed } in before.iter().chain(after) {
             if let Some(lease) = &grant.lease
                 && let Some(bound) = self.by_lease.get_mut(lease)
             {
@@ -567,34 +497,44 @@ impl GrantTable {
     }
 
     fn assert_indexes(&self) {
-        let grants = || self.slots().flat_map(GrantSlot::all).map(|held| &held.grant);
-        let is_indexed =
-            |grant: &Arc<Grant>| self.get(grant.id).is_some_and(|known| Arc::ptr_eq(known, grant));
+        let all: Vec<&CurrentGrant> = self.slots().flat_map(GrantSlot::all).collect();
         assert!(
-            grants().count() == self.len() && grants().all(is_indexed),
+            all.len() == self.len() && all.iter().all(|current| self.is_indexed(&current.grant)),
             "the key and incarnation indexes have the same grants"
         );
 
-        let mut changed =
-            self.slots().flat_map(GrantSlot::all).filter(|held| held.change.is_some());
-        assert!(changed.all(|held| held.grant.meta == Meta::empty()), "replaced metadata is freed");
+        let mut changed = all.iter().filter(|current| current.change.is_some());
+        assert!(
+            changed.all(|current| current.grant.meta == Meta::empty()),
+            "replaced metadata is freed"
+        );
 
-        let leased: BTreeSet<_> =
-            grants().filter_map(|grant| Some((grant.lease.as_ref()?, grant.id))).collect();
-        let bound = self
-            .by_lease
-            .iter()
-            .flat_map(|(lease, bound)| bound.all.iter().map(move |bound| (lease, bound.0.id)));
-        assert_eq!(leased, bound.collect(), "keys and leases have the same grants");
+        let mut leased = BTreeSet::new();
+        for CurrentGrant { grant, .. } in all {
+            if let Some(lease) = &grant.lease {
+                leased.insert((lease, grant.id));
+            }
+        }
 
-        let mut bound = self.by_lease.values().flat_map(|bound| &bound.all);
-        assert!(bound.all(|bound| is_indexed(&bound.0)), "no lease has its own copy of a grant");
+        let mut bound = BTreeSet::new();
+        for (lease, grants) in &self.by_lease {
+            for BoundGrant(grant) in &grants.all {
+                assert!(self.is_indexed(grant), "no lease has its own copy of a grant");
+                bound.insert((lease, grant.id));
+            }
+        }
+        assert_eq!(leased, bound, "keys and leases have the same grants");
 
-        let has_empty_part = self.slots().any(|slot| slot.held.is_empty())
+        let has_empty_part = self.slots().any(|slot| slot.grants.is_empty())
             || self.groups.values().any(|members| members.slots.is_empty())
             || self.by_incarnation.values().any(BTreeMap::is_empty)
             || self.by_lease.values().any(|bound| bound.all.is_empty());
         assert!(!has_empty_part, "no index has an empty part");
+    }
+
+    /// Returns whether the index by id points to this very allocation, and not to a copy.
+    fn is_indexed(&self, grant: &Arc<Grant>) -> bool {
+        self.get(grant.id).is_some_and(|indexed| Arc::ptr_eq(indexed, grant))
     }
 
     fn assert_orphans(&self) {
@@ -611,9 +551,9 @@ impl GrantTable {
     }
 
     fn assert_totals(&self) {
-        let is_current = |slot: &GrantSlot| slot.counted() == slot.shown(&self.visibility);
+        let is_recounted = |slot: &GrantSlot| slot.counted() == slot.shown(&self.visibility);
         assert!(
-            self.is_stale() || self.slots().all(is_current),
+            self.is_stale() || self.slots().all(is_recounted),
             "the counted entries are the shown ones"
         );
 
@@ -635,15 +575,15 @@ impl GrantTable {
     }
 
     fn assert_digests(&self) {
-        let unbeaten: BTreeSet<_> =
-            self.slots().flat_map(GrantSlot::unbeaten).map(|(grant, _)| grant.id).collect();
+        let digested: BTreeSet<_> =
+            self.slots().flat_map(GrantSlot::digested).map(|item| item.grant.id).collect();
 
         for (lease, bound) in &self.by_lease {
-            let ids = self.bound_to(lease).filter(|id| unbeaten.contains(id));
-            let held: Vec<_> = ids.filter_map(|id| self.current(id)).collect();
+            let ids = self.bound_to(lease).filter(|id| digested.contains(id));
+            let grants: Vec<_> = ids.filter_map(|id| self.current(id)).collect();
             let digests = LeaseDigests {
-                tokens: held.iter().map(|held| Token::Ap(held.grant.token())).collect(),
-                revisions: held.iter().map(|held| revision(held.changed())).collect(),
+                tokens: grants.iter().map(|current| Token::Ap(current.grant.token())).collect(),
+                revisions: grants.iter().map(|current| revision(current.changed())).collect(),
             };
             assert_eq!(bound.digests, digests, "the digests of a lease match a full recount");
         }
@@ -651,8 +591,8 @@ impl GrantTable {
 }
 
 /// Hashes the key and holder of an entry, for the digest in [`ShownTotals`].
-fn fingerprint(held: &CurrentGrant) -> u128 {
-    let (kind, key, holder) = match &held.grant.holder {
+fn fingerprint(current: &CurrentGrant) -> u128 {
+    let (kind, key, holder) = match &current.grant.holder {
         Holder::Owner(name, owner) => (b"n", name.as_str(), owner.as_str()),
         Holder::Member(group, member) => (b"m", group.as_str(), member.as_str()),
     };

@@ -18,12 +18,13 @@ impl RankBug {
     pub fn best<'a>(
         self,
         policy: RankPolicy,
-        mut held: impl Iterator<Item = &'a CurrentGrant>,
+        mut grants: impl Iterator<Item = &'a CurrentGrant>,
     ) -> Option<&'a CurrentGrant> {
         match self {
-            Self::FirstCome => held.next(),
-            Self::Remote(me) => held.min_by_key(|held| {
-                (held.grant.id.incarnation.node == me, Rank::of(policy, &held.grant))
+            Self::FirstCome => grants.next(),
+            Self::Remote(me) => grants.min_by_key(|current| {
+                let is_own = current.grant.id.incarnation.node == me;
+                (is_own, Rank::of(policy, &current.grant))
             }),
         }
     }

@@ -81,7 +81,15 @@ pub struct TimerTable {
     by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
     /// For each process, the position up to which its timers are hidden. All timers of an unlisted
     /// process are hidden, because they may have expired long ago.
-    hidden_upto: BTreeMap<Incarnation, TtlPosition>,
+    thresholds: BTreeMap<Incarnation, TtlPosition>,
+}
+
+/// The timers that one call of [`TimerTable::move_threshold`] has hidden or activated.
+pub struct TimerBatch {
+    /// The leases of these timers, whose states may have changed.
+    pub leases: Vec<LeaseId>,
+    /// True if the threshold has reached the wanted TTL.
+    pub is_last: bool,
 }
 
 /// The timers of one process, in two indexes with the same content.
@@ -234,7 +242,7 @@ impl TimerTable {
 
     /// Returns the position up to which the timers of a process are hidden, inclusively.
     fn threshold(&self, incarnation: Incarnation) -> TtlPosition {
-        self.hidden_upto.get(&incarnation).copied().unwrap_or(TtlPosition::after_ttl(u64::MAX))
+        self.thresholds.get(&incarnation).copied().unwrap_or(TtlPosition::after_ttl(u64::MAX))
     }
 
     /// Returns the timers that keep a lease alive. Those of another credential belong to a later
@@ -264,21 +272,17 @@ impl TimerTable {
 
     /// Moves the threshold of a process towards a TTL, which hides or shows a batch of timers.
     /// Returns the leases of these timers, and whether this was the last batch.
-    pub fn set_hidden_ttl(
-        &mut self,
-        incarnation: Incarnation,
-        ttl_ms: u64,
-    ) -> (Vec<LeaseId>, bool) {
+    pub fn move_threshold(&mut self, incarnation: Incarnation, ttl_ms: u64) -> TimerBatch {
         let former = self.threshold(incarnation);
         let wanted = TtlPosition::after_ttl(ttl_ms);
         if former == wanted {
-            return (Vec::new(), true);
+            return TimerBatch { leases: Vec::new(), is_last: true };
         }
 
         // The threshold moves even if there are no timers, because some may arrive later.
         let Some(timers) = self.by_incarnation.get(&incarnation) else {
-            self.hidden_upto.insert(incarnation, wanted);
-            return (Vec::new(), true);
+            self.thresholds.insert(incarnation, wanted);
+            return TimerBatch { leases: Vec::new(), is_last: true };
         };
 
         // The batch consists of the first timers that the threshold passes on its way.
@@ -299,15 +303,15 @@ impl TimerTable {
             Some(&&last) => TtlPosition { number: last.number.saturating_sub(1), ..last },
         };
         debug_assert_ne!(reached, former, "the threshold does not move towards {wanted:?}");
-        self.hidden_upto.insert(incarnation, reached);
+        self.thresholds.insert(incarnation, reached);
 
         let leases = batch.iter().map(|position| timers.by_number[&position.number].lease.clone());
-        (leases.collect(), reached == wanted)
+        TimerBatch { leases: leases.collect(), is_last: reached == wanted }
     }
 
     /// Forgets credentials without timers, and processes that have neither timers nor heartbeats.
     pub fn forget_idle(&mut self, is_heard_of: impl Fn(Incarnation) -> bool) {
-        self.hidden_upto.retain(|incarnation, _| {
+        self.thresholds.retain(|incarnation, _| {
             self.by_incarnation.contains_key(incarnation) || is_heard_of(*incarnation)
         });
         self.by_credential.retain(|_, leases| !leases.is_empty());

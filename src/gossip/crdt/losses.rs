@@ -140,14 +140,14 @@ impl LossRecords {
 
         // The acknowledgement may have overtaken the record.
         let early_ack = self.early_acks.remove(&loser).map(|ack| ack.by);
-        record.acknowledged = earliest(record.acknowledged, early_ack);
+        record.acknowledged = lowest_id(record.acknowledged, early_ack);
 
         // Several nodes may have withdrawn the same loser. Every node keeps the earliest record,
         // and an acknowledgement of any of the records counts.
         let mut was_acknowledged = false;
         if let Some(known) = self.take(loser) {
             was_acknowledged = known.acknowledged.is_some();
-            record.acknowledged = earliest(record.acknowledged, known.acknowledged);
+            record.acknowledged = lowest_id(record.acknowledged, known.acknowledged);
             if known.stamp < record.stamp {
                 record.stamp = known.stamp;
                 record.defeat = known.defeat;
@@ -223,7 +223,7 @@ impl LossRecords {
             }
 
             // The loser has acknowledged at several nodes, which must all keep the same operation.
-            Some(known) => known.acknowledged = earliest(known.acknowledged, Some(by)),
+            Some(known) => known.acknowledged = lowest_id(known.acknowledged, Some(by)),
 
             // This node had the record, and has since dropped it.
             None if version.covers(record) => {}
@@ -265,6 +265,6 @@ impl LossRecords {
 }
 
 /// Returns the lower of two optional ids. The order is arbitrary, but the same on every node.
-fn earliest(a: Option<OpId>, b: Option<OpId>) -> Option<OpId> {
-    a.into_iter().chain(b).min()
+fn lowest_id(first: Option<OpId>, second: Option<OpId>) -> Option<OpId> {
+    first.into_iter().chain(second).min()
 }

@@ -76,7 +76,7 @@ pub struct ReplicatedMap {
     pub(crate) disowned: Vec<OpId>,
     /// The sender's vector in the first page of the state that is being merged. It is empty outside
     /// of a merge, and becomes part of `version` after the last page.
-    pub(super) merging: VersionVector,
+    pub(super) merging_version: VersionVector,
     /// Leases after this one are in pages that have not been merged yet. `None` if there are no
     /// such leases.
     pub(super) unmerged_after: Option<LeaseId>,
@@ -175,7 +175,7 @@ impl ReplicatedMap {
 
         // The state that is being merged includes this operation. If a page has omitted its grant,
         // the state also includes the removal, which will therefore never be delivered.
-        if self.merging.covers(id) {
+        if self.merging_version.covers(id) {
             return ApplyResult::Before;
         }
 
@@ -224,7 +224,7 @@ impl ReplicatedMap {
         }
 
         if early.is_removed || early.unseen.iter().any(|unseen| unseen.is(grant)) {
-            self.grants.note_removed(grant);
+            self.grants.record_removal(grant);
             return;
         }
 
@@ -240,7 +240,7 @@ impl ReplicatedMap {
         if let RemoveReason::Conflict(defeat) = reason {
             let record = LossRecord::new(stamp, (**defeat).clone());
             if self.records.get(record.loser()).is_none() {
-                self.grants.change_log.note_record(record.loser());
+                self.grants.change_log.record_conflict(record.loser());
             }
             self.records.add(record);
         }
@@ -377,7 +377,7 @@ impl ReplicatedMap {
         // The same holds if the state that is being merged covers the timer, once the lease's page
         // is merged. A page that is still to come will remove an ended timer itself.
         let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
-        if is_page_merged && self.merging.covers(timer.id) {
+        if is_page_merged && self.merging_version.covers(timer.id) {
             return;
         }
 
@@ -392,11 +392,11 @@ impl ReplicatedMap {
     /// Updates one batch of a process's timers, hiding those up to this TTL and activating the
     /// others. Returns whether this was the last batch.
     pub(crate) fn hide_timers(&mut self, incarnation: Incarnation, ttl_ms: u64) -> bool {
-        let (leases, is_done) = self.timers.set_hidden_ttl(incarnation, ttl_ms);
-        for lease in &leases {
+        let batch = self.timers.move_threshold(incarnation, ttl_ms);
+        for lease in &batch.leases {
             self.update_lease(lease);
         }
-        is_done
+        batch.is_last
     }
 
     /// Updates the charges and grants of a lease. This must follow every change to its timers.
@@ -500,11 +500,11 @@ impl ReplicatedMap {
     /// Returns whether the charges match a full recount. Visits every grant and lease.
     pub(crate) fn has_right_charges(&self) -> bool {
         let mut charges = MapCharges::default();
-        for held in self.grants.slots().flat_map(|slot| slot.all()) {
-            charges.add_grant(held);
+        for current in self.grants.slots().flat_map(|slot| slot.all()) {
+            charges.add_grant(current);
         }
         for members in self.grants.groups().values() {
-            charges.move_group(None, members.payer().map(Arc::as_ref));
+            charges.move_group(None, members.charged_grant().map(Arc::as_ref));
         }
         for lease in self.timers.leases().keys() {
             charges.set_lease(lease, self.timers.state(lease), self.timers.of(lease));

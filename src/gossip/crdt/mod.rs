@@ -8,6 +8,7 @@
 //! - [`map`]: applies operations, and explains why a deleted entry cannot return
 //! - [`state`]: state transfer between nodes
 //! - [`grants`], [`lease_timers`], [`losses`]: the tables of the map
+//! - [`lease_grants`]: the grants of one lease, and the digests that keep-alives report
 //! - [`visibility`], [`rank`]: which of several grants a node shows
 //! - [`entries`], [`queries`]: the map as clients see it
 //! - [`change_log`]: the changed keys, for watchers
@@ -19,6 +20,7 @@ pub mod entries;
 pub mod grants;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod injected_bugs;
+pub mod lease_grants;
 pub mod lease_timers;
 pub mod losses;
 pub mod map;

@@ -207,7 +207,7 @@ impl StateItem<'_> {
     fn ids(&self) -> Vec<OpId> {
         match self {
             StateItem::Timers(timers) => timers.iter().map(|timer| timer.id).collect(),
-            StateItem::Grants(held) => held.iter().map(|held| held.grant.id).collect(),
+            StateItem::Grants(grants) => grants.iter().map(|current| current.grant.id).collect(),
             StateItem::Record(_) => Vec::new(),
         }
     }
@@ -235,7 +235,7 @@ impl PageBuilder {
 
     /// Adds the parts of the map that have no key. The early removals are among them, because the
     /// receiver will count their operations as applied, and so will never apply them itself.
-    fn add_keyless(&mut self, map: &ReplicatedMap) {
+    fn add_unkeyed_parts(&mut self, map: &ReplicatedMap) {
         self.page.early_removes = map.early_removes.iter().copied().collect();
         self.page.early_unseen = map.early_unseen.values().flatten().cloned().collect();
         self.page.early_metas =
@@ -249,7 +249,7 @@ impl PageBuilder {
         match item {
             StateItem::Timers(timers) => timers.iter().for_each(|timer| self.add_timer(timer)),
             StateItem::Record(record) => self.add_record(record),
-            StateItem::Grants(grants) => grants.iter().for_each(|held| self.add_grant(held)),
+            StateItem::Grants(grants) => grants.iter().for_each(|current| self.add_grant(current)),
         }
     }
 
@@ -279,9 +279,9 @@ impl PageBuilder {
         }
     }
 
-    fn add_grant(&mut self, held: &CurrentGrant) {
-        let id = held.grant.id;
-        let change = held.change.as_deref();
+    fn add_grant(&mut self, current: &CurrentGrant) {
+        let id = current.grant.id;
+        let change = current.change.as_deref();
 
         // This grant came from another node's state, and the sender has yet to apply its operation.
         // The receiver does not take the omission as a removal, because the vector omits it too.
@@ -290,8 +290,8 @@ impl PageBuilder {
         }
 
         if !self.page.receiver.covers(id) {
-            self.bytes += held.weight();
-            self.page.fresh.push((Arc::clone(&held.grant), change.cloned()));
+            self.bytes += current.weight();
+            self.page.fresh.push((Arc::clone(&current.grant), change.cloned()));
             return;
         }
 
@@ -326,7 +326,7 @@ impl ReplicatedMap {
     ) -> MapDelta {
         let mut builder = PageBuilder::new(&self.version, receiver);
         if after.is_none() {
-            builder.add_keyless(self);
+            builder.add_unkeyed_parts(self);
         }
 
         // The size is checked after each key, so even a key that is larger than a page gets sent.
@@ -376,7 +376,8 @@ impl ReplicatedMap {
             return None;
         }
 
-        Some(page.split_after(last, keys_max + 1))
+        let metas_max = keys_max + 1;
+        Some(page.split_after(last, metas_max))
     }
 
     /// Merges a page. Pages must be merged in order, and the state counts as applied only after
@@ -401,7 +402,7 @@ impl ReplicatedMap {
         // From here on, late operations must not restore what the page omits. Recording this any
         // earlier would make the page's own timers look ended.
         if page.after.is_none() {
-            self.merging = page.version.clone();
+            self.merging_version = page.version.clone();
         }
         self.unmerged_after = match page.upto {
             Some(StateKey::Lease(last)) => Some(last),
@@ -479,7 +480,7 @@ impl ReplicatedMap {
         // An unknown record is not always new. The merge skips those that this node has dropped.
         for loser in unknown {
             if self.records.get(loser).is_some() {
-                self.grants.change_log.note_record(loser);
+                self.grants.change_log.record_conflict(loser);
             }
         }
     }
@@ -488,7 +489,7 @@ impl ReplicatedMap {
     /// the vector of the first page, because earlier pages may lack what a later vector covers.
     pub(crate) fn finish_merge(&mut self, version: &VersionVector) {
         self.version.merge(version);
-        self.merging = VersionVector::default();
+        self.merging_version = VersionVector::default();
         self.grants.changes += 1;
 
         // The newly covered operations will never be applied here, so nothing may wait for them.
@@ -504,7 +505,7 @@ impl ReplicatedMap {
     /// Returns the items after a key, or all items if there is no key.
     fn items_after(&self, after: Option<&StateKey>) -> impl Iterator<Item = KeyedItem<'_>> {
         // Where to start in each table. `None` skips a table that lies entirely before the key.
-        let (leases, records, names) = match after {
+        let (lease_start, record_start, name_start) = match after {
             None => (Some(Unbounded), Some(Unbounded), Some(Unbounded)),
             Some(StateKey::Lease(key)) => (Some(Excluded(key)), Some(Unbounded), Some(Unbounded)),
             Some(StateKey::Loser(key)) => (None, Some(Excluded(key)), Some(Unbounded)),
@@ -516,11 +517,11 @@ impl ReplicatedMap {
             None | Some(StateKey::Lease(_) | StateKey::Loser(_) | StateKey::Name(_)) => None,
         };
 
-        let leases = range_from(self.timers.leases(), leases)
+        let leases = range_from(self.timers.leases(), lease_start)
             .map(|(lease, timers)| (StateKey::Lease(lease.clone()), StateItem::Timers(timers)));
-        let records = range_from(self.records.all(), records)
+        let records = range_from(self.records.all(), record_start)
             .map(|(loser, record)| (StateKey::Loser(*loser), StateItem::Record(record)));
-        let names = range_from(self.grants.names(), names)
+        let names = range_from(self.grants.names(), name_start)
             .map(|(name, slot)| (StateKey::Name(name.clone()), StateItem::Grants(slot.all())));
 
         leases.chain(records).chain(names).chain(self.members_after(last_member))

@@ -71,13 +71,14 @@ impl OpId {
 
     /// Parses what [`Display`](fmt::Display) wrote, and nothing else.
     pub fn parse(text: &str) -> Option<Self> {
-        let mut parts = text.split('.').map(|part| u64::from_str_radix(part, 16).ok());
-        let mut next = || parts.next().flatten();
-        let incarnation = Incarnation { node: next()?, bits: next()? };
-        let id = Self { incarnation, number: next()? };
+        let mut parts = text.split('.');
+        let node = u64::from_str_radix(parts.next()?, 16).ok()?;
+        let bits = u64::from_str_radix(parts.next()?, 16).ok()?;
+        let number = u64::from_str_radix(parts.next()?, 16).ok()?;
+        let id = Self { incarnation: Incarnation { node, bits }, number };
 
-        // `from_str_radix` also accepts other spellings, such as `01` and `+1`.
-        (parts.next().is_none() && id.to_string() == text).then_some(id)
+        // This rejects further parts, and other spellings of a number, such as `01` and `+1`.
+        (id.to_string() == text).then_some(id)
     }
 }
 

@@ -36,7 +36,7 @@ impl Visibility {
 
     /// Returns whether a grant is inactive here, but may be active on the other side of a
     /// partition.
-    pub fn hides(&self, grant: &Grant) -> bool {
+    pub fn is_hidden(&self, grant: &Grant) -> bool {
         grant.lease.as_ref().is_some_and(|lease| self.lease(lease) == LeaseState::Hidden)
     }
 
@@ -60,20 +60,24 @@ impl Visibility {
             LeaseState::Absent => self.leases.remove(lease),
         };
 
-        self.live_count += usize::from(state == LeaseState::Live);
-        self.live_count -= usize::from(former == Some(LeaseState::Live));
+        if state == LeaseState::Live {
+            self.live_count += 1;
+        }
+        if former == Some(LeaseState::Live) {
+            self.live_count -= 1;
+        }
     }
 
     /// Returns the best-ranked of several grants (protocol A4).
     pub(super) fn best<'a>(
         &self,
-        held: impl Iterator<Item = &'a CurrentGrant>,
+        grants: impl Iterator<Item = &'a CurrentGrant>,
     ) -> Option<&'a CurrentGrant> {
         #[cfg(any(test, feature = "injected-bugs"))]
         if let Some(bug) = self.bug {
-            return bug.best(self.policy, held);
+            return bug.best(self.policy, grants);
         }
 
-        held.min_by_key(|held| Rank::of(self.policy, &held.grant))
+        grants.min_by_key(|current| Rank::of(self.policy, &current.grant))
     }
 }
