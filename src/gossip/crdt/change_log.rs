@@ -1,4 +1,12 @@
-//! The keys whose entries may have changed since events were last produced.
+//! The keys that have changed since watch events were last produced.
+//!
+//! An event is the difference between the entry that watchers saw last and the current entry. So
+//! before a key changes, the log saves its entry. The log is drained after each operation, and at
+//! the end of each *step* (one call into the core, which may apply many operations).
+//!
+//! A key can be *deferred* until the end of the step. For example, if one step adds Bob's competing
+//! grant for Alice's name and removes it again, no lookup has shown Bob. Deferring the name
+//! compares Alice with Alice, so watchers do not see the owner change twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +20,19 @@ use super::version_vector::OpId;
 ///
 /// Invariants:
 /// - A key keeps the entry that it had before its first change, however often it changes before the
-///   log is drained. An event is the difference between that entry and the current one.
+///   log is drained.
 /// - A key is in at most one of `keys` and `deferred`, or one change would be reported twice.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeLog {
+    /// False until the first call of [`ChangeLog::watch`]. Until then, the collections stay empty.
     is_watched: bool,
     has_changes: bool,
     /// Each changed key, with its visible entry before the first change.
     pub keys: BTreeMap<GrantKey, Option<Entry>>,
-    /// Changed keys that wait for the end of the step or their next change. They are kept apart, so
-    /// that a step with many of them does not examine them all after each operation.
+    /// Like `keys`, for the deferred keys. They are kept apart, so that a step with many of them
+    /// does not examine them all after each operation. Another change moves a key back to `keys`.
     deferred: BTreeMap<GrantKey, Option<Entry>>,
-    /// The losers of new conflict records.
+    /// The new conflict records, each by the id of the grant that lost.
     pub losers: BTreeSet<OpId>,
 }
 
@@ -41,8 +50,8 @@ impl ChangeLog {
         self.has_changes
     }
 
-    /// Records that the entry of a holder's key is about to change. `before` returns the current
-    /// entry, and is called only if that entry is needed.
+    /// Records that the entry of a holder's key is about to change. `current_entry` is called only
+    /// if the log needs that entry.
     pub(super) fn record_key(
         &mut self,
         holder: &Holder,
@@ -63,7 +72,7 @@ impl ChangeLog {
         self.keys.entry(key).or_insert_with(|| earlier.unwrap_or_else(current_entry));
     }
 
-    /// Records that this loser has a new conflict record.
+    /// Records that there is a new conflict record for this losing grant.
     pub(super) fn record_conflict(&mut self, loser: OpId) {
         self.has_changes = true;
         if self.is_watched {
@@ -71,9 +80,9 @@ impl ChangeLog {
         }
     }
 
-    /// Drains the changes, if there are any. Until the end of the step, keys for which `should_defer`
-    /// returns true stay in the log. `should_defer` is not called again for such a key until the key
-    /// changes, so its result must depend on nothing else.
+    /// Drains the changes, if there are any. Until the end of the step, keys for which
+    /// `should_defer` returns true stay in the log. It is not called again for a deferred key until
+    /// that key changes, so its result must depend only on the key's grants.
     pub(super) fn take(
         &mut self,
         is_end_of_step: bool,

@@ -1,9 +1,20 @@
-//! The memory used on this node by each credential, and by garbage (protocol M2).
+//! Memory accounting for the map (protocol M2).
 //!
-//! Garbage consists of hidden and ended leases and their grants, and of all timers of a lease but
-//! one. It is kept because peers may still need it, and clients can neither see nor delete it.
+//! Tenants share a node's memory, and one that leaks must not use up the shares of the others. So
+//! the map estimates the bytes of each grant, group and lease, and *charges* them to an account.
+//! Writes are admitted or rejected according to these accounts:
 //!
-//! `src/gossip/tests/charges.rs` compares these estimates with the measured memory.
+//! | data                                    | account                |
+//! |-----------------------------------------|------------------------|
+//! | a live lease, one timer, and its grants | the lease's credential |
+//! | a grant without a lease                 | `unleased`             |
+//! | a hidden or ended lease, and its grants | `garbage`              |
+//! | the further timers of a lease           | `garbage`              |
+//!
+//! A group is charged to the same account as its first grant. Garbage is kept because peers may
+//! still need it, and clients cannot delete it.
+//!
+//! `src/gossip/tests/charges.rs` compares the estimates with the measured memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +29,10 @@ use super::operation::{CurrentGrant, Grant};
 const GRANT_BYTES: usize = 512;
 /// The approximate memory of a group.
 pub const GROUP_BYTES: usize = 1_024;
-/// The approximate memory of a lease, excluding its timers. Its list of grants counts even while it
-/// is empty, because moving an entry to another lease is admitted as adding nothing.
+/// The approximate memory of a lease, excluding its timers. It includes the lease's index of grants
+/// even before that exists, so that moving an entry to another lease never needs more memory.
 const LEASE_BYTES: usize = 608;
-/// The approximate memory of a lease's place in the index of its credential.
+/// The approximate memory for listing a lease in the index of its credential.
 const CREDENTIAL_BYTES: usize = 64;
 /// The approximate memory of a timer, excluding its strings.
 const TIMER_BYTES: usize = 256;
@@ -58,11 +69,11 @@ fn string_bytes(len: usize) -> usize {
 /// - Each byte is in exactly one of the public fields, so their sum is the size of the map.
 /// - A credential is charged only for its live leases and their grants. It can free that memory,
 ///   whereas it could do nothing about garbage.
-/// - The charges equal a recount of the map, regardless of the order of changes. Each change
+/// - The charges equal those computed from scratch, regardless of the order of changes. Each change
 ///   subtracts exactly what was added before, or an error would stay until the process restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapCharges {
-    /// The bytes of grants without a lease, and of the groups that they pay for.
+    /// The bytes of grants without a lease, and of the groups that are charged to these grants.
     pub unleased: usize,
     /// The bytes of live leases and their grants, by credential.
     pub ledger: LeaseLedger,
@@ -77,8 +88,9 @@ pub struct MapCharges {
 struct LeaseCharge {
     state: LeaseState,
     credential: Option<CredentialName>,
+    /// The number of timers. Each node that has received a recent keep-alive runs one.
     timers: u32,
-    /// The bytes of the lease's grants, and of the groups that they pay for.
+    /// The bytes of the lease's grants, and of the groups that are charged to these grants.
     grant_bytes: usize,
 }
 
@@ -96,8 +108,9 @@ impl LeaseCharge {
         let credential = self.credential.as_ref();
         let bytes = lease_bytes(Some(lease), credential) + self.grant_bytes;
 
-        // A keep-alive can start a timer, and is never rejected. If its credential were charged for
-        // that timer, the credential could exceed its share and take the reserve from the others.
+        // A keep-alive can start a timer, and is never rejected for lack of memory. If the
+        // credential were charged for that timer, it could exceed its share at the expense of other
+        // tenants.
         let spare_timers = self.timers.saturating_sub(1) as usize;
         let spare_bytes = spare_timers * timer_bytes(Some(lease), credential);
 

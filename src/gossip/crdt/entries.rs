@@ -1,4 +1,17 @@
 //! The grants of one key, and the entry that this node shows for it.
+//!
+//! Clients see at most one *entry* for each key (a name, or a member of a group). A key can have
+//! several *grants* (registrations), for example from both sides of a partition. A grant is
+//! *active* if it has no lease or its lease is live, and the active grant with the best
+//! [rank](super::rank) wins. Other active grants of the same holder are its *siblings*, and merge
+//! into the same entry:
+//!
+//! | grant, best first | owner | lease  | last change | role in the entry                     |
+//! |-------------------|-------|--------|-------------|---------------------------------------|
+//! | 1                 | carol | hidden | 10:00       | none, because it is inactive          |
+//! | 2                 | alice | live   | 10:01       | provides the owner, lease and token   |
+//! | 3                 | bob   | live   | 10:02       | none, because it has lost to grant 2  |
+//! | 4                 | alice | live   | 10:03       | sibling, provides the latest metadata |
 
 use std::sync::Arc;
 
@@ -10,16 +23,13 @@ use super::visibility::Visibility;
 
 /// All grants of one name, or of one member of one group, in the order in which they arrived.
 ///
-/// A key has several grants if it was registered concurrently, for example on both sides of a
-/// partition, or while an earlier grant was inactive. Lookups show only the best active grant.
-///
 /// `counted` refers to `grants` by index, so [`GrantSlot::recount`] must follow every change to
 /// `grants`. Otherwise events would describe the wrong grant.
 #[derive(Clone, Debug, Default)]
 pub struct GrantSlot {
     pub(super) grants: Vec<CurrentGrant>,
-    /// The entry that totals and watch events currently reflect. It lags behind lookups while a
-    /// large lease is being recounted.
+    /// The *counted* entry, which totals and watch events reflect. When a large lease changes its
+    /// state, its slots are updated in batches, and meanwhile this entry lags behind lookups.
     counted: Option<CountedEntry>,
 }
 
@@ -55,7 +65,7 @@ impl GrantSlot {
         }
     }
 
-    /// Returns the best-ranked hidden grant of another holder.
+    /// Returns the best-ranked grant that has a hidden lease and does not belong to `holder`.
     pub fn hidden(&self, visibility: &Visibility, holder: &Holder) -> Option<&CurrentGrant> {
         let is_hidden = |current: &&CurrentGrant| {
             visibility.is_hidden(&current.grant) && current.grant.holder != *holder
@@ -63,18 +73,18 @@ impl GrantSlot {
         visibility.best(self.grants.iter().filter(is_hidden))
     }
 
-    /// Returns the grant that totals and events currently treat as the visible one.
+    /// Returns the best grant of the counted entry.
     pub(super) fn counted(&self) -> Option<&CurrentGrant> {
         Some(&self.grants[self.counted?.best as usize])
     }
 
-    /// Returns the entry as the events so far describe it.
+    /// Returns the counted entry, which is the one that the events so far describe.
     pub fn counted_entry(&self) -> Option<Entry> {
         let CountedEntry { best, newest } = self.counted?;
         Some(build_entry(&self.grants[best as usize], &self.grants[newest as usize]))
     }
 
-    /// Updates the counted entry to the currently visible one.
+    /// Makes the counted entry match the one that lookups show.
     pub(super) fn recount(&mut self, visibility: &Visibility) {
         self.counted = ShownEntry::of(self, visibility).map(|shown| CountedEntry {
             best: self.index_of(shown.best),
@@ -87,8 +97,9 @@ impl GrantSlot {
         index.expect("the grant is in this slot") as u32
     }
 
-    /// Returns the grants that have a lease, except those outranked by another holder's counted
-    /// grant. Each comes with the stamp of its last change.
+    /// Returns the grants that belong in the digests of their leases. If the key has a counted
+    /// entry, the grants of other holders are omitted, so that their clients notice that they have
+    /// lost.
     pub(super) fn digested(&self) -> Vec<DigestedGrant> {
         let winner = self.counted().map(|current| &current.grant.holder);
         self.grants
@@ -113,14 +124,15 @@ impl GrantSlot {
 pub struct ShownEntry<'a> {
     /// The best-ranked active grant.
     pub best: &'a CurrentGrant,
-    /// All active grants of the same holder. They do not conflict with each other (protocol A7).
+    /// All grants that make up the entry, including `best`. Grants of the same holder do not
+    /// conflict with each other (protocol A7).
     pub siblings: Vec<&'a CurrentGrant>,
-    /// True if the entry is visible only to clients that ask for hidden entries.
+    /// True if the grants have hidden leases, so that a client has to ask for hidden entries.
     pub hidden: bool,
 }
 
 impl<'a> ShownEntry<'a> {
-    /// Returns the visible entry of a slot, or `None` if none of its grants is active.
+    /// Returns the entry that is shown for a slot, or `None` if none of its grants is active.
     pub fn of(slot: &'a GrantSlot, visibility: &Visibility) -> Option<Self> {
         let best = slot.shown(visibility)?;
 

@@ -1,8 +1,27 @@
-//! The current grants, indexed by key, incarnation and lease, with totals of the visible entries.
+//! The table of grants, and the totals that follow from it.
 //!
-//! Adding or removing a grant never scans the table. When a lease ends, is hidden or reappears,
-//! lookups reflect that immediately. Totals and events catch up in batches, which is called
-//! recounting.
+//! A *grant* is one registration of a name, or one membership in a group. The grants of one *key*
+//! (a name, or a member of a group) share a *slot*. A grant is *active* if it has no lease or its
+//! lease is live, and lookups *show* the best active grant of a slot as the key's entry.
+//!
+//! The table finds grants by key, by id and by lease. Each change to a slot also updates what
+//! depends on the slot: the totals of shown entries, the [digests](LeaseDigests) of leases, the
+//! memory that credentials are [charged](MapCharges), and the [log](ChangeLog) that watch events
+//! are made from.
+//!
+//! # Recounting
+//!
+//! When a lease expires, all its grants become inactive together, and updating their slots in one
+//! *step* (one call into the core) could block the node. So lookups check the lease's state
+//! themselves, while each slot remembers the entry that totals and events reflect: its *counted*
+//! entry. *Recounting* makes the counted entries match the shown ones, a batch in each step. For
+//! example, if a lease with 2,500 names expires and a batch is 1,000 grants:
+//!
+//! | after step | names shown | names counted | events so far |
+//! |------------|-------------|---------------|---------------|
+//! | 1          | 0           | 1,500         | 1,000         |
+//! | 2          | 0           | 500           | 2,000         |
+//! | 3          | 0           | 0             | 2,500         |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,12 +38,12 @@ use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
 use super::version_vector::{Fingerprint, Incarnation, OpId, VersionVector};
 use super::visibility::Visibility;
 
-/// Totals of the visible entries.
+/// Totals of the shown entries. They lag behind lookups while a lease is being recounted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShownTotals {
     pub names: u64,
     pub members: u64,
-    /// The sum of the fingerprints of all visible entries. A sum does not depend on the order of
+    /// The sum of the entries' [hashes](fingerprint). A sum does not depend on the order of
     /// changes, so nodes that show the same holders have the same digest.
     pub digest: u128,
 }
@@ -38,7 +57,7 @@ pub struct GroupMembers {
 }
 
 impl GroupMembers {
-    /// Returns the grant whose lease is charged for the group itself.
+    /// Returns the group's first grant, whose lease is charged for the memory of the group itself.
     pub(super) fn charged_grant(&self) -> Option<&Arc<Grant>> {
         self.slots.values().find_map(|slot| slot.grants.first()).map(|current| &current.grant)
     }
@@ -47,14 +66,14 @@ impl GroupMembers {
 /// The grants that have not been removed.
 ///
 /// Invariants between steps ([`GrantTable::assert_invariants`]):
-/// - The indexes by key, incarnation and lease share the same grants, and contain no empty
-///   collections. A second copy of a grant or an empty collection would be memory without a charge.
+/// - The indexes share one allocation for each grant, and contain no empty collections. A second
+///   copy of a grant or an empty collection would be memory that nobody is charged for.
 /// - `orphaned` contains exactly the leases that have grants but no timers, so garbage collection
 ///   neither misses a lease nor collects a live one. `revoked` is a subset of it.
-/// - A key's counted entry is the one that lookups return, unless a lease is stale. Events are
-///   derived from counted entries, so watchers see the same state as lookups.
-/// - The totals and each lease's digests equal the result of a full recount. They are updated
-///   incrementally, and a wrong digest would hide a lost entry from its holder.
+/// - A key's counted entry is the shown one, unless a lease is being recounted. Events are derived
+///   from counted entries, so watchers then see the same state as lookups.
+/// - The totals and each lease's digests equal those computed from scratch. They are updated
+///   incrementally, and a wrong digest would keep a client from noticing that it has lost an entry.
 #[derive(Clone, Debug, Default)]
 pub struct GrantTable {
     // The grants, in three indexes.
@@ -136,7 +155,7 @@ impl GrantTable {
         ShownEntry::of(self.slot(holder)?, &self.visibility).map(|shown| shown.entry())
     }
 
-    /// Returns the visible entry of a key, with its grants.
+    /// Returns the entry that is shown for a key, with its grants.
     pub fn shown_entry(&self, key: &GrantKey) -> Option<ShownEntry<'_>> {
         ShownEntry::of(self.slot_of(key)?, &self.visibility)
     }
@@ -157,7 +176,7 @@ impl GrantTable {
         self.by_lease.get(lease).into_iter().flat_map(|bound| &bound.all).map(|bound| bound.0.id)
     }
 
-    /// Returns the digests of the grants that a live lease holds here (protocol H1, H11).
+    /// Returns the digests for the keep-alive responses of a live lease (protocol H1, H11).
     pub fn digests(&self, lease: &LeaseId) -> LeaseDigests {
         self.by_lease.get(lease).map(|bound| bound.digests).unwrap_or_default()
     }
@@ -179,7 +198,8 @@ impl GrantTable {
         &self.orphaned
     }
 
-    /// Returns whether totals and events lag behind lookups.
+    /// Returns whether a lease is being recounted, so that totals and events may lag behind
+    /// lookups.
     pub fn is_stale(&self) -> bool {
         !self.pending_recounts.is_empty()
     }
@@ -247,8 +267,11 @@ impl GrantTable {
         }
     }
 
-    /// Records that a grant was removed, possibly before it arrived. An arbiter passes this on, so
-    /// that no node grants the name again and then receives the old grant alone (protocol A16).
+    /// Records in `removed_names` that a grant was removed, possibly before it arrived.
+    ///
+    /// A node asks a name's *arbiter* before it grants the name, and the arbiter responds with this
+    /// vector. Otherwise the node could grant the name again, then receive the old grant without
+    /// its removal, and see a conflict (protocol A16).
     pub fn record_removal(&mut self, grant: &Grant) {
         if let Holder::Owner(..) = grant.holder {
             self.removed_names.raise(grant.id.incarnation, grant.id.number);
@@ -327,13 +350,13 @@ impl GrantTable {
         self.recount_some();
     }
 
-    /// Limits the number of grants recounted from now on, so that a large lease does not block
-    /// other work.
+    /// Sets how many grants may be recounted from now on. The core calls this at the start of each
+    /// step, so that a large lease does not block other work.
     pub fn limit_recounts(&mut self, len_max: usize) {
         self.recounts_left = Some(len_max);
     }
 
-    /// Recounts the keys of stale leases, up to the limit, so that totals and events catch up.
+    /// Continues the pending recounts, until they are done or the limit of this step is reached.
     pub fn recount_some(&mut self) {
         while self.recounts_left != Some(0) {
             let Some((lease, start)) = self.pending_recounts.pop_first() else { return };
@@ -356,9 +379,10 @@ impl GrantTable {
         self.change_slot(holder, |_slot, _charges| {});
     }
 
-    /// Drains the change log. Names with several owners stay in it until the end of the step,
-    /// because a competing grant that comes and goes within one step was never visible, and must
-    /// not appear to displace the owner.
+    /// Drains the change log, except that contested names stay in it until the end of the step.
+    ///
+    /// A node that catches up may apply a competing grant and its removal within one step. No
+    /// lookup has shown that grant, so watchers must not see it displace the owner.
     pub fn take_changes(&mut self, is_end_of_step: bool) -> Option<ChangeLog> {
         self.change_log.take(is_end_of_step, |key| match key {
             GrantKey::Name(name) => self.names.get(name).is_some_and(GrantSlot::is_contested),
@@ -376,8 +400,8 @@ impl GrantTable {
         !self.changed_contested.is_empty()
     }
 
-    /// Changes the slot of a key, and updates the totals, digests and contested names. All entry
-    /// changes go through this function, so the change log misses nothing (protocol A10).
+    /// Changes the slot of a key, and updates everything that depends on the slot. All changes to
+    /// slots go through this function, so the change log misses nothing (protocol A10).
     fn change_slot(
         &mut self,
         holder: &Holder,
@@ -411,7 +435,7 @@ impl GrantTable {
             self.changed_contested.insert(name.clone());
         }
 
-        // The group's first grant pays for the group, and that may now be another grant.
+        // The group's first grant is charged for the group, and that may now be another grant.
         let charged_after = self.charged_grant_of_group(holder);
         self.charges.move_group(charged_before.as_deref(), charged_after.as_deref());
 
@@ -425,7 +449,8 @@ impl GrantTable {
         self.groups.get(group)?.charged_grant().cloned()
     }
 
-    /// Updates the digests of leases, given the digested grants of a key before and after a change.
+    /// Updates the digests of leases, given a slot's [digested](GrantSlot::digested) grants before
+    /// and after a change.
     fn update_digests(&mut self, before: &[DigestedGrant], after: &[DigestedGrant]) {
         if before == after {
             return;
@@ -441,8 +466,8 @@ impl GrantTable {
         }
     }
 
-    /// Updates the totals, given the fingerprints of a key's visible entry before and after a
-    /// change.
+    /// Updates the totals, given the fingerprints of a key's counted entry before and after a
+    /// change. `None` means that the key has no such entry.
     fn update_totals(&mut self, holder: &Holder, before: Option<u128>, after: Option<u128>) {
         let adjusted =
             |count: u64| count + u64::from(after.is_some()) - u64::from(before.is_some());

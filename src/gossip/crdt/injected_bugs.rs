@@ -1,4 +1,6 @@
-//! Injected bugs in the choice between the grants of a name. Only test builds have them.
+//! Deliberately wrong ways to choose which of a name's grants a node shows. Both make nodes
+//! disagree about the owner, and tests switch them on to prove that the checkers notice. Only test
+//! builds have them.
 
 use quorate_api::NodeId;
 

@@ -43,11 +43,12 @@ fn is_after_cursor(holder: &Holder, cursor: Option<&str>) -> bool {
     lease::is_after(holder, cursor).unwrap_or(true)
 }
 
-/// The digests of a lease's grants that are not outranked by another holder's grant. These grants
-/// are visible on this node while the lease is live.
+/// The digests of a lease's grants, except those that have lost to another owner's grant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseDigests {
+    /// The digest of the fencing tokens, which reveals a lost entry (protocol H1).
     pub tokens: TokenDigest,
+    /// The digest of the revisions, which reveals a lost metadata change (protocol H11).
     pub revisions: TokenDigest,
 }
 
@@ -69,13 +70,13 @@ impl LeaseDigests {
 
 /// A grant in the index of its lease, ordered as the lease's entries are listed.
 ///
-/// It is a pointer instead of a copy of the key, because a B-tree node has room for eleven items,
-/// and most leases have only one grant.
+/// It points to the grant instead of copying its key, to save memory. Most leases have only one
+/// grant, but even then a `BTreeSet` allocates a whole tree node, with space for eleven items.
 #[derive(Clone, Debug)]
 pub(super) struct BoundGrant(pub Arc<Grant>);
 
 impl BoundGrant {
-    /// Returns a search key that sorts before all grants of this holder.
+    /// Returns a dummy grant that sorts before all grants of this holder, to start a range with.
     fn before(holder: Holder) -> Self {
         Self(Arc::new(Grant {
             id: OpId { incarnation: Incarnation { node: 0, bits: 0 }, number: 0 },

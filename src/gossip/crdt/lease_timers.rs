@@ -1,8 +1,21 @@
-//! Lease timers. A lease is live while at least one node's timer for it is active (protocol A1).
+//! Lease timers, and the state of a lease that follows from them (protocol A1).
 //!
-//! A timer is either active or hidden, depending on its process and its TTL. When a process goes
-//! silent, its timers are hidden in order of TTL, shortest first. So one threshold per process is
-//! enough to hide 10,000 timers.
+//! A client can send keep-alives to any node, and replicating each of them would be too expensive.
+//! Instead, a node that receives keep-alives runs its own *timer* for the lease, and replicates
+//! only the timer's start and end. A lease ends with its last timer.
+//!
+//! A node that has crashed cannot end its timers. So if an incarnation (one lifetime of a node's
+//! process) has been silent for longer than a timer's TTL, other nodes *hide* that timer. They do
+//! not remove it, because the incarnation may only be partitioned. A timer that is not hidden is
+//! *active*.
+//!
+//! Timers are hidden in order of TTL, so a single *threshold* for each incarnation separates its
+//! hidden timers from its active ones. For example, with a threshold of 10 s:
+//!
+//! ```text
+//! TTLs of the timers:  2 s   5 s   5 s  |  30 s   60 s
+//!                          hidden       |    active
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
@@ -17,7 +30,7 @@ use super::version_vector::{ID_LEN, Incarnation, OpId, Stamp};
 /// that node knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTimer {
-    /// The operation that started the timer. Its incarnation is the process that runs the timer.
+    /// The operation that started the timer. Its incarnation runs the timer.
     pub id: OpId,
     /// The timestamp of that operation.
     pub hlc: u64,
@@ -43,8 +56,8 @@ impl LeaseTimer {
     }
 }
 
-/// Returns which of a lease's timers defines its TTL and credential. If two sides of a partition
-/// created leases with the same id, the earlier lease wins.
+/// Returns the timer that defines a lease's *terms*: its TTL and credential. If two sides of a
+/// partition created leases with the same id, the earlier lease wins.
 pub(super) fn terms_of(timers: &[Arc<LeaseTimer>]) -> Option<&Arc<LeaseTimer>> {
     timers.iter().min_by_key(|timer| timer.origin)
 }
@@ -54,24 +67,25 @@ pub(super) fn terms_of(timers: &[Arc<LeaseTimer>]) -> Option<&Arc<LeaseTimer>> {
 pub enum LeaseState {
     /// The lease has an active timer. Its entries are visible, and it can be kept alive.
     Live,
-    /// The lease has timers, but their processes have been silent for longer than its TTL.
+    /// The lease has timers, but their incarnations have been silent for longer than its TTL.
     Hidden,
     /// The lease has no timer, because it has ended or has not been replicated here yet.
     Absent,
 }
 
-/// The maximum number of timers or grants that are hidden or shown in one step.
+/// The size of a batch: how many timers one call hides or activates, and how many grants one step
+/// of the core updates after their leases have changed state.
 pub const VIEW_LEN_MAX: usize = 1_000;
 
-/// All timers, by lease, process and credential.
+/// All timers, by lease, incarnation and credential.
 ///
 /// Invariants:
-/// - The indexes by lease and by process have the same timers, and no empty collections. So a lease
-///   or process is listed exactly while it has a timer.
+/// - The indexes by lease and by incarnation have the same timers, and no empty collections. So a
+///   lease or incarnation is listed exactly while it has a timer.
 /// - The timers of a lease are sorted by stamp, so that their order is the same on every node,
 ///   regardless of when they arrived.
-/// - A timer is hidden exactly if it is at or below the threshold of its process. No timer has a
-///   flag of its own, so one that arrives late is hidden along with the others.
+/// - A timer is hidden exactly if it is at or below the threshold of its incarnation. No timer has
+///   a flag of its own, so one that arrives late is hidden along with the others.
 #[derive(Clone, Debug, Default)]
 pub struct TimerTable {
     by_lease: BTreeMap<LeaseId, Vec<Arc<LeaseTimer>>>,
@@ -79,8 +93,8 @@ pub struct TimerTable {
     /// The leases of each credential, with how many timers each has. A credential without leases
     /// stays until [`TimerTable::forget_idle`].
     by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
-    /// For each process, the position up to which its timers are hidden. All timers of an unlisted
-    /// process are hidden, because they may have expired long ago.
+    /// For each incarnation, the position up to which its timers are hidden. All timers of an
+    /// unlisted incarnation are hidden, because they may have expired long ago.
     thresholds: BTreeMap<Incarnation, TtlPosition>,
 }
 
@@ -92,14 +106,14 @@ pub struct TimerBatch {
     pub is_last: bool,
 }
 
-/// The timers of one process, in two indexes with the same content.
+/// The timers of one incarnation, in two indexes with the same content.
 #[derive(Clone, Debug, Default)]
 struct IncarnationTimers {
     by_number: BTreeMap<u64, Arc<LeaseTimer>>,
     by_ttl: BTreeSet<TtlPosition>,
 }
 
-/// A position in the order in which a process's timers are hidden. The operation number breaks
+/// A position in the order in which an incarnation's timers are hidden. The operation number breaks
 /// ties, so that a batch can end among timers that have the same TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TtlPosition {
@@ -215,7 +229,7 @@ impl TimerTable {
         all.into_iter().flatten().chain(own.into_iter().flatten())
     }
 
-    /// Returns the processes that have timers.
+    /// Returns the incarnations that have timers.
     pub fn incarnations(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.by_incarnation.keys().copied()
     }
@@ -224,7 +238,7 @@ impl TimerTable {
         self.by_incarnation.contains_key(&incarnation)
     }
 
-    /// Returns the timers of one process, in the order in which they are hidden.
+    /// Returns the timers of one incarnation, in the order in which they are hidden.
     pub fn of_incarnation(
         &self,
         incarnation: Incarnation,
@@ -240,13 +254,13 @@ impl TimerTable {
         TtlPosition::of(timer) > self.threshold(timer.id.incarnation)
     }
 
-    /// Returns the position up to which the timers of a process are hidden, inclusively.
+    /// Returns the position up to which the timers of an incarnation are hidden, inclusively.
     fn threshold(&self, incarnation: Incarnation) -> TtlPosition {
         self.thresholds.get(&incarnation).copied().unwrap_or(TtlPosition::after_ttl(u64::MAX))
     }
 
-    /// Returns the timers that keep a lease alive. Those of another credential belong to a later
-    /// lease with the same id.
+    /// Returns the timers that count for a lease's state. A timer with another credential than that
+    /// of the lease's terms does not count, because it belongs to a later lease with the same id.
     pub fn supporting(&self, lease: &LeaseId) -> impl Iterator<Item = &Arc<LeaseTimer>> {
         let timers = self.of(lease);
         let credential = terms_of(timers).map(|terms| &terms.credential);
@@ -265,13 +279,13 @@ impl TimerTable {
         state
     }
 
-    /// Returns the TTL up to which the timers of a process are hidden.
+    /// Returns the TTL up to which the timers of an incarnation are hidden.
     pub fn hidden_ttl(&self, incarnation: Incarnation) -> u64 {
         self.threshold(incarnation).ttl_ms
     }
 
-    /// Moves the threshold of a process towards a TTL, which hides or shows a batch of timers.
-    /// Returns the leases of these timers, and whether this was the last batch.
+    /// Moves the threshold of an incarnation towards a TTL, past at most [`VIEW_LEN_MAX`] timers.
+    /// Raising the threshold hides these timers, and lowering it activates them.
     pub fn move_threshold(&mut self, incarnation: Incarnation, ttl_ms: u64) -> TimerBatch {
         let former = self.threshold(incarnation);
         let wanted = TtlPosition::after_ttl(ttl_ms);
@@ -295,8 +309,9 @@ impl TimerTable {
             passed.rev().take(VIEW_LEN_MAX).collect()
         };
 
-        // After a full batch, the threshold stops as soon as it has passed the last timer. A timer
-        // exactly at the threshold is hidden, so showing that timer takes one more position.
+        // After a full batch, the threshold stops as soon as it has passed the batch's last timer.
+        // A timer exactly at the threshold is hidden, so to activate it the threshold stops just
+        // below.
         let reached = match batch.get(VIEW_LEN_MAX - 1) {
             None => wanted,
             Some(&&last) if is_hiding => last,
@@ -309,7 +324,7 @@ impl TimerTable {
         TimerBatch { leases: leases.collect(), is_last: reached == wanted }
     }
 
-    /// Forgets credentials without timers, and processes that have neither timers nor heartbeats.
+    /// Forgets credentials without timers, and incarnations with neither timers nor heartbeats.
     pub fn forget_idle(&mut self, is_heard_of: impl Fn(Incarnation) -> bool) {
         self.thresholds.retain(|incarnation, _| {
             self.by_incarnation.contains_key(incarnation) || is_heard_of(*incarnation)

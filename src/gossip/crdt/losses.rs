@@ -1,7 +1,17 @@
-//! Conflict records: one for each grant that lost its name, the same on every node (protocol A6).
+//! Conflict records, which notify a client that it has lost a name (protocol A6).
 //!
-//! A record travels with the operation that withdrew the loser. If several nodes withdraw one grant
-//! at the same time, the earliest record stays.
+//! If both sides of a partition have granted a name, one of the grants, the *loser*, is removed
+//! afterwards. Its client believes that it owns the name, and may be connected to any node. So the
+//! loss is recorded on all nodes:
+//!
+//! 1. A node removes the loser, and the record travels with that operation. If several nodes do so
+//! concurrently, the record with the earliest stamp is kept.
+//! 2. Keep-alive responses for the loser's lease report the record.
+//! 3. The client acknowledges the record, in another operation, and the reports stop.
+//! 4. Each node drops the record by itself when it is old, or to make space.
+//!
+//! The two operations can come from different nodes, so an acknowledgement can arrive before its
+//! record. It then waits as an [`EarlyAck`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -20,10 +30,10 @@ const RECORD_BYTES: usize = 384;
 /// The record of a grant that lost its name in a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LossRecord {
-    /// The stamp of the operation that withdrew the loser.
+    /// The stamp of the operation that removed the loser.
     pub stamp: Stamp,
     pub defeat: Defeat,
-    /// The operation that acknowledged the record.
+    /// The operation that acknowledged the record, if any.
     pub acknowledged: Option<OpId>,
 }
 
@@ -124,8 +134,8 @@ impl LossRecords {
         self.by_lease.get(lease).into_iter().flatten().map(|loser| &self.by_loser[loser])
     }
 
-    /// Returns the records after this loser's record, oldest first. Returns all records if the
-    /// loser is unknown.
+    /// Returns the records after this loser's record, oldest first. Returns all records if `loser`
+    /// is `None` or has no record.
     pub fn after(&self, loser: Option<OpId>) -> impl Iterator<Item = &LossRecord> {
         let start = match loser.and_then(|loser| self.by_loser.get(&loser)) {
             Some(last) => Excluded((last.stamp, last.loser())),
@@ -142,8 +152,8 @@ impl LossRecords {
         let early_ack = self.early_acks.remove(&loser).map(|ack| ack.by);
         record.acknowledged = lowest_id(record.acknowledged, early_ack);
 
-        // Several nodes may have withdrawn the same loser. Every node keeps the earliest record,
-        // and an acknowledgement of any of the records counts.
+        // Several nodes may have removed the same loser. Every node keeps the earliest record, and
+        // an acknowledgement of any of the records counts.
         let mut was_acknowledged = false;
         if let Some(known) = self.take(loser) {
             was_acknowledged = known.acknowledged.is_some();
@@ -222,7 +232,7 @@ impl LossRecords {
                 self.stop_reporting(&known);
             }
 
-            // The loser has acknowledged at several nodes, which must all keep the same operation.
+            // The client has acknowledged at several nodes, which must all keep the same operation.
             Some(known) => known.acknowledged = lowest_id(known.acknowledged, Some(by)),
 
             // This node had the record, and has since dropped it.
@@ -245,7 +255,8 @@ impl LossRecords {
         version: &VersionVector,
     ) {
         for record in records {
-            // As with grants, a record that is covered but absent must not come back.
+            // If this node has applied the record's operation but lacks the record, it has dropped
+            // the record, which must not come back.
             let was_dropped =
                 version.covers(record.stamp.id) && !self.by_loser.contains_key(&record.loser());
             if !was_dropped {
@@ -264,7 +275,7 @@ impl LossRecords {
     }
 }
 
-/// Returns the lower of two optional ids. The order is arbitrary, but the same on every node.
+/// Returns the lower id, ignoring `None`. The order is arbitrary, but the same on every node.
 fn lowest_id(first: Option<OpId>, second: Option<OpId>) -> Option<OpId> {
     first.into_iter().chain(second).min()
 }

@@ -1,19 +1,23 @@
-//! The add-wins observed-remove map: applies operations.
+//! The replicated map, which applies operations so that all nodes converge. It also keeps the state
+//! of each lease in line with the lease's timers, and reports its own memory use.
 //!
-//! An entry consists of [grants](Grant). A removal lists the ids of the grants that its node had
-//! observed. A concurrent registration has another id, and so it survives.
+//! Nodes add and remove the same names concurrently, and receive each other's operations in any
+//! order. So each registration is a separate [grant](Grant) with a unique id, and a removal lists
+//! the ids of the grants that its node had observed. If node A removes grant A.1 of a name while
+//! node B registers the name again as B.1, every node ends up with B.1. This is known as an
+//! add-wins observed-remove map.
 //!
 //! # Why a deleted entry cannot return
 //!
 //! There are no tombstones. A grant has the id of the operation that added it, and the version
-//! vector records every operation that was applied. So **a grant that the vector covers but the map
-//! lacks has been removed**. If a removal arrives before the vector covers its grant, the map
-//! remembers it as an *early removal* until the vector does. Timers follow the same rules.
+//! vector *covers* (records) every operation that was applied. So **a grant that the vector covers
+//! but the map lacks has been removed**. If a removal arrives before the vector covers its grant,
+//! the map remembers it as an *early removal* until the vector does. Timers follow the same rules.
 //!
 //! A removed grant or timer can reach a node in five ways, and a check stops each of them:
 //!
 //! 1. Its operation arrives a second time. [`apply`] ignores operations that the vector covers.
-//! 2. Its operation arrives after the removal, which came from another process. [`remove`] has left
+//! 2. Its operation arrives after the removal, which came from another node. [`remove`] has left
 //!    an early removal for it, so [`apply_add`] skips the grant.
 //! 3. It is in the state of a peer that has missed the removal. [`merge_grant`] skips grants that
 //!    the vector covers or that have an early removal.
@@ -70,20 +74,22 @@ pub struct ReplicatedMap {
     pub(crate) grants: GrantTable,
     pub(crate) timers: TimerTable,
     pub(crate) records: LossRecords,
+    /// The published version vectors that shorten revisions (protocol A14).
     pub(crate) closed: ClosedIncarnations,
     /// The grants of leases whose ids have passed to another credential. This node has to remove
     /// them, or that credential could keep them alive (protocol A2).
     pub(crate) disowned: Vec<OpId>,
-    /// The sender's vector in the first page of the state that is being merged. It is empty outside
-    /// of a merge, and becomes part of `version` after the last page.
+    /// A peer's state is merged in pages. This is the peer's vector in the first page. It becomes
+    /// part of `version` after the last page, and is empty outside of a merge.
     pub(super) merging_version: VersionVector,
-    /// Leases after this one are in pages that have not been merged yet. `None` if there are no
-    /// such leases.
+    /// During a merge, the last lease whose page has been merged. `None` once the pages have passed
+    /// all leases, and outside of a merge.
     pub(super) unmerged_after: Option<LeaseId>,
     /// Grants and timers that were removed before they arrived. Each id is dropped when its
     /// operation arrives.
     pub(super) early_removes: BTreeSet<OpId>,
-    /// Grants that were removed by fencing token before they arrived.
+    /// Removals by fencing token of grants that have not arrived. An id can have several, because a
+    /// token may be forged, and only the grant will show which of them match.
     pub(super) early_unseen: BTreeMap<OpId, BTreeSet<UnseenGrant>>,
     /// Metadata changes for grants that have not arrived.
     pub(super) early_metas: BTreeMap<OpId, MetaChange>,
@@ -174,7 +180,8 @@ impl ReplicatedMap {
         }
 
         // The state that is being merged includes this operation. If a page has omitted its grant,
-        // the state also includes the removal, which will therefore never be delivered.
+        // the peer has removed the grant. That removal will count as applied, so a grant that was
+        // added now would stay forever.
         if self.merging_version.covers(id) {
             return ApplyResult::Before;
         }
@@ -332,8 +339,9 @@ impl ReplicatedMap {
     pub(super) fn remove_unseen(&mut self, unseen: UnseenGrant) {
         let id = unseen.id;
 
-        // Both of these cases can apply, because a state transfer can deliver a grant before the
-        // version vector covers it.
+        // A state transfer can deliver a grant before the version vector covers it. The grant is
+        // then removed now, and the removal is also remembered for when the grant's operation
+        // arrives.
         if self.grants.get(id).is_some_and(|grant| unseen.is(grant)) {
             self.grants.remove(id);
         }
@@ -374,8 +382,9 @@ impl ReplicatedMap {
             return;
         }
 
-        // The same holds if the state that is being merged covers the timer, once the lease's page
-        // is merged. A page that is still to come will remove an ended timer itself.
+        // If the state that is being merged covers the timer, the lease's page shows whether the
+        // timer has ended. A merged page has settled that, and a later page will remove an ended
+        // timer.
         let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
         if is_page_merged && self.merging_version.covers(timer.id) {
             return;
@@ -389,8 +398,9 @@ impl ReplicatedMap {
         self.add_timer(timer);
     }
 
-    /// Updates one batch of a process's timers, hiding those up to this TTL and activating the
-    /// others. Returns whether this was the last batch.
+    /// Hides an incarnation's timers with a TTL up to `ttl_ms`, and activates the others. So 0
+    /// activates all timers, and `u64::MAX` hides all. One call updates one batch of timers, and
+    /// returns whether that was the last batch.
     pub(crate) fn hide_timers(&mut self, incarnation: Incarnation, ttl_ms: u64) -> bool {
         let batch = self.timers.move_threshold(incarnation, ttl_ms);
         for lease in &batch.leases {
@@ -422,7 +432,8 @@ impl ReplicatedMap {
 
 /// Changes that wait for an operation that has not arrived.
 impl ReplicatedMap {
-    /// Returns whether an operation that has not arrived is mentioned by one that has.
+    /// Returns whether the map knows of an operation that has not arrived, because other operations
+    /// have removed or changed its grant, or have carried its timer.
     pub(crate) fn is_mentioned(&self, id: OpId) -> bool {
         self.early_removes.contains(&id)
             || self.early_unseen.contains_key(&id)
@@ -497,7 +508,7 @@ impl ReplicatedMap {
         assert!(self.has_right_charges(), "the charges match a full recount");
     }
 
-    /// Returns whether the charges match a full recount. Visits every grant and lease.
+    /// Returns whether the charges match those computed from scratch. Visits every grant and lease.
     pub(crate) fn has_right_charges(&self) -> bool {
         let mut charges = MapCharges::default();
         for current in self.grants.slots().flat_map(|slot| slot.all()) {

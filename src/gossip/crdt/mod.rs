@@ -1,7 +1,11 @@
-//! The replicated state of `ap`. This module knows nothing about peers or time.
+//! The replicated state of the `ap` (gossip) mode. This module knows nothing about peers or time.
 //!
-//! The state is an add-wins observed-remove map. Its content depends only on the set of applied
-//! operations, regardless of their route and order of arrival. In reading order:
+//! Any node accepts writes without asking a majority, so nodes learn of the same writes in
+//! different orders. To make them agree anyway, the state is a conflict-free replicated data type
+//! (CRDT): its grants and timers depend only on the set of applied operations, not on their order.
+//!
+//! A *grant* is one registration of a name or one membership in a group. An *entry* is what clients
+//! see for a name or member: the best of its grants. In reading order:
 //!
 //! - [`version_vector`]: incarnations, operation ids and version vectors
 //! - [`operation`]: the changes that nodes send each other

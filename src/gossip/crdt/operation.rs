@@ -1,5 +1,21 @@
-//! Operations. Every node applies each operation once, in the order in which its incarnation
-//! created them.
+//! Operations: the changes to the replicated state that nodes send each other.
+//!
+//! A node turns a client's write into an operation, applies it, and sends it to its peers. Each
+//! operation has an id, which consists of the incarnation (one lifetime of a node's process) that
+//! created it and a sequence number. Later operations refer to a grant or timer by the id of the
+//! operation that added it. For example, with the incarnations A and B:
+//!
+//! | id  | operation                     | cause                                      |
+//! |-----|-------------------------------|--------------------------------------------|
+//! | A.1 | `StartTimer` for lease L      | a client creates L                         |
+//! | A.2 | `Add` of name x, bound to L   | the client registers x                     |
+//! | B.1 | `SetMeta` of grant A.2        | the client changes the metadata, through B |
+//! | B.2 | `Remove` of grant A.2         | the client unregisters x                   |
+//!
+//! Every node applies A.1 before A.2, but a third node may apply B.2 before either of them.
+//!
+//! This file also defines the grants that operations carry, and estimates their *weight*: the size
+//! in bytes, by which messages are limited.
 
 use std::sync::Arc;
 
@@ -9,7 +25,8 @@ use serde::{Deserialize, Serialize};
 use super::lease_timers::LeaseTimer;
 use super::version_vector::{ID_LEN, OpId, Stamp, VersionVector};
 
-/// The nominal size of a removal in bytes, which limits a batch to 500 removals.
+/// The bytes that each removed grant or timer adds to [`Operation::cost`]. This limits a batch of
+/// operations to about 500 removals.
 const REMOVAL_COST: usize = 250;
 
 /// One change to the replicated state.
@@ -32,9 +49,11 @@ pub enum Operation {
     /// The loser of a conflict has seen its record. `record` is the operation that the record came
     /// with.
     Acknowledge { stamp: Stamp, loser: OpId, record: OpId },
-    /// Removes a grant that the issuing node had not received yet, if such a grant exists.
+    /// Removes a grant that a client named by its fencing token, although the issuing node had not
+    /// received the grant yet. It has no effect if no such grant exists.
     RemoveUnseen { stamp: Stamp, grant: UnseenGrant },
-    /// Publishes a version vector, so that revisions can omit its incarnations (protocol A14).
+    /// Publishes a version vector, so that the revisions that clients get can omit its
+    /// incarnations, also called runs (protocol A14).
     CloseRuns { stamp: Stamp, incarnations: Arc<VersionVector> },
 }
 
@@ -43,10 +62,11 @@ pub enum Operation {
 pub struct Grant {
     /// The operation that added the grant.
     pub id: OpId,
-    /// The timestamp of that operation. Together with the id, it forms the fencing token.
+    /// The hybrid logical clock's time of that operation. It is part of the fencing token.
     pub hlc: u64,
-    /// Set if the grant took over others.
+    /// The chain of takeovers, or `None` if the grant did not take over another.
     pub lineage: Option<Lineage>,
+    /// The name and its owner, or the group and the member.
     pub holder: Holder,
     /// The lease that the grant is bound to.
     pub lease: Option<LeaseId>,
@@ -66,6 +86,7 @@ pub struct Grant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CurrentGrant {
     pub grant: Arc<Grant>,
+    /// `None` while the grant has its initial metadata.
     pub change: Option<Box<MetaChange>>,
 }
 
@@ -114,8 +135,9 @@ pub enum GrantKey {
     Member(Group, Member),
 }
 
-/// A grant that was removed by fencing token before it arrived. Clients can forge tokens, so all
-/// fields must match. Otherwise another grant with the same number could be removed (protocol T5).
+/// A reference to a grant that was removed by fencing token before it arrived. Clients can forge
+/// tokens, so all fields must match. Otherwise a client could guess an id, and remove a grant of
+/// another key (protocol T5).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UnseenGrant {
     pub id: OpId,
@@ -133,7 +155,7 @@ pub struct MetaChange {
 /// The reason for a [`Remove`](Operation::Remove), which determines the events that watchers get.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemoveReason {
-    /// Somebody unregistered the name or left the group.
+    /// A client gave the entry up: it unregistered the name or left the group.
     Given,
     /// The lease had ended. Watchers already got an event from the operation that ended it.
     LeaseEnded,
@@ -144,8 +166,8 @@ pub enum RemoveReason {
 /// The reason for an [`EndTimers`](Operation::EndTimers).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimerEnd {
-    /// The timers expired. The operation includes the other timers of the same leases, so that no
-    /// node sees a live lease without a timer, regardless of which operation arrives first.
+    /// The timers expired. `others` are the timers of the same leases that still run. A node that
+    /// has not received their `StartTimer` yet would otherwise see a live lease end.
     Expired { others: Vec<Arc<LeaseTimer>> },
     /// The lease was revoked. These grants, which were known to be bound to it, are removed too.
     Revoked { grants: Vec<OpId> },
@@ -155,9 +177,11 @@ pub enum TimerEnd {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Defeat {
     pub name: Name,
+    /// The owner and the fencing token of the grant that was removed.
     pub loser: (Owner, ApToken),
     /// The lease of the losing grant: its keep-alives report the loss.
     pub lease: Option<LeaseId>,
+    /// The owner and the fencing token of the grant that kept the name.
     pub winner: (Owner, ApToken),
     /// The time of the resolution, by the wall clock of the node that removed the loser.
     pub at: UnixMillis,

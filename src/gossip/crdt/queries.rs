@@ -1,4 +1,8 @@
-//! Evaluates queries against the entries that are visible on this node.
+//! Lookups and listings of names and groups, evaluated on this node's replica.
+//!
+//! A query normally sees only the entries without a lease or with a live lease. With
+//! `include_hidden` it also sees *hidden* entries: the nodes that kept their leases alive have gone
+//! silent, so their clients may be dead, or on the other side of a partition.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +13,8 @@ use quorate_api::{
 use super::entries::{GrantSlot, ShownEntry};
 use super::grants::GrantTable;
 
-/// Evaluates a query against these grants. Lease queries are handled elsewhere.
+/// Evaluates a query against these grants. Lease queries need the timers, so the caller must handle
+/// them itself. Here they find nothing.
 pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> QueryResult {
     let view = QueryView { grants, include_hidden };
     match query {

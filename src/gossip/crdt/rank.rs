@@ -1,4 +1,19 @@
-//! The rank of a name's owners (protocol A4): a total order that is the same on every node.
+//! The rank of the grants (registrations) of a name, which decides conflicts (protocol A4).
+//!
+//! During a partition, both sides can grant the same name. Afterwards all nodes must pick the same
+//! winner without voting, so they sort the grants by a rank that is computed from the grant alone.
+//!
+//! A *takeover* is a grant that deliberately replaces the current owner. It inherits the *root*,
+//! the timestamp of the first grant in its chain of takeovers. For example:
+//!
+//! | time  | side | grant                       | root  | takeovers |
+//! |-------|------|-----------------------------|-------|-----------|
+//! | 10:00 | A    | Alice registers             | 10:00 | 0         |
+//! | 10:01 | B    | Bob registers               | 10:01 | 0         |
+//! | 10:02 | A    | Carol takes over from Alice | 10:00 | 1         |
+//!
+//! With the policy `oldest`, Carol beats Bob, because her root is older. With `newest` she beats
+//! him too, because her own timestamp is later.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -18,7 +33,6 @@ pub enum RankPolicy {
 }
 
 impl RankPolicy {
-    /// Returns `oldest` or `newest`.
     pub fn as_str(self) -> &'static str {
         match self {
             RankPolicy::Oldest => "oldest",
@@ -64,15 +78,14 @@ impl Rank {
     pub fn of(policy: RankPolicy, grant: &Grant) -> Self {
         let id = grant.id;
         match policy {
-            // A takeover inherits the root of the grant that it replaces, and increments the count.
-            // So on every node it beats that grant, and loses to any grant that is older than the
-            // chain.
+            // A takeover has the same root as the grant that it replaces, and a higher count. So it
+            // beats that grant, and loses to a grant with an older root.
             RankPolicy::Oldest => {
                 let Lineage { root, takeovers } = grant.lineage();
                 Rank { time: root, takeovers: Reverse(takeovers), hlc: grant.hlc, id }
             }
 
-            // The lineage is not needed. A takeover has a later timestamp than every grant that its
+            // The root is not needed. A takeover has a later timestamp than every grant that its
             // node knew, including the one that it replaces.
             RankPolicy::Newest => {
                 Rank { time: u64::MAX - grant.hlc, takeovers: Reverse(0), hlc: 0, id }

@@ -1,13 +1,17 @@
 //! State transfer: a map's state goes from one node to another in pages, by key.
 //!
-//! A node gets a peer's state if the peer no longer has the operations that the node is missing.
+//! Nodes normally send each other operations, but keep only the recent ones. A node that is new or
+//! was away for long therefore gets a peer's state instead, and merges it into its own. It cannot
+//! simply adopt that state, because it may have writes that the peer lacks.
+//!
 //! The sender builds each page with [`page_for`]. The receiver cuts it into small parts with
 //! [`split_page`], merges those with [`merge_page`], and calls [`finish_merge`] after the last one.
 //!
 //! # How removals are transferred without tombstones
 //!
-//! A page lists what the sender has in a range of keys, and comes with the sender's version vector.
-//! If only one of the two nodes has a grant or timer, the vector of the other node shows why:
+//! A page lists the sender's grants (registrations) and lease timers in a range of keys. It comes
+//! with the sender's version vector, which *covers* the ids of the operations that the sender has
+//! applied. If only one of the two nodes has a grant or timer, the other node's vector shows why:
 //!
 //! | has the grant | the other node's vector | so the other node | and the receiver |
 //! |---|---|---|---|
@@ -16,8 +20,12 @@
 //! | the sender | covers it | has removed it | skips it ([`merge_grant`]) |
 //! | the sender | does not cover it | has not received it | adds it, unless removed early |
 //!
-//! So a transfer neither restores a removed grant nor loses a new one. [`map`](super::map) has the
-//! whole argument for why a deleted entry cannot return.
+//! For example, the sender has the vector `{A: 3}` and only the grant A.3. The receiver has the
+//! vector `{A: 2, B: 1}` and the grants A.1 and B.1. It removes A.1, keeps B.1, and adds A.3.
+//!
+//! A change is *early* if it has arrived before the operation that it refers to, such as a removal
+//! before its grant. [`map`](super::map) has the whole argument for why a deleted entry cannot
+//! return.
 //!
 //! # Changes during a transfer
 //!
@@ -45,8 +53,8 @@ use super::map::ReplicatedMap;
 use super::operation::{CurrentGrant, Grant, MetaChange, UnseenGrant};
 use super::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 
-/// The approximate size of a key in memory and in a page, excluding data that is new to the
-/// receiver.
+/// The bytes that each key adds to the estimated size of a page, apart from its data. A key counts
+/// even if the receiver needs none of its data, which bounds the number of keys in a page.
 const KEY_BYTES: usize = 50;
 
 /// A position in a state transfer. Leases come first, so that the entries bound to them are active
@@ -69,7 +77,7 @@ enum StateItem<'a> {
 
 type KeyedItem<'a> = (StateKey, StateItem<'a>);
 
-/// The state of a map, or a page of it, for another node.
+/// A page: the state of a map in a range of keys, without the data that the receiver already has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapDelta {
     /// The sender's version vector when it built the page.
@@ -81,12 +89,12 @@ pub struct MapDelta {
     pub after: Option<StateKey>,
     /// The last key of the page. `None` for the last page.
     pub upto: Option<StateKey>,
-    /// Grants that the receiver had not applied.
+    /// Grants that the receiver had not applied, each with its latest metadata change.
     pub fresh: Vec<(Arc<Grant>, Option<MetaChange>)>,
     /// Timers that the receiver had not applied.
     pub timers: Vec<Arc<LeaseTimer>>,
-    /// The numbers of the sender's other grants and timers, which the receiver had applied. They
-    /// are listed only so that they do not look removed.
+    /// The ids of the sender's other grants and timers, as operation numbers by incarnation. The
+    /// receiver had applied them, and they are listed only so that they do not look removed.
     pub known: Vec<(Incarnation, Vec<u64>)>,
     /// Timers that the sender has, although it has not applied their own operations.
     pub early_timers: Vec<Arc<LeaseTimer>>,
@@ -104,7 +112,7 @@ pub struct MapDelta {
     pub early_metas: Vec<(OpId, MetaChange)>,
     /// Acknowledgements of conflict records that have not reached the sender.
     pub early_acks: Vec<EarlyAck>,
-    /// The published lists that revisions refer to (protocol A14).
+    /// The published version vectors that shorten revisions (protocol A14).
     pub closed: Vec<(Stamp, Arc<VersionVector>)>,
 }
 
@@ -233,8 +241,8 @@ impl PageBuilder {
         Self { page, known: BTreeMap::new(), bytes: 0 }
     }
 
-    /// Adds the parts of the map that have no key. The early removals are among them, because the
-    /// receiver will count their operations as applied, and so will never apply them itself.
+    /// Adds the parts of the map that have no key, such as early removals. The receiver will count
+    /// a removal's operation as applied, and so would otherwise never remove the grant.
     fn add_unkeyed_parts(&mut self, map: &ReplicatedMap) {
         self.page.early_removes = map.early_removes.iter().copied().collect();
         self.page.early_unseen = map.early_unseen.values().flatten().cloned().collect();
@@ -254,8 +262,9 @@ impl PageBuilder {
     }
 
     fn add_timer(&mut self, timer: &Arc<LeaseTimer>) {
-        // The sender has this timer without its operation, usually from the end of another timer.
-        // The receiver will count that end as applied, and needs this timer to keep the lease live.
+        // The sender has this timer without its `StartTimer`, usually because an `EndTimers` listed
+        // it as still running. The receiver will skip that `EndTimers`, so the page must carry the
+        // timer.
         if !self.page.version.covers(timer.id) {
             self.bytes += timer.weight();
             self.page.early_timers.push(Arc::clone(timer));
@@ -383,9 +392,8 @@ impl ReplicatedMap {
     /// Merges a page. Pages must be merged in order, and the state counts as applied only after
     /// [`finish_merge`](Self::finish_merge), which must follow the last page.
     pub(crate) fn merge_page(&mut self, page: MapDelta) {
-        // The order of the steps matters: timers are added, then everything that the sender has
-        // removed is removed, and then grants are added. What the sender has removed is determined
-        // first, while the page is still whole.
+        // The sender's removals are determined while the page is still whole, and are repeated
+        // below: after the new timers are added, and before the new grants are.
         let removed = self.removed_on_sender(&page);
 
         for (stamp, incarnations) in page.closed {
@@ -399,8 +407,9 @@ impl ReplicatedMap {
             self.add_timer_unless_ended(timer);
         }
 
-        // From here on, late operations must not restore what the page omits. Recording this any
-        // earlier would make the page's own timers look ended.
+        // Record how far the merge has come, so that an operation that arrives late does not
+        // restore what the page omits. Doing this any earlier would make the page's own timers look
+        // ended.
         if page.after.is_none() {
             self.merging_version = page.version.clone();
         }
@@ -451,7 +460,7 @@ impl ReplicatedMap {
     /// Adds a grant that the sender has, unless this node knows that it was removed.
     fn merge_grant(&mut self, grant: Arc<Grant>, change: Option<MetaChange>) {
         // This node has applied the grant since it requested the page. Either the grant is still
-        // here, or it was removed and must stay removed. Only its metadata can be news.
+        // here, or it was removed and must stay removed. Only the metadata change can be new.
         if self.version.covers(grant.id) {
             if let Some(change) = change {
                 self.grants.set_meta(grant.id, change);
@@ -477,7 +486,7 @@ impl ReplicatedMap {
 
         self.records.merge(records, early_acks, &self.version);
 
-        // An unknown record is not always new. The merge skips those that this node has dropped.
+        // The merge skips records that this node has dropped before, and those are not reported.
         for loser in unknown {
             if self.records.get(loser).is_some() {
                 self.grants.change_log.record_conflict(loser);

@@ -1,4 +1,21 @@
-//! Incarnations, operation ids, and version vectors.
+//! Operation ids, and version vectors, which record the operations that a node has applied.
+//!
+//! Each *incarnation* (one lifetime of a node's process) numbers its operations from 1, and all
+//! nodes apply them in that order. So one number for each incarnation describes everything that a
+//! node has applied. The vector `{A: 3, B: 1}` *covers* the operations A.1, A.2, A.3 and B.1.
+//!
+//! Clients get the vector as text, called a *revision*, with which a later read can wait for the
+//! same operations. Every restart adds an incarnation, so revisions would grow forever. To prevent
+//! that, a node occasionally publishes its vector in an operation, as a *list*. A revision that
+//! covers this operation contains only its differences from the list (protocol A14):
+//!
+//! ```text
+//! list, published by C.8:  {A: 3, B: 1, C: 7}
+//! version vector:          {A: 3, B: 1, C: 9, D: 2}
+//! revision:                            {C: 9, D: 2}
+//! ```
+//!
+//! The file ends with [`Fingerprint`], the hash by which nodes compare their vectors and entries.
 //!
 //! After Bieniusa et al. 2012, *An optimized conflict-free replicated set*, and Almeida, Shoker,
 //! Baquero 2018, *Delta state replicated data types*.
@@ -13,13 +30,13 @@ use serde::{Deserialize, Serialize};
 
 /// About how many bytes an encoded id or stamp has.
 pub const ID_LEN: usize = 20;
-/// Maximum number of incarnations in a list of closed ones.
+/// Maximum number of incarnations in a published list.
 pub const CLOSED_INCARNATIONS_MAX: usize = 20_000;
 /// Maximum number of lists retained. All lists together fit in one frame.
 const CLOSED_LISTS_MAX: usize = 16;
-/// Maximum length of a version vector in a revision. nginx allows 4 KiB for all response headers.
+/// Maximum length of a revision in bytes. nginx allows 4 KiB for all response headers.
 const TEXT_LEN_MAX: usize = 2 * 1024;
-/// The revision that replaces a longer vector. It is a position of an incarnation that does not
+/// The revision for a vector that exceeds [`TEXT_LEN_MAX`]. It names an incarnation that does not
 /// exist, so a read that waits for it fails. A truncated vector would let the read succeed too
 /// early.
 const UNREACHABLE_REVISION: &str = "0.0.0";
@@ -44,9 +61,7 @@ impl fmt::Display for Incarnation {
 /// operation that added it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
-    /// The process that created the operation.
     pub incarnation: Incarnation,
-    /// The sequence number within that incarnation, counted from 1.
     pub number: u64,
 }
 
@@ -91,7 +106,7 @@ impl fmt::Display for OpId {
 /// A position in the total order of operations, which is the same on every node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The timestamp from the hybrid clock of the node that created the operation.
+    /// The timestamp from the hybrid logical clock of the node that created the operation.
     pub hlc: u64,
     pub id: OpId,
 }
@@ -125,7 +140,6 @@ impl VersionVector {
         self.incarnations.get(&incarnation).copied().unwrap_or(0)
     }
 
-    /// Returns whether the vector lists no incarnation.
     pub fn is_empty(&self) -> bool {
         self.incarnations.is_empty()
     }
@@ -152,8 +166,8 @@ impl VersionVector {
         last_ids.find(|id| !self.covers(*id))
     }
 
-    /// Returns the numbers for a change. Every change must go through here, or responses would
-    /// carry an outdated cached revision.
+    /// Returns the numbers for modification, and clears the cached revision. Every change must go
+    /// through here, or responses would carry an outdated revision.
     fn incarnations_mut(&mut self) -> &mut BTreeMap<Incarnation, u64> {
         self.text.take();
         &mut self.incarnations
@@ -258,9 +272,11 @@ impl FromIterator<(Incarnation, u64)> for VersionVector {
     }
 }
 
-/// The latest lists of closed incarnations, keyed by the operations that published them (protocol
-/// A14). A revision that covers such an operation contains only the incarnations in which it
-/// differs from the list. That works for any list, so a list may also have open incarnations.
+/// The latest published lists, keyed by the operations that published them (protocol A14).
+///
+/// The lists exist to omit *closed* incarnations, whose processes have ended, from revisions. A
+/// list may contain running incarnations too. Revisions include those again once their numbers
+/// change.
 #[derive(Clone, Debug, Default)]
 pub struct ClosedIncarnations(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
 

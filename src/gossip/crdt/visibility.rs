@@ -1,5 +1,16 @@
-//! Determines which grants are active on this node. This view is local, and is never sent to other
-//! nodes.
+//! Which grants (registrations) this node shows to clients.
+//!
+//! Two nodes with the same grants can show different entries. A grant counts only while its lease
+//! is live, and during a partition a lease can be live on one side and hidden on the other:
+//!
+//! | the grant's lease | the grant is | because                                            |
+//! |-------------------|--------------|----------------------------------------------------|
+//! | none, or live     | active       | nothing suggests that its client is gone           |
+//! | hidden            | hidden       | the nodes that run the lease's timers are silent   |
+//! | absent            | neither      | the lease has ended, or has not arrived here yet   |
+//!
+//! Of the active grants of a name, the node shows the one with the best [`Rank`]. This view is
+//! local, and is never sent to other nodes.
 
 use quorate_api::LeaseId;
 
@@ -17,8 +28,8 @@ pub struct Visibility {
     pub policy: RankPolicy,
     #[cfg(any(test, feature = "injected-bugs"))]
     pub bug: Option<super::injected_bugs::RankBug>,
-    /// The leases that have timers. A flat hash table would move all its entries at once when it
-    /// grows, under the core's lock.
+    /// The leases that have timers. This map is a tree, because a standard hash map moves all its
+    /// entries when it grows, which would block the node.
     leases: imbl::HashMap<LeaseId, LeaseState>,
     /// The number of live leases among them.
     live_count: usize,
