@@ -26,7 +26,7 @@
 //! 5. It is a timer, and the end of another timer lists it as still running.
 //!    [`add_timer_unless_ended`] makes the checks above for such a timer.
 //!
-//! [`state`](super::state) explains how a removal reaches a node that never gets its operation.
+//! [`merge`](super::merge) explains how a removal reaches a node that never gets its operation.
 //! A removal is only as durable as its copies, though: if its node dies before any peer has
 //! received it, the peers keep the grant (protocol A18).
 //!

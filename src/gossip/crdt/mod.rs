@@ -10,8 +10,8 @@
 //! - [`version_vector`]: incarnations, operation ids and version vectors
 //! - [`operation`]: the changes that nodes send each other
 //! - [`map`]: applies operations, and explains why a deleted entry cannot return
-//! - [`state`]: state transfer between nodes
-//! - [`grants`], [`lease_timers`], [`losses`]: the tables of the map
+//! - [`state`], [`merge`]: send the whole map to another node, and merge it there
+//! - [`grants`], [`lease_timers`], [`losses`]: the tables of grants, timers and conflict records
 //! - [`lease_grants`]: the grants of one lease, and the digests that keep-alives report
 //! - [`visibility`], [`rank`]: which of several grants a node shows
 //! - [`entries`], [`queries`]: the map as clients see it
@@ -28,6 +28,7 @@ pub mod lease_grants;
 pub mod lease_timers;
 pub mod losses;
 pub mod map;
+pub mod merge;
 pub mod operation;
 pub mod queries;
 pub mod rank;
