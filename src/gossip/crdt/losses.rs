@@ -5,7 +5,7 @@
 //! loss is recorded on all nodes:
 //!
 //! 1. A node removes the loser, and the record travels with that operation. If several nodes do so
-//! concurrently, the record with the earliest stamp is kept.
+//!    concurrently, the record with the earliest stamp is kept.
 //! 2. Keep-alive responses for the loser's lease report the record.
 //! 3. The client acknowledges the record, in another operation, and the reports stop.
 //! 4. Each node drops the record by itself when it is old, or to make space.
