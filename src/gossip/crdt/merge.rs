@@ -63,6 +63,7 @@ impl ReplicatedMap {
             return None;
         }
 
+        // Metadata changes get the same bound as the keys, of which `nth` has kept one more.
         let metas_max = keys_max + 1;
         Some(page.split_after(last, metas_max))
     }
