@@ -10,6 +10,7 @@
 //! - [`reads`]: when this node's state is new enough for a linearizable read
 //! - [`history`]: where a client's position is in this node's history
 //! - [`watch`]: streams of changes
+//! - [`state_pages`]: the entries with which such a stream may begin
 
 pub mod admission;
 pub mod batcher;
@@ -20,4 +21,5 @@ pub mod propose;
 pub mod quorum_disks;
 pub mod reads;
 pub mod router;
+mod state_pages;
 pub mod watch;

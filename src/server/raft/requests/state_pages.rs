@@ -1,0 +1,307 @@
+//! Splits the initial state of a watch into pages.
+
+use std::collections::VecDeque;
+
+use quorate_api::{Entry, Filter, Group, Holder, Name, Page, Query, QueryResult};
+
+use crate::raft::table::Table;
+
+/// Maximum number of entries on one page.
+const PAGE_LEN_MAX: usize = 100;
+/// Maximum bytes of metadata on one page, not counting the last entry.
+const PAGE_BYTES_MAX: usize = 256 * 1024;
+/// The number of groups that are fetched in one query.
+const GROUPS_LEN_MAX: usize = 100;
+
+/// The initial state of a watch, in pages: names first, then groups, in byte order. Only the ranges
+/// that match the filter are read, so a narrow watch of a large table is cheap.
+pub struct StatePages {
+    pub(super) table: Table,
+    /// The ranges that remain to be sent, in order. They do not overlap.
+    rest: VecDeque<Span>,
+}
+
+/// A range of the table.
+enum Span {
+    Name(Name),
+    Names(Page),
+    Members(Group, Page),
+    Groups(Page),
+}
+
+impl StatePages {
+    pub fn new(table: Table, filter: &Filter) -> Self {
+        let mut rest = VecDeque::new();
+
+        // A filter that matches everything is the same as the empty prefix.
+        let empty_prefix = [String::new()];
+        let (name_prefixes, group_prefixes) = if filter.is_everything() {
+            (&empty_prefix[..], &empty_prefix[..])
+        } else {
+            (&filter.name_prefixes[..], &filter.group_prefixes[..])
+        };
+
+        for (prefix, name) in disjoint(name_prefixes, &filter.names, Name::as_str) {
+            rest.push_back(match name {
+                Some(name) => Span::Name(name.clone()),
+                None => Span::Names(first_page(prefix)),
+            });
+        }
+
+        for (prefix, group) in disjoint(group_prefixes, &filter.groups, Group::as_str) {
+            rest.push_back(match group {
+                Some(group) => Span::Members(group.clone(), Page::default()),
+                None => Span::Groups(first_page(prefix)),
+            });
+        }
+
+        Self { table, rest }
+    }
+
+    /// Returns the next page, which is never empty, or `None` at the end.
+    pub fn next_page(&mut self) -> Option<Vec<Entry>> {
+        let mut builder = PageBuilder::default();
+        while !builder.is_full()
+            && let Some(span) = self.rest.pop_front()
+        {
+            self.read_span(span, &mut builder);
+        }
+
+        if builder.entries.is_empty() { None } else { Some(builder.entries) }
+    }
+
+    /// Adds as much of this range to the page as fits, and puts the rest back.
+    fn read_span(&mut self, span: Span, builder: &mut PageBuilder) {
+        match span {
+            Span::Name(name) => {
+                if let Some(entry) = self.table.name(&name) {
+                    builder.add(entry);
+                }
+            }
+
+            Span::Names(mut page) => {
+                page.limit = builder.capacity();
+                let (entries, next) = self.look_up(&Query::Names { page: page.clone() });
+
+                page.after = builder.add_until_full(entries, next);
+                if page.after.is_some() {
+                    self.rest.push_front(Span::Names(page));
+                }
+            }
+
+            Span::Members(group, mut page) => {
+                page.limit = builder.capacity();
+                let query = Query::Members { group: group.clone(), page: page.clone(), node: None };
+                let (entries, next) = self.look_up(&query);
+
+                page.after = builder.add_until_full(entries, next);
+                if page.after.is_some() {
+                    self.rest.push_front(Span::Members(group, page));
+                }
+            }
+
+            Span::Groups(page) => self.expand_groups(page),
+        }
+    }
+
+    /// Replaces the first groups of a range by the ranges of their members.
+    fn expand_groups(&mut self, mut page: Page) {
+        page.limit = GROUPS_LEN_MAX;
+        let query = Query::Groups { page: page.clone() };
+        let QueryResult::Groups { groups, next } = self.table.query(&query) else {
+            unreachable!("groups are asked for");
+        };
+
+        // The ranges go to the front of the queue, so the last one has to be pushed first.
+        if next.is_some() {
+            page.after = next;
+            self.rest.push_front(Span::Groups(page));
+        }
+        for found in groups.into_iter().rev() {
+            self.rest.push_front(Span::Members(found.group, Page::default()));
+        }
+    }
+
+    /// Returns the entries of a query for a list, and the cursor at which the list continues.
+    fn look_up(&self, query: &Query) -> (Vec<Entry>, Option<String>) {
+        match self.table.query(query) {
+            QueryResult::Entries { entries, next } => (entries, next),
+            _ => unreachable!("entries are asked for"),
+        }
+    }
+}
+
+/// A page that is being filled.
+#[derive(Default)]
+struct PageBuilder {
+    entries: Vec<Entry>,
+    meta_bytes: usize,
+}
+
+impl PageBuilder {
+    fn is_full(&self) -> bool {
+        self.capacity() == 0 || self.meta_bytes >= PAGE_BYTES_MAX
+    }
+
+    fn capacity(&self) -> usize {
+        PAGE_LEN_MAX - self.entries.len()
+    }
+
+    fn add(&mut self, entry: Entry) {
+        debug_assert!(
+            !self.is_full(),
+            "the page is full, with {} entries and {} bytes",
+            self.entries.len(),
+            self.meta_bytes
+        );
+
+        self.meta_bytes += entry.meta.size();
+        self.entries.push(entry);
+    }
+
+    /// Adds entries of one list until the page is full, and returns the cursor at which the list
+    /// continues. `next` is the cursor after all of `entries`.
+    fn add_until_full(&mut self, entries: Vec<Entry>, next: Option<String>) -> Option<String> {
+        let mut entries = entries.into_iter().peekable();
+        while let Some(entry) = entries.next() {
+            self.add(entry);
+
+            // The metadata can fill the page before the list's limit is reached.
+            if self.is_full() && entries.peek().is_some() {
+                return self.entries.last().map(|last| match &last.holder {
+                    Holder::Owner(name, _) => name.to_string(),
+                    Holder::Member(_, member) => member.to_string(),
+                });
+            }
+        }
+        next
+    }
+}
+
+fn first_page(prefix: &str) -> Page {
+    Page { prefix: prefix.to_owned(), after: None, ..Page::default() }
+}
+
+/// Returns prefixes (without a key) and keys in byte order. Leaves out those that another prefix
+/// covers, so that nothing is sent twice.
+fn disjoint<'a, K>(
+    prefixes: &'a [String],
+    keys: &'a [K],
+    text: fn(&K) -> &str,
+) -> Vec<(&'a str, Option<&'a K>)> {
+    let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), None));
+    let mut all = prefixes.chain(keys.iter().map(|key| (text(key), Some(key)))).collect::<Vec<_>>();
+
+    // A prefix comes before the keys that begin with it, and before the equal key.
+    all.sort_by_key(|(text, key)| (*text, key.is_some()));
+
+    // In this order, everything that a prefix covers follows it directly.
+    let mut covered_by: Option<&str> = None;
+    all.retain(|(text, key)| {
+        if covered_by.is_some_and(|prefix| text.starts_with(prefix)) {
+            return false;
+        }
+        if key.is_none() {
+            covered_by = Some(text);
+        }
+        true
+    });
+
+    // A filter may list the same key twice.
+    all.dedup_by_key(|(text, _)| *text);
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{Action, Command, Meta, UnixMillis};
+
+    use super::*;
+    use crate::raft::table::Events;
+
+    fn table() -> Table {
+        let mut table = Table::default();
+        let meta = Meta::empty;
+        let mut apply = |action| {
+            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default())
+        };
+        for at in 0..250 {
+            let name = format!("n{at:03}").parse().unwrap();
+            let owner = "o".parse().unwrap();
+            apply(Action::register(name, owner, meta(), None));
+            let group = format!("g{:03}", at / 2).parse().unwrap();
+            let member = format!("m{at}").parse().unwrap();
+            apply(Action::Join { group, member, meta: meta(), lease: None });
+        }
+        table
+    }
+
+    fn all_pages(filter: &Filter) -> Vec<String> {
+        let mut pages = StatePages::new(table(), filter);
+        let mut all = Vec::new();
+        while let Some(page) = pages.next_page() {
+            assert!(!page.is_empty() && page.len() <= PAGE_LEN_MAX);
+            all.extend(page.into_iter().map(|entry| format!("{:?}", entry.holder)));
+        }
+        all
+    }
+
+    #[test]
+    fn every_entry_is_sent_once_and_in_order() {
+        let all = all_pages(&Filter::default());
+        assert_eq!(all.len(), 500);
+        let mut expected = table_holders();
+        expected.sort();
+        assert_eq!(
+            all,
+            expected.into_iter().map(|holder| format!("{holder:?}")).collect::<Vec<_>>()
+        );
+    }
+
+    fn table_holders() -> Vec<Holder> {
+        let name =
+            |at: usize| Holder::Owner(format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
+        let member = |at: usize| {
+            Holder::Member(
+                format!("g{:03}", at / 2).parse().unwrap(),
+                format!("m{at}").parse().unwrap(),
+            )
+        };
+        (0..250).map(name).chain((0..250).map(member)).collect()
+    }
+
+    #[test]
+    fn pages_of_large_entries_are_short() {
+        let mut table = Table::default();
+        let meta = format!("{{\"x\":\"{}\"}}", "y".repeat(16_000)).parse::<Meta>().unwrap();
+        for at in 0..60 {
+            let name = format!("n{at:02}").parse().unwrap();
+            let owner = "o".parse().unwrap();
+            let action = Action::register(name, owner, meta.clone(), None);
+            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+        }
+        let mut pages = StatePages::new(table, &Filter::default());
+        let pages = std::iter::from_fn(|| pages.next_page()).collect::<Vec<_>>();
+        assert_eq!(pages.iter().map(Vec::len).collect::<Vec<_>>(), [17, 17, 17, 9]);
+        assert!(pages.concat().is_sorted_by_key(|entry| entry.holder.clone()));
+    }
+
+    #[test]
+    fn overlapping_parts_of_a_filter_yield_each_entry_once() {
+        let filter = Filter {
+            names: ["n105", "n007", "n007", "none"].map(|name| name.parse().unwrap()).to_vec(),
+            name_prefixes: ["n10", "n1", "n10", "x"].map(String::from).to_vec(),
+            groups: ["g001", "g120"].map(|group| group.parse().unwrap()).to_vec(),
+            group_prefixes: vec!["g00".into()],
+        };
+        let all = all_pages(&filter);
+        let wanted = table_holders().into_iter().filter(|holder| {
+            use quorate_api::Subject;
+            filter.wants(Subject::of(holder))
+        });
+        let mut wanted = wanted.collect::<Vec<_>>();
+        wanted.sort();
+        assert_eq!(all, wanted.into_iter().map(|holder| format!("{holder:?}")).collect::<Vec<_>>());
+        assert_eq!(all.len(), 1 + 100 + 20 + 2);
+    }
+}
