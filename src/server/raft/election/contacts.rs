@@ -26,18 +26,18 @@ pub struct ElectedLeader {
 }
 
 /// The times at which this node last heard from each peer over the `cp` connections, and what the
-/// peers reported. Fields that end in `_ms` count milliseconds since `began`.
+/// peers reported. Fields that end in `_ms` count milliseconds since `started_at`.
 ///
 /// - The term of the known leader never decreases, so a delayed message from a deposed leader
 ///   neither brings that leader back nor postpones an election.
-/// - A peer that has never sent anything has been silent since `began`, so that a node which has
+/// - A peer that has never sent anything has been silent since `started_at`, so that a node which has
 ///   just started does not consider all others dead.
 /// - A peer that has never acknowledged this node as its leader has been silent *as a follower*
 ///   forever, so that it does not count towards a majority.
 pub struct Contacts {
-    began: Instant,
+    started_at: Instant,
     /// When each peer last sent a frame. Only a peer's first frame needs the write lock.
-    peers: RwLock<BTreeMap<NodeId, AtomicU64>>,
+    last_frame_ms: RwLock<BTreeMap<NodeId, AtomicU64>>,
     /// The leader with the highest term so far, perhaps this node.
     leader: watch::Sender<Option<ElectedLeader>>,
     /// When a message last arrived from the leader that was the latest at the time.
@@ -63,8 +63,8 @@ struct ContactState {
 impl Default for Contacts {
     fn default() -> Self {
         Self {
-            began: Instant::now(),
-            peers: Default::default(),
+            started_at: Instant::now(),
+            last_frame_ms: Default::default(),
             leader: Default::default(),
             leader_heard_ms: Default::default(),
             state: Default::default(),
@@ -80,12 +80,12 @@ impl Contacts {
     /// Records a frame from this peer.
     pub fn heard(&self, peer: NodeId) {
         let now = self.now_ms();
-        if let Some(last) = self.peers.read().expect("no panic while held").get(&peer) {
+        if let Some(last) = self.last_frame_ms.read().expect("no panic while held").get(&peer) {
             last.store(now, Ordering::Relaxed);
             return;
         }
 
-        self.peers.write().expect("no panic while held").insert(peer, AtomicU64::new(now));
+        self.last_frame_ms.write().expect("no panic while held").insert(peer, AtomicU64::new(now));
     }
 
     /// Records a message from the leader with this vote. Returns false if a later leader is known.
@@ -98,18 +98,21 @@ impl Contacts {
 
         // Store the time first, so that waiters do not wake up to a leader that appears silent.
         self.leader_heard_ms.store(self.now_ms(), Ordering::Relaxed);
-        self.note_leader(leader);
+        self.record_leader(leader);
         true
     }
 
     /// Records a leader, unless a later one is known. Wakes the watchers only if the leader is new.
-    pub(super) fn note_leader(&self, leader: ElectedLeader) {
+    pub(super) fn record_leader(&self, leader: ElectedLeader) {
         self.leader.send_if_modified(|known| {
             // Another task may have recorded a later leader since the caller's check.
             if known.is_some_and(|known| known.term > leader.term) {
                 return false;
             }
-            known.replace(leader) != Some(leader)
+
+            let is_new = *known != Some(leader);
+            *known = Some(leader);
+            is_new
         });
     }
 
@@ -137,8 +140,8 @@ impl Contacts {
     }
 
     /// Returns the last time at which a state with all entries before `next` was current.
-    pub(super) fn fresh_at(&self, next: u64) -> Option<Instant> {
-        self.state().freshness.fresh_at(next)
+    pub(super) fn last_current_at(&self, next_index: u64) -> Option<Instant> {
+        self.state().freshness.fresh_at(next_index)
     }
 
     /// Records that a peer has acknowledged this node as its leader, with a vote or a response.
@@ -178,7 +181,7 @@ impl Contacts {
     /// Returns the time since a peer last acknowledged this node as its leader.
     pub(super) fn follower_silence(&self, peer: NodeId) -> Duration {
         let followed_ms = self.state().followed_ms.get(&peer).copied();
-        followed_ms.map_or(Duration::MAX, |then_ms| self.since(then_ms))
+        followed_ms.map_or(Duration::MAX, |then_ms| self.elapsed_since(then_ms))
     }
 
     /// Returns the disk stalls of the followers that have responded within this time, and of those
@@ -215,25 +218,28 @@ impl Contacts {
 
     /// Returns how long this peer has been silent.
     pub fn silence(&self, peer: NodeId) -> Duration {
-        let peers = self.peers.read().expect("no panic while held");
-        self.since(peers.get(&peer).map_or(0, |last| last.load(Ordering::Relaxed)))
+        let peers = self.last_frame_ms.read().expect("no panic while held");
+        match peers.get(&peer) {
+            Some(last_ms) => self.elapsed_since(last_ms.load(Ordering::Relaxed)),
+            None => self.elapsed_since(0),
+        }
     }
 
     /// Returns whether this node has ever heard from this peer.
     pub fn was_heard(&self, peer: NodeId) -> bool {
-        self.peers.read().expect("no panic while held").contains_key(&peer)
+        self.last_frame_ms.read().expect("no panic while held").contains_key(&peer)
     }
 
     /// Returns the time since this node last heard from any leader.
     pub fn leader_silence(&self) -> Duration {
-        self.since(self.leader_heard_ms.load(Ordering::Relaxed))
+        self.elapsed_since(self.leader_heard_ms.load(Ordering::Relaxed))
     }
 
-    fn since(&self, then_ms: u64) -> Duration {
+    fn elapsed_since(&self, then_ms: u64) -> Duration {
         Duration::from_millis(self.now_ms().saturating_sub(then_ms))
     }
 
     fn now_ms(&self) -> u64 {
-        Instant::now().saturating_duration_since(self.began).as_millis() as u64
+        Instant::now().saturating_duration_since(self.started_at).as_millis() as u64
     }
 }

@@ -29,8 +29,8 @@ pub struct DiskLag {
 #[derive(Debug)]
 struct EntrySample {
     index: u64,
-    appended: Instant,
-    committed: Option<Instant>,
+    appended_at: Instant,
+    committed_at: Option<Instant>,
     /// The lag when the entry was last seen to be missing. A pause of this process before the entry
     /// is seen on the disk therefore adds nothing.
     lag: Duration,
@@ -41,20 +41,21 @@ impl DiskLag {
     /// the voter's disk. Call this at short intervals.
     pub fn observe(
         &mut self,
-        last: Option<u64>,
-        committed: Option<u64>,
+        last_index: Option<u64>,
+        commit_index: Option<u64>,
         stored_end: u64,
         now: Instant,
     ) {
         // Of the entries appended since the last call, only the newest is timed.
-        let wants_sample = last > self.last_sampled && self.pending.len() < SAMPLES_MAX;
-        if wants_sample && let Some(index) = last {
+        let wants_sample = last_index > self.last_sampled && self.pending.len() < SAMPLES_MAX;
+        if wants_sample && let Some(index) = last_index {
             let newest = self.pending.back().map(|sample| sample.index);
-            debug_assert!(newest < last, "entry {index} is sampled after entry {newest:?}");
+            debug_assert!(newest < last_index, "entry {index} is sampled after entry {newest:?}");
 
-            let sample = EntrySample { index, appended: now, committed: None, lag: Duration::ZERO };
+            let sample =
+                EntrySample { index, appended_at: now, committed_at: None, lag: Duration::ZERO };
             self.pending.push_back(sample);
-            self.last_sampled = last;
+            self.last_sampled = last_index;
         }
 
         // A sample that has reached the disk leaves its lag behind, until the next one does.
@@ -66,9 +67,9 @@ impl DiskLag {
         }
 
         // The disk is late with each committed sample that it still lacks.
-        for sample in self.pending.iter_mut().filter(|sample| Some(sample.index) <= committed) {
-            let committed_at = *sample.committed.get_or_insert(now);
-            let others_took = committed_at - sample.appended;
+        for sample in self.pending.iter_mut().filter(|sample| Some(sample.index) <= commit_index) {
+            let committed_at = *sample.committed_at.get_or_insert(now);
+            let others_took = committed_at - sample.appended_at;
             sample.lag = (now - committed_at).saturating_sub(others_took);
         }
     }

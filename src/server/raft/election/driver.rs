@@ -119,7 +119,9 @@ impl Elector {
         if decision == PreVoteDecision::GrantAndYield {
             self.contacts.yield_to_candidate();
         }
-        VoteResponse::new(view.stored_vote, view.last_log_id, decision != PreVoteDecision::Reject)
+
+        let is_granted = decision != PreVoteDecision::Reject;
+        VoteResponse::new(view.stored_vote, view.last_log_id, is_granted)
     }
 
     /// Responds to a vote request, once a granted vote is on disk. Fails if openraft has stopped.
@@ -132,7 +134,8 @@ impl Elector {
         // The request below bypasses openraft's lease, so only this check protects a live leader.
         let view = self.observer.observe();
         if !self.machine().admits_vote(request.is_transfer, &view) {
-            return Ok(VoteResponse::new(view.stored_vote, view.last_log_id, false));
+            let is_granted = false;
+            return Ok(VoteResponse::new(view.stored_vote, view.last_log_id, is_granted));
         }
 
         // openraft waives the lease only for a transfer from the leader that it follows.
@@ -143,8 +146,8 @@ impl Elector {
         };
         let mut response = raft.vote(request).await?;
 
-        if injected!(bugs, FixedElectionTime) {
-            response.vote_granted &= view.now.elapsed() <= timing.election_min;
+        if injected!(bugs, FixedElectionTime) && view.now.elapsed() > timing.election_min {
+            response.vote_granted = false;
         }
         Ok(response)
     }
@@ -162,10 +165,11 @@ impl Elector {
             // This loop runs at least once for each heartbeat, so it also takes the samples that
             // are needed at short intervals.
             self.disks.refresh();
-            leadership.observe_replication();
+            leadership.sample_replication();
             let is_leading = leadership.leader() == KnownLeader::ThisNode;
             if is_leading {
-                self.health.measure_voters(!was_leading);
+                let is_new_leader = !was_leading;
+                self.health.measure_voters(is_new_leader);
             } else {
                 leadership.forget_disk_lags();
             }
@@ -215,10 +219,10 @@ impl Elector {
         let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
 
         let deadline = Instant::now() + timing.election_min;
-        while let Ok(dialled) =
+        while let Ok(dial_result) =
             timeout_at(deadline, transport.dial(leader, &address, Purpose::Probe)).await
         {
-            match dialled {
+            match dial_result {
                 Ok(connection) => {
                     return ProbeResult::Accepted { incarnation: connection.peer_incarnation };
                 }
@@ -262,7 +266,7 @@ impl Observer {
         let Self { node, log, leadership, contacts, .. } = self;
         let leads = leadership.leader() == KnownLeader::ThisNode;
         let voters = leadership.latest_voters();
-        let leading = if leads { Some(self.observe_leader(&voters)) } else { None };
+        let leading = if leads { Some(self.leader_view(&voters)) } else { None };
 
         // `now` is read last, so that it is not earlier than the time in `vote_progress`.
         ElectionView {
@@ -271,14 +275,14 @@ impl Observer {
             last_leader: contacts.leader(),
             leader_silence: contacts.leader_silence(),
             stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
-            vote_progress: self.observe_vote(),
+            vote_progress: self.vote_progress(),
             last_log_id: log.last(),
             disk_stall: log.stall(),
             now: Instant::now(),
         }
     }
 
-    fn observe_vote(&self) -> VoteProgress {
+    fn vote_progress(&self) -> VoteProgress {
         let progress = self.log.vote_progress();
         if injected!(self.bugs, ForgetUnsavedVote) {
             return match progress {
@@ -289,10 +293,10 @@ impl Observer {
         progress
     }
 
-    fn observe_leader(&self, voters: &BTreeSet<NodeId>) -> LeaderView {
+    fn leader_view(&self, voters: &BTreeSet<NodeId>) -> LeaderView {
         let ranking = self.health.ranking(voters);
         LeaderView {
-            has_quorum: self.leadership.has_majority(),
+            has_quorum: self.leadership.is_followed_by_majority(),
             better_leader: ranking.better_leader(),
             may_have_better_leader: ranking.may_have_better_leader(),
         }
@@ -309,10 +313,11 @@ pub async fn campaign(
     // this node would skip the pre-vote.
     let leader = stored_vote.leader_id().voted_for;
     if leader != node {
-        let _ = raft
-            .handle_transfer_leader(TransferLeaderRequest::new(stored_vote, leader, None))
-            .await?;
+        let last_log_id = None;
+        let request = TransferLeaderRequest::new(stored_vote, leader, last_log_id);
+        let _ = raft.handle_transfer_leader(request).await?;
     }
 
-    raft.trigger().elect(true).await
+    let with_pre_vote = true;
+    raft.trigger().elect(with_pre_vote).await
 }

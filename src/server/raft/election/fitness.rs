@@ -22,7 +22,7 @@ use crate::raft::types::Membership;
 
 /// Maximum number of entries by which a node may lag to become a voter or the leader. Any quorum
 /// that needs the node would have to wait for it to catch up.
-const LAG_MAX: u64 = 1_000;
+const LAG_ENTRIES_MAX: u64 = 1_000;
 /// The same limit in bytes, because one entry may be a batch of a thousand commands.
 const LAG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
@@ -102,7 +102,7 @@ impl MemberHealth {
     }
 
     /// Returns the index of the first entry that a node lacks, as far as this leader knows.
-    fn next_of(&self, node: NodeId) -> u64 {
+    fn stored_end(&self, node: NodeId) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(replication) = &metrics.replication else { return 0 };
@@ -113,7 +113,7 @@ impl MemberHealth {
     /// Returns how many entries a node lacks, as far as this leader knows.
     pub fn lag(&self, node: NodeId) -> u64 {
         let last = self.raft.metrics().borrow_watched().last_log_index;
-        last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
+        last.map_or(0, |last| last + 1).saturating_sub(self.stored_end(node))
     }
 
     /// Returns whether a member works, and lacks so little of the log that it may vote or lead.
@@ -123,14 +123,17 @@ impl MemberHealth {
             return false;
         }
 
-        self.lag(node) <= LAG_MAX
-            && self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX)
+        self.lag(node) <= LAG_ENTRIES_MAX
+            && self
+                .log
+                .bytes_from(self.stored_end(node))
+                .is_some_and(|bytes| bytes <= LAG_BYTES_MAX)
     }
 
     /// Returns whether a learner has shown that it can do a voter's work (protocol T10).
     pub fn may_vote(&self, learner: NodeId, membership: &Membership) -> bool {
         // In a short log, even a learner without the membership counts as caught up.
-        let stored_end = self.next_of(learner);
+        let stored_end = self.stored_end(learner);
         let knows_members = membership.stored.log_id().is_some_and(|id| id.index() < stored_end);
         if !knows_members || !self.is_caught_up(learner) {
             return false;
@@ -160,11 +163,11 @@ impl MemberHealth {
         // A follower that is down or cut off lacks entries through no fault of its disk.
         let followers =
             voters.iter().copied().filter(|id| *id != self.node && self.is_working(*id));
-        let mut stored_ends = BTreeMap::from_iter(followers.map(|id| (id, self.next_of(id))));
+        let mut stored_ends = BTreeMap::from_iter(followers.map(|id| (id, self.stored_end(id))));
         stored_ends.insert(self.node, *self.log.durable().borrow());
 
         let last = self.log.last().map(|last| last.index());
-        self.leadership.observe_disks(last, &stored_ends);
+        self.leadership.sample_disk_lags(last, &stored_ends);
     }
 
     /// Returns the best of the other voters that have caught up (protocol C18).
@@ -175,8 +178,8 @@ impl MemberHealth {
     /// Returns this leader's ranking of the voters.
     pub(super) fn ranking(&self, voters: &BTreeSet<NodeId>) -> Ranking {
         // A voter that is cut off from this leader may still work with the others.
-        let may_run = |id: &NodeId| self.responds(*id) || self.is_cut_off(*id);
-        let mut running = BTreeSet::from_iter(voters.iter().copied().filter(may_run));
+        let may_be_running = |id: &NodeId| self.responds(*id) || self.is_cut_off(*id);
+        let mut running = BTreeSet::from_iter(voters.iter().copied().filter(may_be_running));
 
         // A leader that is being removed is no voter, but it is still compared with the voters.
         running.insert(self.node);

@@ -70,13 +70,13 @@ pub enum KnownLeader {
 /// requests.
 pub fn watch_role(raft: &Raft) -> watch::Receiver<()> {
     let mut metrics = raft.server_metrics();
-    let mut known = take_role(&mut metrics);
+    let mut known = read_role(&mut metrics);
     let (sender, changes) = watch::channel(());
 
     // The task ends when openraft stops, which closes the returned channel.
     tokio::spawn(async move {
         while metrics.changed().await.is_ok() {
-            let latest = take_role(&mut metrics);
+            let latest = read_role(&mut metrics);
             if latest != known {
                 known = latest;
                 sender.send_replace(());
@@ -87,7 +87,7 @@ pub fn watch_role(raft: &Raft) -> watch::Receiver<()> {
 }
 
 /// Returns the latest metrics without the time of the last contact, and marks them as seen.
-fn take_role(metrics: &mut ServerMetrics) -> RaftServerMetrics<TypeConfig> {
+fn read_role(metrics: &mut ServerMetrics) -> RaftServerMetrics<TypeConfig> {
     RaftServerMetrics { last_leader_contact: None, ..metrics.borrow_and_update().clone() }
 }
 
@@ -193,7 +193,8 @@ impl Leadership {
 
     /// Returns the node to which requests for the leader should go.
     pub fn leader(&self) -> KnownLeader {
-        self.current().0
+        let (leader, _term) = self.current();
+        leader
     }
 
     /// Returns the leader and the term. If both are the same later, nobody else has led meanwhile.
@@ -214,7 +215,7 @@ impl Leadership {
     }
 
     /// Returns once this node knows a leader of a later term.
-    pub async fn replaced(&self, term: u64) {
+    pub async fn wait_until_replaced(&self, term: u64) {
         let mut leaders = self.contacts.watch_leader();
         let is_later = |leader: &Option<ElectedLeader>| leader.is_some_and(|new| new.term > term);
         if leaders.wait_for(is_later).await.is_err() {
@@ -233,17 +234,17 @@ impl Leadership {
         }
 
         // Followers do not talk to each other, so a follower relies on its leader's majority.
-        let window = self.timing.election_max * 2;
-        if self.contacts.leader_silence() < window && self.leader() != KnownLeader::ThisNode {
+        let silence_max = self.timing.election_max * 2;
+        if self.contacts.leader_silence() < silence_max && self.leader() != KnownLeader::ThisNode {
             return true;
         }
 
-        self.majority_silence(|peer| self.contacts.silence(peer)) < window
+        self.majority_silence(|peer| self.contacts.silence(peer)) < silence_max
     }
 
     /// Returns whether a majority has recently acknowledged this node as its leader. Other traffic
     /// does not count, because it includes vote requests from peers that no longer follow.
-    pub fn has_majority(&self) -> bool {
+    pub fn is_followed_by_majority(&self) -> bool {
         let silence = self.majority_silence(|peer| self.contacts.follower_silence(peer));
         silence < self.timing.election_max
     }
@@ -251,7 +252,7 @@ impl Leadership {
     /// Returns the leader that this node follows, or this node if a majority follows it.
     pub fn working_leader(&self) -> Option<NodeId> {
         match self.leader() {
-            KnownLeader::ThisNode => self.has_majority().then_some(self.node),
+            KnownLeader::ThisNode => self.is_followed_by_majority().then_some(self.node),
             KnownLeader::Other(leader) => Some(leader),
             KnownLeader::Nobody => None,
         }
@@ -301,8 +302,8 @@ impl Leadership {
     /// Returns the disk capacity that a quorum of voters has, given this node's capacity `own`.
     /// Returns `None` if too few voters have a working disk.
     pub fn quorum_capacity(&self, own: DiskCapacity) -> Option<DiskCapacity> {
-        self.quorum_value(|id| if id == self.node { Some(own) } else { self.follower_capacity(id) })
-            .flatten()
+        let capacity_of = |id| if id == self.node { Some(own) } else { self.follower_capacity(id) };
+        self.quorum_value(capacity_of).flatten()
     }
 
     /// Returns the greatest value that a quorum of the voters reaches, or none without voters.
@@ -323,7 +324,7 @@ impl Leadership {
 /// A leader's measurements of its followers.
 impl Leadership {
     /// Samples the progress of replication. Call this at short intervals.
-    pub fn observe_replication(&self) {
+    pub fn sample_replication(&self) {
         let metrics = self.metrics.borrow_watched().clone();
         let indexes = metrics.replication.into_iter().flatten().map(|(node, matched)| {
             // The leader's own progress is what it has committed.
@@ -345,7 +346,7 @@ impl Leadership {
 
     /// Samples the disks of exactly these voters, given the last log index and the first index that
     /// each disk lacks. The lags of all other nodes are forgotten.
-    pub(super) fn observe_disks(&self, last: Option<u64>, stored_ends: &BTreeMap<NodeId, u64>) {
+    pub(super) fn sample_disk_lags(&self, last: Option<u64>, stored_ends: &BTreeMap<NodeId, u64>) {
         let committed = self.metrics.borrow_watched().cluster_committed.map(|id| id.index());
 
         let mut lags = self.disk_lags.lock().expect("no panic while held");
@@ -369,7 +370,7 @@ impl Leadership {
         let (KnownLeader::ThisNode, term) = self.current() else { return };
 
         // A leader receives no heartbeats, so it records itself as the latest leader.
-        self.contacts.note_leader(ElectedLeader { term, node: self.node });
+        self.contacts.record_leader(ElectedLeader { term, node: self.node });
 
         // Followers learn about each other's disks only from this report (protocol C14).
         let follower_stalls = self.contacts.follower_stalls(self.timing.election_max * 2);
@@ -379,7 +380,8 @@ impl Leadership {
             .filter(|(_, stall)| *stall >= self.timing.election_max)
             .map(|(node, stall)| (node, stall.as_millis() as u64))
             .collect();
-        self.contacts.set_report(LeaderReport { has_majority: self.has_majority(), stalls_ms });
+        self.contacts
+            .set_report(LeaderReport { has_majority: self.is_followed_by_majority(), stalls_ms });
     }
 }
 
@@ -396,8 +398,8 @@ impl Leadership {
             self.contacts.heard_commit(term, committed, age);
         }
 
-        let fresh_at = self.contacts.fresh_at(self.view.now().next_index())?;
-        Some(fresh_at.elapsed())
+        let current_at = self.contacts.last_current_at(self.view.now().next_index())?;
+        Some(current_at.elapsed())
     }
 
     /// Returns the voters of the last membership in this node's log, committed or not.
@@ -424,7 +426,9 @@ impl Leadership {
         let until = match tried {
             KnownLeader::Nobody => until,
             // A new leader may write as soon as a majority has responded to it once.
-            KnownLeader::ThisNode if self.has_majority() => until.min(Instant::now() + POLL_PERIOD),
+            KnownLeader::ThisNode if self.is_followed_by_majority() => {
+                until.min(Instant::now() + POLL_PERIOD)
+            }
             KnownLeader::ThisNode | KnownLeader::Other(_) => {
                 until.min(Instant::now() + self.timing.heartbeat)
             }
@@ -440,7 +444,7 @@ impl Leadership {
     /// Takes its turn as the polling waiter, and wakes all others once the leader or the contact
     /// with a quorum has changed. If this future is dropped, the next waiter takes over.
     async fn poll_for_change(&self, leader: KnownLeader, had_quorum: bool) {
-        let _turn = self.polling.lock().await;
+        let _polling = self.polling.lock().await;
 
         let mut role_changes = self.role_changes();
         let mut leaders = self.contacts.watch_leader();

@@ -45,9 +45,11 @@ use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
 /// The time for which another voter must have had a greater reach, before a fit leader hands over.
-const BETTER_FOR: Duration = Duration::from_secs(10);
+const REACH_ADVANTAGE_MIN: Duration = Duration::from_secs(10);
 /// The time for which a fit leader stays after any transfer, which may have been an operator's.
 const TRANSFER_SPACING: Duration = Duration::from_secs(60);
+/// Maximum number of times that an election timeout is doubled, so that the factor cannot overflow.
+const DOUBLINGS_MAX: u64 = 16;
 
 /// The facts about a node at one instant. openraft, the log and the network own these facts, and
 /// the state machine keeps no copy that could get out of date.
@@ -157,7 +159,7 @@ enum Phase {
 struct PendingProbe {
     leader: ElectedLeader,
     /// The incarnation that closed a connection, if that was the reason for the probe.
-    disconnected: Option<u64>,
+    closed_by: Option<u64>,
 }
 
 /// A failed probe of the leader of a term. It lets this node campaign early, for a limited time.
@@ -201,7 +203,7 @@ pub struct ElectionMachine {
     node: NodeId,
     timing: Timing,
     /// The term of this node's vote when it started.
-    first_term: u64,
+    term_at_start: u64,
     /// A random number from 0 to 1 that keeps candidates apart. Each campaign draws a new one.
     jitter: f64,
     campaign_not_before: Instant,
@@ -223,7 +225,7 @@ impl ElectionMachine {
         Self {
             node,
             timing,
-            first_term: view.stored_vote.leader_id().term,
+            term_at_start: view.stored_vote.leader_id().term,
             jitter,
             campaign_not_before: view.now,
             probe: None,
@@ -287,8 +289,8 @@ impl ElectionMachine {
 
         // The view changes without inputs, so it is polled even if no timer is about to fire.
         let mut wait = self.timing.heartbeat;
-        if view.leader_silence < self.probe_after() {
-            wait = wait.min(self.probe_after() - view.leader_silence);
+        if view.leader_silence < self.silence_before_probe() {
+            wait = wait.min(self.silence_before_probe() - view.leader_silence);
         }
         if let Some(until_campaign) = self.time_until_campaign(view) {
             wait = wait.min(until_campaign);
@@ -336,9 +338,10 @@ impl ElectionMachine {
         };
 
         // Each term since the last leader is a failed election, perhaps because disks are slow.
-        let last_term = view.last_leader.map_or(0, |leader| leader.term).max(self.first_term);
+        let last_term = view.last_leader.map_or(0, |leader| leader.term).max(self.term_at_start);
         let failures = vote.leader_id().term.saturating_sub(last_term + 1);
-        let backed_off = first_timeout.saturating_mul(1 << failures.min(16));
+        let backoff_factor = 1 << failures.min(DOUBLINGS_MAX);
+        let backed_off = first_timeout.saturating_mul(backoff_factor);
 
         // The limit is halved because the jitter can double the timeout.
         backed_off.min(self.timing.election_limit() / 2)
@@ -348,7 +351,7 @@ impl ElectionMachine {
 /// Detecting a failed leader.
 impl ElectionMachine {
     /// Returns the silence after which a follower probes its leader.
-    fn probe_after(&self) -> Duration {
+    fn silence_before_probe(&self) -> Duration {
         self.timing.election_min * 3 / 2
     }
 
@@ -361,17 +364,18 @@ impl ElectionMachine {
         // A closed connection matters only if it was one of the present leader's.
         let disconnected = self.disconnected.take();
         let Phase::Following(leader) = self.phase(view) else { return None };
-        let disconnected = match disconnected {
+        let closed_by = match disconnected {
             Some(peer) if peer.node == leader.node => Some(peer.incarnation),
             Some(_) | None => None,
         };
 
         // A probe after this window would delay the ordinary campaign. Within the window, a busy
         // leader is probed once for each tick, rather than in a tight loop.
-        let window = self.probe_after()..self.probe_after() + self.timing.election_min;
+        let probe_range =
+            self.silence_before_probe()..self.silence_before_probe() + self.timing.election_min;
         let has_just_probed = matches!(input, ElectionInput::Probed(_));
-        let is_silent = window.contains(&view.leader_silence) && !has_just_probed;
-        if disconnected.is_none() && !is_silent {
+        let is_silent = probe_range.contains(&view.leader_silence) && !has_just_probed;
+        if closed_by.is_none() && !is_silent {
             return None;
         }
 
@@ -380,20 +384,20 @@ impl ElectionMachine {
             return None;
         }
 
-        self.probe = Some(PendingProbe { leader, disconnected });
+        self.probe = Some(PendingProbe { leader, closed_by });
         Some(leader.node)
     }
 
     /// Decides from the result of the pending probe whether the leader has failed.
     fn finish_probe(&mut self, result: ProbeResult, view: &ElectionView) {
-        let PendingProbe { leader, disconnected } =
+        let PendingProbe { leader, closed_by } =
             self.probe.take().expect("each probe has one result");
 
         // The leader's process is gone if nothing listens on its port, or another incarnation does.
         let has_exited = match result {
             ProbeResult::PortClosed => true,
             ProbeResult::Accepted { incarnation } => {
-                disconnected.is_some_and(|old| old != incarnation)
+                closed_by.is_some_and(|old| old != incarnation)
             }
             ProbeResult::TimedOut | ProbeResult::Inconclusive => false,
         };
@@ -422,10 +426,11 @@ impl ElectionMachine {
         // take turns, in the order of their ids.
         let earlier_voters =
             view.voters.range(..self.node).filter(|id| **id != leader.node).count();
-        let turn = view.now + self.timing.heartbeat / 4 * earlier_voters as u32;
-        self.campaign_not_before = turn;
+        let delay_per_voter = self.timing.heartbeat / 4;
+        let campaign_at = view.now + delay_per_voter * earlier_voters as u32;
+        self.campaign_not_before = campaign_at;
         self.suspicion =
-            Some(Suspicion { term: leader.term, expires: turn + self.timing.election_max });
+            Some(Suspicion { term: leader.term, expires: campaign_at + self.timing.election_max });
     }
 
     /// Returns whether a recent probe has failed, and the leader has not refuted that.
@@ -491,7 +496,8 @@ impl ElectionMachine {
         debug_assert!((0.0..=1.0).contains(&jitter), "jitter {jitter} is not between 0 and 1");
 
         let Timing { heartbeat, election_min, election_max } = self.timing;
-        let pause = if view.leader_silence < election_max * 4 { heartbeat } else { election_min };
+        let is_recent_failure = view.leader_silence < election_max * 4;
+        let pause = if is_recent_failure { heartbeat } else { election_min };
         self.jitter = jitter;
         self.campaign_not_before = view.now + pause.mul_f64(1.0 + jitter);
     }
@@ -517,8 +523,9 @@ impl ElectionMachine {
 
         // If the requests of two candidates cross, one must yield, or they would split the vote.
         // The longer log goes first, and the lower id breaks a tie.
-        let goes_first = last_log_id > view.last_log_id || vote.leader_id().voted_for < self.node;
-        if goes_first { PreVoteDecision::GrantAndYield } else { PreVoteDecision::Grant }
+        let candidate_has_priority =
+            last_log_id > view.last_log_id || vote.leader_id().voted_for < self.node;
+        if candidate_has_priority { PreVoteDecision::GrantAndYield } else { PreVoteDecision::Grant }
     }
 
     /// Returns whether this node takes part in an election or a transfer that may still succeed.
@@ -600,9 +607,10 @@ impl ElectionMachine {
 
         // A handover pauses all writes, so a leader that works does not follow every flapping link.
         if better.advantage == Advantage::Reach {
-            let has_lasted = now >= timers.was_best_at + BETTER_FOR;
-            let has_rested = self.last_transfer.is_none_or(|at| now >= at + TRANSFER_SPACING);
-            if !has_lasted || !has_rested {
+            let advantage_has_lasted = now >= timers.was_best_at + REACH_ADVANTAGE_MIN;
+            let last_transfer_is_old =
+                self.last_transfer.is_none_or(|at| now >= at + TRANSFER_SPACING);
+            if !advantage_has_lasted || !last_transfer_is_old {
                 return None;
             }
         }

@@ -66,18 +66,18 @@ pub enum Advantage {
 
 /// The assumption about links that are neither proven nor broken.
 #[derive(Clone, Copy, Debug)]
-enum Doubt {
+enum UnknownLinks {
     /// Such links are assumed to work.
-    ForVoter,
+    Work,
     /// Such links are assumed to be broken.
-    AgainstVoter,
+    Fail,
 }
 
-impl Doubt {
+impl UnknownLinks {
     fn opposite(self) -> Self {
         match self {
-            Self::ForVoter => Self::AgainstVoter,
-            Self::AgainstVoter => Self::ForVoter,
+            Self::Work => Self::Fail,
+            Self::Fail => Self::Work,
         }
     }
 }
@@ -106,9 +106,9 @@ impl Ranking {
     /// The voter need not have caught up, because the fit voters may be just those that the
     /// leader's entries do not reach. If it cannot win, an ordinary election follows.
     pub fn better_leader(&self) -> Option<BetterLeader> {
-        let node = self.best_of(self.above_leader(Doubt::AgainstVoter))?;
+        let node = self.best_of(self.voters_above_leader(UnknownLinks::Fail))?;
 
-        let own = self.standing(self.leader, Doubt::ForVoter);
+        let own = self.standing(self.leader, UnknownLinks::Work);
         let advantage = if !own.has_adequate_disk {
             Advantage::Disk
         } else if !own.is_fit {
@@ -123,7 +123,7 @@ impl Ranking {
     /// Unlike [`better_leader`](Self::better_leader), this does not change when a new round of
     /// probes begins.
     pub fn may_have_better_leader(&self) -> bool {
-        self.above_leader(Doubt::ForVoter).next().is_some()
+        self.voters_above_leader(UnknownLinks::Work).next().is_some()
     }
 
     fn followers(&self) -> impl Iterator<Item = NodeId> {
@@ -131,10 +131,10 @@ impl Ranking {
     }
 
     /// Returns the fit voters that rank above the leader, which gets the benefit of any doubt.
-    fn above_leader(&self, doubt: Doubt) -> impl Iterator<Item = NodeId> {
-        let own = self.standing(self.leader, Doubt::ForVoter);
+    fn voters_above_leader(&self, assumption: UnknownLinks) -> impl Iterator<Item = NodeId> {
+        let own = self.standing(self.leader, UnknownLinks::Work);
         self.followers().filter(move |id| {
-            let standing = self.standing(*id, doubt);
+            let standing = self.standing(*id, assumption);
             standing.is_fit && standing > own
         })
     }
@@ -143,19 +143,19 @@ impl Ranking {
     /// the one that is proven. The better disk, the longer log and the lower id break ties.
     fn best_of(&self, candidates: impl Iterator<Item = NodeId>) -> Option<NodeId> {
         candidates.max_by_key(|id| {
-            let possible = self.standing(*id, Doubt::ForVoter);
-            let proven = self.standing(*id, Doubt::AgainstVoter);
+            let possible = self.standing(*id, UnknownLinks::Work);
+            let proven = self.standing(*id, UnknownLinks::Fail);
             let Voter { disk, missing_entries, .. } = self.voters[id];
             (possible, proven, disk, Reverse(missing_entries), Reverse(*id))
         })
     }
 
-    fn standing(&self, id: NodeId, doubt: Doubt) -> Standing {
+    fn standing(&self, id: NodeId, assumption: UnknownLinks) -> Standing {
         let voter = &self.voters[&id];
-        let reach = self.reach(voter, doubt, DiskGrade::Stalled);
+        let reach = self.reach(voter, assumption, DiskGrade::Stalled);
         Standing {
             is_fit: voter.disk != DiskGrade::Stalled && reach >= self.quorum,
-            has_adequate_disk: self.is_adequate(voter.disk, doubt),
+            has_adequate_disk: self.is_disk_adequate(voter.disk, assumption),
             is_caught_up: voter.is_caught_up,
             reach,
         }
@@ -165,19 +165,19 @@ impl Ranking {
     ///
     /// A leader applies only the entries on its own disk, so a bad disk there delays every write.
     /// But if no voter reaches a quorum of better disks, any leader would wait for such a disk.
-    fn is_adequate(&self, disk: DiskGrade, doubt: Doubt) -> bool {
+    fn is_disk_adequate(&self, disk: DiskGrade, assumption: UnknownLinks) -> bool {
         // A link that helps another voter counts against this disk, so the doubt is reversed.
-        let could_do_without = |other: &Voter| {
-            other.disk > disk && self.reach(other, doubt.opposite(), disk) >= self.quorum
+        let has_better_quorum = |other: &Voter| {
+            other.disk > disk && self.reach(other, assumption.opposite(), disk) >= self.quorum
         };
-        !self.voters.values().any(could_do_without)
+        !self.voters.values().any(has_better_quorum)
     }
 
     /// Returns how many voters with a disk above this grade a voter reaches, including itself.
-    fn reach(&self, voter: &Voter, doubt: Doubt, above: DiskGrade) -> usize {
-        let peers = match doubt {
-            Doubt::ForVoter => &voter.possible_peers,
-            Doubt::AgainstVoter => &voter.proven_peers,
+    fn reach(&self, voter: &Voter, assumption: UnknownLinks, above: DiskGrade) -> usize {
+        let peers = match assumption {
+            UnknownLinks::Work => &voter.possible_peers,
+            UnknownLinks::Fail => &voter.proven_peers,
         };
         peers.iter().filter(|peer| self.voters[peer].disk > above).count()
     }

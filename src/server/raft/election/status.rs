@@ -28,7 +28,7 @@ pub struct LeaderStatusReader {
     /// The number of the last stall that needs no report. It never exceeds the status's `stalls`.
     reported_stalls: u64,
     /// True if the last reported change was a stall.
-    owes_recovery: bool,
+    must_report_recovery: bool,
 }
 
 /// A change of the leader status that a watcher needs to know.
@@ -44,11 +44,8 @@ impl LeaderStatusReader {
     /// Creates a reader, which also reports a stall that has already begun.
     pub fn new(leader_status: watch::Receiver<LeaderStatus>) -> Self {
         let current = *leader_status.borrow();
-        Self {
-            leader_status,
-            reported_stalls: current.stalls - u64::from(current.is_stalled),
-            owes_recovery: false,
-        }
+        let finished_stalls = if current.is_stalled { current.stalls - 1 } else { current.stalls };
+        Self { leader_status, reported_stalls: finished_stalls, must_report_recovery: false }
     }
 
     pub fn has_quorum(&self) -> bool {
@@ -67,12 +64,12 @@ impl LeaderStatusReader {
 
         if current.is_stalled && current.stalls > self.reported_stalls {
             self.reported_stalls = current.stalls;
-            self.owes_recovery = true;
+            self.must_report_recovery = true;
             return Some(StatusChange::Stalled);
         }
 
-        if !current.is_stalled && self.owes_recovery {
-            self.owes_recovery = false;
+        if !current.is_stalled && self.must_report_recovery {
+            self.must_report_recovery = false;
             return Some(StatusChange::Recovered);
         }
         None
@@ -93,22 +90,25 @@ pub async fn update_leader_status(
 ) {
     let mut ticks = interval(timing.election_min / 2);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let began = Instant::now();
+    let started_at = Instant::now();
 
     loop {
         ticks.tick().await;
 
         // A node that has never caught up counts as stale since its start.
-        let staleness = leadership.staleness().unwrap_or(began.elapsed());
+        let staleness = leadership.staleness().unwrap_or(started_at.elapsed());
         let is_stalled = staleness >= timing.election_max * 2;
         let has_quorum = !is_stalled && leadership.has_quorum();
 
         // Every watcher waits on this channel, so only a change may wake them.
         leader_status.send_if_modified(|status| {
             let stall_begins = is_stalled && !status.is_stalled;
-            let stalls = status.stalls + u64::from(stall_begins);
+            let stalls = if stall_begins { status.stalls + 1 } else { status.stalls };
             let current = LeaderStatus { has_quorum, is_stalled, stalls };
-            std::mem::replace(status, current) != current
+
+            let has_changed = *status != current;
+            *status = current;
+            has_changed
         });
     }
 }

@@ -13,7 +13,7 @@ use quorate_api::injected_bugs::InjectedBugs;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::timers::{LeaseClock, LeaseTimers, RETRY};
+use super::timers::{EXPIRY_RETRY_DELAY, LeaseClock, LeaseTimers};
 use crate::env::Env;
 use crate::metrics::Counter;
 use crate::raft::election::leadership::{Leadership, Timing};
@@ -44,14 +44,14 @@ impl LeaseExpiry {
             let leading_term = self.leadership.leading_term();
             if let Some(term) = leading_term {
                 // Buffer lease events before reading the table, so that the timers miss none.
-                self.clock.load();
+                self.clock.begin_loading();
 
                 // Once an entry of this term is applied, the table has everything that former
                 // leaders committed, including their expiries.
                 if self.wait_for_first_entry(term, &mut role_changes).await {
                     let Some(timers) = self.build_timers(term).await else { return };
                     self.clock.start(timers);
-                    self.lead(term, &mut role_changes).await;
+                    self.expire_while_leading(term, &mut role_changes).await;
                 }
 
                 self.clock.stop();
@@ -92,21 +92,21 @@ impl LeaseExpiry {
     async fn build_timers(&self, term: u64) -> Option<LeaseTimers> {
         // Building timers for a million leases takes a second, so use another thread.
         let table = self.view.now().table.clone();
-        let build = move || LeaseTimers::begin(term, table.leases(), Instant::now());
+        let build = move || LeaseTimers::new(term, table.leases(), Instant::now());
         self.env.spawn_blocking(build).await.ok()
     }
 
     /// Expires leases until this node no longer leads in this term.
-    async fn lead(&self, term: u64, role_changes: &mut watch::Receiver<()>) {
+    async fn expire_while_leading(&self, term: u64, role_changes: &mut watch::Receiver<()>) {
         let mut checked_at = Instant::now();
-        let mut quorum_seen = checked_at;
+        let mut quorum_seen_at = checked_at;
         let mut has_quorum = true;
 
         // At most one expiry is in flight. This loop polls it, instead of awaiting it, so that the
         // quorum is still checked while the expiry cannot commit.
-        let mut expiring = None;
-        let releasing = self.release_rest(term);
-        tokio::pin!(releasing);
+        let mut pending_expiry = None;
+        let deleting = self.finish_deletions(term);
+        tokio::pin!(deleting);
 
         while self.leadership.leading_term() == Some(term) {
             let Some(next_due) = self.clock.timers(|timers| timers.next_check(checked_at)) else {
@@ -116,36 +116,36 @@ impl LeaseExpiry {
             // Check the quorum once per heartbeat interval, even if no lease is due. A long gap
             // between successful checks then means an outage.
             let next_heartbeat = checked_at + self.timing.heartbeat;
-            let check_at = if has_quorum && expiring.is_none() {
+            let check_at = if has_quorum && pending_expiry.is_none() {
                 next_due.min(next_heartbeat)
             } else {
                 next_heartbeat
             };
 
             tokio::select! {
-                never = &mut releasing => match never {},
+                never = &mut deleting => match never {},
                 changed = role_changes.changed() => if changed.is_err() { return },
                 () = sleep_until(check_at) => {
                     checked_at = Instant::now();
-                    has_quorum = self.follow_quorum(&mut quorum_seen, checked_at);
+                    has_quorum = self.track_quorum(&mut quorum_seen_at, checked_at);
 
                     // Without a quorum, holders cannot renew, so no lease expires (protocol C16).
-                    if has_quorum && expiring.is_none() {
+                    if has_quorum && pending_expiry.is_none() {
                         let due = self.take_due(term, checked_at);
                         if !due.is_empty() {
-                            expiring = Some(Box::pin(self.expire(term, due)));
+                            pending_expiry = Some(Box::pin(self.expire(term, due)));
                         }
                     }
                 }
-                () = async { expiring.as_mut().expect("only then").await },
-                    if expiring.is_some() => expiring = None,
+                () = async { pending_expiry.as_mut().expect("only then").await },
+                    if pending_expiry.is_some() => pending_expiry = None,
             }
         }
     }
 
     /// Returns whether this leader has a quorum now, and resumes the timers if an outage has just
-    /// ended. `last_seen` is the last time with a quorum. A pause of this process is an outage.
-    fn follow_quorum(&self, last_seen: &mut Instant, now: Instant) -> bool {
+    /// ended. `quorum_seen_at` is the last time with a quorum. A pause of this process is an outage.
+    fn track_quorum(&self, quorum_seen_at: &mut Instant, now: Instant) -> bool {
         if injected!(self.bugs, ExpireDuringOutage) {
             return true;
         }
@@ -155,10 +155,10 @@ impl LeaseExpiry {
             return false;
         }
 
-        let outage = now - *last_seen;
-        *last_seen = now;
+        let outage = now - *quorum_seen_at;
+        *quorum_seen_at = now;
         if outage >= self.timing.election_max {
-            self.clock.timers(|timers| timers.resume(outage, now));
+            self.clock.timers(|timers| timers.resume_after_outage(outage, now));
         }
         true
     }
@@ -166,20 +166,23 @@ impl LeaseExpiry {
     /// Returns the leases for the next expiry. From now on, keep-alives no longer extend them.
     fn take_due(&self, term: u64, now: Instant) -> Vec<u64> {
         let state = self.view.now();
-        let entries = |number| state.table.lease_numbered(number).map_or(0, |facts| facts.entries);
-        self.clock.timers_of(term, |timers| timers.due(now, entries)).unwrap_or_default()
+        let entry_count =
+            |number| state.table.lease_numbered(number).map_or(0, |facts| facts.entries);
+        self.clock
+            .timers_in_term(term, |timers| timers.take_due(now, entry_count))
+            .unwrap_or_default()
     }
 
-    fn is_long(&self, lease: u64) -> bool {
+    fn needs_several_log_entries(&self, lease: u64) -> bool {
         self.view.now().table.lease_numbered(lease).is_some_and(|facts| facts.is_long())
     }
 
     /// Proposes the expiry of these leases, and waits for the outcome.
     async fn expire(&self, term: u64, leases: Vec<u64>) {
         // A lease that is too long for one log entry is always selected alone. This entry begins
-        // its deletion, and `release_rest` completes it.
+        // its deletion, and `finish_deletions` completes it.
         let log_command = match leases[..] {
-            [lease] if self.is_long(lease) => release(lease),
+            [lease] if self.needs_several_log_entries(lease) => release_command(lease),
             _ => LogCommand::Expire { leases: leases.clone() },
         };
 
@@ -205,15 +208,15 @@ impl LeaseExpiry {
 
     /// Deletes the remaining entries of expired or revoked leases that are too large for one log
     /// entry. This includes deletions that began under a former leader.
-    async fn release_rest(&self, term: u64) -> Infallible {
+    async fn finish_deletions(&self, term: u64) -> Infallible {
         let mut clock_changed = self.clock.subscribe();
         loop {
             clock_changed.borrow_and_update();
             let next = self.view.now().table.ending().first();
             match next {
                 Some(lease) => {
-                    if propose_internal(&self.raft, term, &release(lease)).await.is_err() {
-                        sleep(RETRY).await;
+                    if propose_internal(&self.raft, term, &release_command(lease)).await.is_err() {
+                        sleep(EXPIRY_RETRY_DELAY).await;
                     }
                 }
                 None => clock_changed.changed().await.expect("the clock is held here"),
@@ -223,6 +226,6 @@ impl LeaseExpiry {
 }
 
 /// Returns the log command that deletes as many of a lease's entries as one log entry may.
-fn release(lease: u64) -> LogCommand {
+fn release_command(lease: u64) -> LogCommand {
     LogCommand::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
 }

@@ -59,7 +59,7 @@ impl LeaseService {
         let limits = BatchLimits {
             weight: |queued: &QueuedKeepAlive| count_ids(&queued.request),
             weight_max: IDS_MAX,
-            pace: Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)),
+            timer: Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)),
         };
         let shared_renewer = renewer.clone();
         let batcher = Batcher::new(limits, move |batch| shared_renewer.clone().renew_batch(batch));
@@ -179,9 +179,11 @@ impl LeaseRenewer {
                     };
 
                     match timers.renew(lease.number, now) {
-                        TimerState::Running => _ = round.extended.insert(lease.number),
+                        TimerState::Running => {
+                            round.extended.insert(lease.number);
+                        }
                         TimerState::Expiring => round.has_expiring = true,
-                        TimerState::Unknown => {}
+                        TimerState::Missing => {}
                     }
                 }
             }
@@ -224,9 +226,10 @@ impl LeaseRenewer {
     /// timers are still running. Returns `None` if the round must be repeated.
     fn finish_round(&self, round: &Round, requests: &[KeepAlive]) -> Option<Vec<ForwardReply>> {
         let table = &self.view.now().table;
-        self.clock.timers_of(round.term, |timers| {
+        let replies = self.clock.timers_in_term(round.term, |timers| {
             requests.iter().map(|request| self.reply(request, round, table, timers)).collect()
-        })?
+        });
+        replies.flatten()
     }
 
     /// Returns the reply to one request, or `None` if one of its live leases was not renewed.
@@ -275,9 +278,11 @@ impl LeaseRenewer {
             self.view.wait_for(read.index).await.map_err(CommandFailure::NotApplied)?;
 
             let number = self.view.now().table.renewable(id, None).ok().map(|lease| lease.number);
-            let Some(left) =
-                self.clock.timers_of(read.term, |timers| timers.time_left(number?, Instant::now()))
-            else {
+            let read_timer = |timers: &mut LeaseTimers| match number {
+                Some(number) => timers.time_left(number, Instant::now()),
+                None => None,
+            };
+            let Some(left) = self.clock.timers_in_term(read.term, read_timer) else {
                 self.wait_for_timers(&mut clock_changed).await?;
                 continue;
             };

@@ -23,7 +23,7 @@ use crate::raft::log_command::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX};
 use crate::raft::table::{LeaseEvent, LeaseFacts};
 
 /// The delay before retrying an expiry that was definitely not proposed.
-pub const RETRY: Duration = Duration::from_millis(200);
+pub const EXPIRY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The minimum interval between two checks of the timers, so that expiries are batched.
 const CHECK_PERIOD_MIN: Duration = Duration::from_millis(100);
 /// The maximum interval between two checks. It is shorter than the minimum TTL, so a new lease does
@@ -31,7 +31,7 @@ const CHECK_PERIOD_MIN: Duration = Duration::from_millis(100);
 const CHECK_PERIOD_MAX: Duration = Duration::from_millis(500);
 
 /// The longest queue that a debug build checks.
-const CHECKED_LEN_MAX: usize = 256;
+const ASSERTED_LEN_MAX: usize = 256;
 
 /// The lease timers of one leader's term.
 ///
@@ -70,15 +70,17 @@ pub enum TimerState {
     /// The expiry has been proposed, so the keep-alive waits for its outcome.
     Expiring,
     /// There is no timer for this lease.
-    Unknown,
+    Missing,
 }
 
 impl LeaseTimers {
     /// Starts each timer with the lease's full TTL, because the keep-alives that former leaders
     /// received are not in the log. The leader must have applied the first entry of its term.
-    pub fn begin(term: u64, leases: impl Iterator<Item = LeaseFacts>, now: Instant) -> Self {
+    pub fn new(term: u64, leases: impl Iterator<Item = LeaseFacts>, now: Instant) -> Self {
         let mut timers = Self { term, leases: HashMap::new(), queue: BinaryHeap::new() };
-        leases.for_each(|facts| timers.insert(facts.number, facts.ttl_ms, now));
+        for lease in leases {
+            timers.insert(lease.number, lease.ttl_ms, now);
+        }
         timers
     }
 
@@ -97,7 +99,8 @@ impl LeaseTimers {
         let deadline = now + ttl;
         let timer = Timer { ttl, deadline, expiring: false, was_restarted: false };
 
-        if self.leases.insert(number, timer).is_none() {
+        let previous = self.leases.insert(number, timer);
+        if previous.is_none() {
             self.queue.push(Reverse((deadline, number)));
         }
     }
@@ -122,7 +125,7 @@ impl LeaseTimers {
     /// Extends the deadline. Call this when a keep-alive arrives, before anything else.
     pub fn renew(&mut self, number: u64, now: Instant) -> TimerState {
         match self.leases.get_mut(&number) {
-            None => TimerState::Unknown,
+            None => TimerState::Missing,
             Some(timer) if timer.expiring => TimerState::Expiring,
             Some(timer) => {
                 timer.deadline = timer.deadline.max(now + timer.ttl);
@@ -137,7 +140,7 @@ impl LeaseTimers {
     /// Each lease gets its full TTL, because its holder needs time to reconnect. After another
     /// outage without a keep-alive in between, a lease only keeps the time that it had left, so
     /// that a flapping quorum cannot keep a dead holder's lease alive.
-    pub fn resume(&mut self, outage: Duration, now: Instant) {
+    pub fn resume_after_outage(&mut self, outage: Duration, now: Instant) {
         for timer in self.leases.values_mut().filter(|timer| !timer.expiring) {
             let full = now + timer.ttl;
             let resumed =
@@ -152,21 +155,21 @@ impl LeaseTimers {
     /// Returns the state of a lease's timer without renewing it.
     pub fn state(&self, number: u64) -> TimerState {
         match self.leases.get(&number) {
-            None => TimerState::Unknown,
+            None => TimerState::Missing,
             Some(timer) if timer.expiring => TimerState::Expiring,
             Some(_) => TimerState::Running,
         }
     }
 
     /// Returns the leases to expire now, up to the limits of one log entry, and marks them as
-    /// expiring. `entries` returns the number of entries that are bound to a lease.
-    pub fn due(&mut self, now: Instant, entries: impl Fn(u64) -> u64) -> Vec<u64> {
+    /// expiring. `entry_count` returns the number of entries that are bound to a lease.
+    pub fn take_due(&mut self, now: Instant, entry_count: impl Fn(u64) -> u64) -> Vec<u64> {
         if cfg!(debug_assertions) {
             self.assert_invariants(now);
         }
 
         let mut due = Vec::new();
-        let mut releases = 0;
+        let mut total_entries = 0;
         while let Some(Reverse((queued_at, number))) = self.queue.peek().copied()
             && queued_at <= now
         {
@@ -185,8 +188,8 @@ impl LeaseTimers {
 
             // A lease that does not fit stays queued for the next log entry. The first lease is
             // always taken, because a lease with too many entries would otherwise never expire.
-            releases += entries(number);
-            let is_full = due.len() == EXPIRE_LEN_MAX || releases > EXPIRE_RELEASES_MAX;
+            total_entries += entry_count(number);
+            let is_full = due.len() == EXPIRE_LEN_MAX || total_entries > EXPIRE_RELEASES_MAX;
             if is_full && !due.is_empty() {
                 break;
             }
@@ -201,7 +204,7 @@ impl LeaseTimers {
     /// Asserts that expiring leases are past their deadline, and that all others are queued in
     /// time.
     fn assert_invariants(&self, now: Instant) {
-        if self.queue.len().max(self.leases.len()) > CHECKED_LEN_MAX {
+        if self.queue.len().max(self.leases.len()) > ASSERTED_LEN_MAX {
             return;
         }
 
@@ -215,7 +218,7 @@ impl LeaseTimers {
             if timer.expiring {
                 assert!(timer.deadline <= now, "lease {number} expires before its deadline");
             } else {
-                let latest = timer.deadline.max(now + RETRY);
+                let latest = timer.deadline.max(now + EXPIRY_RETRY_DELAY);
                 assert!(
                     first_queued.get(number).is_some_and(|at| *at <= latest),
                     "lease {number} is not queued in time"
@@ -231,7 +234,7 @@ impl LeaseTimers {
             if let Some(timer) = self.leases.get_mut(number) {
                 debug_assert!(timer.expiring, "lease {number} was not expiring: {timer:?}");
                 timer.expiring = false;
-                self.queue.push(Reverse((now + RETRY, *number)));
+                self.queue.push(Reverse((now + EXPIRY_RETRY_DELAY, *number)));
             }
         }
     }
@@ -307,10 +310,15 @@ impl LeaseClock {
 
         match &mut *self.phase() {
             Phase::Idle => return,
-            Phase::Loading(missed) => return missed.extend_from_slice(events),
+            Phase::Loading(buffered) => {
+                buffered.extend_from_slice(events);
+                return;
+            }
             Phase::Leading(timers) => {
                 let now = Instant::now();
-                events.iter().for_each(|event| timers.apply(event, now));
+                for event in events {
+                    timers.apply(event, now);
+                }
             }
         }
 
@@ -321,13 +329,13 @@ impl LeaseClock {
     }
 
     /// Begins to buffer events for the timers that will be passed to [`start`](Self::start).
-    pub fn load(&self) {
+    pub fn begin_loading(&self) {
         let mut phase = self.phase();
         debug_assert!(matches!(*phase, Phase::Idle), "loading timers while {}", phase.name());
         *phase = Phase::Loading(Vec::new());
     }
 
-    /// Starts timers that were made from a state published after [`load`](Self::load).
+    /// Starts timers that were made from a state published after [`begin_loading`](Self::begin_loading).
     pub fn start(&self, mut timers: LeaseTimers) {
         let mut phase = self.phase();
         debug_assert!(
@@ -339,8 +347,10 @@ impl LeaseClock {
 
         // Leases may have been created or deleted while the timers were being built.
         let now = Instant::now();
-        if let Phase::Loading(missed) = &*phase {
-            missed.iter().for_each(|event| timers.apply(event, now));
+        if let Phase::Loading(buffered) = &*phase {
+            for event in buffered {
+                timers.apply(event, now);
+            }
         }
         *phase = Phase::Leading(timers);
         drop(phase);
@@ -363,7 +373,11 @@ impl LeaseClock {
     }
 
     /// Reads or changes the timers of `term`. Returns `None` if this node does not run them.
-    pub fn timers_of<T>(&self, term: u64, work: impl FnOnce(&mut LeaseTimers) -> T) -> Option<T> {
+    pub fn timers_in_term<T>(
+        &self,
+        term: u64,
+        work: impl FnOnce(&mut LeaseTimers) -> T,
+    ) -> Option<T> {
         match &mut *self.phase() {
             Phase::Leading(timers) if timers.term == term => Some(work(timers)),
             Phase::Idle | Phase::Loading(_) | Phase::Leading(_) => None,
@@ -372,7 +386,7 @@ impl LeaseClock {
 
     /// Postpones expiries that were definitely not proposed.
     pub fn postpone(&self, term: u64, numbers: &[u64]) {
-        self.timers_of(term, |timers| timers.postpone(numbers, Instant::now()));
+        self.timers_in_term(term, |timers| timers.postpone(numbers, Instant::now()));
         self.changed.send_replace(());
     }
 
@@ -390,31 +404,31 @@ mod tests {
     #[test]
     fn revoked_leases_leave_no_deadlines() {
         let now = Instant::now();
-        let mut timers = LeaseTimers::begin(1, [].into_iter(), now);
+        let mut timers = LeaseTimers::new(1, [].into_iter(), now);
         timers.apply(&LeaseEvent::Began { number: 0, ttl_ms: 1_000 }, now);
         for number in 1..100 {
             timers.apply(&LeaseEvent::Began { number, ttl_ms: 86_400_000 }, now);
             timers.apply(&LeaseEvent::Ended { number }, now);
         }
         assert!(timers.queue.len() <= 2);
-        assert_eq!(timers.due(now + Duration::from_secs(1), |_| 0), [0]);
+        assert_eq!(timers.take_due(now + Duration::from_secs(1), |_| 0), [0]);
     }
 
     #[test]
     fn an_expiry_that_was_not_proposed_is_retried_unless_the_lease_is_renewed() {
         let ttl = Duration::from_secs(10);
         let began = Instant::now();
-        let mut timers = LeaseTimers::begin(1, [].into_iter(), began);
+        let mut timers = LeaseTimers::new(1, [].into_iter(), began);
         for number in [1, 2] {
             timers.apply(&LeaseEvent::Began { number, ttl_ms: ttl.as_millis() as u64 }, began);
         }
         let now = began + ttl;
-        assert_eq!(timers.due(now, |_| 0), [1, 2]);
+        assert_eq!(timers.take_due(now, |_| 0), [1, 2]);
         assert!(matches!(timers.renew(2, now), TimerState::Expiring));
 
         timers.postpone(&[1, 2], now);
         assert!(matches!(timers.renew(2, now), TimerState::Running));
-        assert_eq!(timers.due(now + RETRY, |_| 0), [1]);
-        assert_eq!(timers.due(now + ttl, |_| 0), [2]);
+        assert_eq!(timers.take_due(now + EXPIRY_RETRY_DELAY, |_| 0), [1]);
+        assert_eq!(timers.take_due(now + ttl, |_| 0), [2]);
     }
 }

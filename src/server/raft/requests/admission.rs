@@ -25,9 +25,9 @@ use crate::raft::types::version_of;
 use crate::registry::CommandFailure;
 
 /// Maximum number of forwarded commands in flight, in case a peer ignores the limits on its
-/// clients. A large command counts once for each [`COMMAND_UNIT`] bytes.
-const COMMANDS_MAX: usize = 16 * 1024;
-const COMMAND_UNIT: usize = 4 * 1024;
+/// clients. A large command counts once for each [`BYTES_PER_PERMIT`] bytes.
+const FORWARDED_PERMITS: usize = 16 * 1024;
+const BYTES_PER_PERMIT: usize = 4 * 1024;
 
 const _: () = assert!(LOG_COMMAND_LEN_MAX <= BACKLOG_BYTES_MAX);
 
@@ -62,7 +62,7 @@ impl CommandAdmission {
         disks: Arc<QuorumDisks>,
     ) -> Self {
         Self {
-            forwarded: Semaphore::new(COMMANDS_MAX),
+            forwarded: Semaphore::new(FORWARDED_PERMITS),
             backlog: Backlog::default(),
             table: TableAdmission::default(),
             memory,
@@ -90,7 +90,8 @@ impl CommandAdmission {
             | ForwardRequest::Lease(_) => return Ok(None),
         };
 
-        match self.forwarded.try_acquire_many(1 + (len / COMMAND_UNIT) as u32) {
+        let permits = 1 + (len / BYTES_PER_PERMIT) as u32;
+        match self.forwarded.try_acquire_many(permits) {
             Ok(permit) => Ok(Some(permit)),
             Err(_) => Err(CommandFailure::NotApplied(FailureReason::Overloaded)),
         }
@@ -105,18 +106,18 @@ impl CommandAdmission {
         self.check_version(proposal)?;
 
         // Usually there is room everywhere, and the command does not wait.
-        let reserved = self.reserve_room(proposal)?;
+        let table_space = self.reserve_table_space(proposal)?;
         let bytes = proposal.bytes().len() + ENTRY_OVERHEAD_BYTES;
         match self.backlog.try_reserve(bytes, proposal.is_large()) {
-            Some(permit) if self.disks.own().may_append() => return Ok((permit, reserved)),
-            Some(_) | None => drop(reserved),
+            Some(permit) if self.disks.own().may_append() => return Ok((permit, table_space)),
+            Some(_) | None => drop(table_space),
         }
 
         // The backlog is full, or the log has to be purged first. The command waits for up to half
         // of its time (protocol C17), unless there is a new leader that can take it.
         let (_, term) = self.leadership.current();
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
-        let reserving = async {
+        let backlog_space = async {
             let permit = self.backlog.reserve(bytes, proposal.is_large()).await;
             self.disks.own().wait_to_append().await;
             permit
@@ -124,8 +125,8 @@ impl CommandAdmission {
         let waiting = Box::pin(async {
             tokio::select! {
                 biased;
-                () = self.leadership.replaced(term) => Err(NOT_LEADER),
-                permit = reserving => Ok(permit),
+                () = self.leadership.wait_until_replaced(term) => Err(NOT_LEADER),
+                permit = backlog_space => Ok(permit),
                 () = sleep(time_limit) => {
                     Err(CommandFailure::NotApplied(FailureReason::Overloaded))
                 }
@@ -134,8 +135,8 @@ impl CommandAdmission {
         let permit = waiting.await;
 
         // The table may have grown meanwhile, or a disk may have filled up.
-        let reserved = self.reserve_room(proposal)?;
-        Ok((permit?, reserved))
+        let table_space = self.reserve_table_space(proposal)?;
+        Ok((permit?, table_space))
     }
 
     /// Rejects a log command that some member may be unable to apply (protocol V2).
@@ -158,19 +159,23 @@ impl CommandAdmission {
     /// Rejects a log command that does not fit in memory, or on the disks of a quorum. Only the
     /// leader checks this, before it proposes the log command, so replicas never diverge (protocol
     /// M2 and S4).
-    fn reserve_room(&self, proposal: &Proposal) -> Result<Option<Reservation>, CommandFailure> {
+    fn reserve_table_space(
+        &self,
+        proposal: &Proposal,
+    ) -> Result<Option<Reservation>, CommandFailure> {
         let table = &self.view.now().table;
-        let capacity = self.disks.capacity();
+        let capacity = self.disks.capacity_for_admission();
         let limits = self.table_limits(capacity);
 
         // The log command need not be decoded if not even a whole backlog could reach the reserve.
-        if table.bytes() + GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX < limits.unreserved() {
+        let backlog_growth_max = GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX;
+        if table.bytes() + backlog_growth_max < limits.unreserved() {
             return Ok(None);
         }
 
         let log_command = proposal.decode().map_err(rejected)?;
         let actions = log_command.commands().iter().map(|command| &command.action);
-        let reserved = match capacity {
+        let table_space = match capacity {
             // Deleting is how clients make room on a nearly full disk.
             DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
@@ -179,7 +184,7 @@ impl CommandAdmission {
                 self.table.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
             }
         };
-        reserved.map_err(CommandFailure::NotApplied)
+        table_space.map_err(CommandFailure::NotApplied)
     }
 
     /// Returns the limits that the memory budget and a disk of this capacity set for the table.
@@ -189,7 +194,7 @@ impl CommandAdmission {
 
     /// Returns the usage of the table, and its limits as far as this node knows them.
     pub fn table_usage(&self) -> (TableUsage, TableLimits) {
-        let disk = self.disks.known_capacity();
+        let disk = self.disks.capacity_for_status();
         (self.view.now().table.usage(), self.table_limits(disk))
     }
 
@@ -217,7 +222,7 @@ impl CommandAdmission {
     }
 
     pub fn forwarded_permits(&self) -> usize {
-        COMMANDS_MAX - self.forwarded.available_permits()
+        FORWARDED_PERMITS - self.forwarded.available_permits()
     }
 }
 

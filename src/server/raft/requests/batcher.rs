@@ -15,61 +15,66 @@ use crate::registry::CommandFailure;
 /// Maximum number of queued requests. Further requests are rejected as overloaded.
 const QUEUE_LEN_MAX: usize = 64 * 1024;
 /// The time after which the next batch starts concurrently, in case a peer never responds.
-const SLOW_BATCH: Duration = Duration::from_millis(20);
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(20);
 /// The number of polls that find no new request before a batch starts.
-const EMPTY_POLLS_MAX: usize = 3;
+const IDLE_YIELDS_MAX: usize = 3;
 
-/// A queue of requests `Q`, which a task executes in batches until the queue is dropped. Each
-/// request gets its own response `A`.
+/// A queue of requests `Request`, which a task executes in batches until the queue is dropped. Each
+/// request gets its own response `Response`.
 ///
 /// - A request never joins a batch that has already started. Linearizable reads and keep-alives
 ///   depend on this, because their quorum round must begin after they arrived (protocol C4, C8).
 /// - Batches start in the order of their requests, but a slow one can finish after later ones.
 /// - A batch that has started runs to its end, even if all of its callers have given up.
-pub struct Batcher<Q, A> {
-    queue: mpsc::Sender<Call<Q, A>>,
+pub struct Batcher<Request, Response> {
+    queue: mpsc::Sender<Call<Request, Response>>,
 }
 
 /// A queued request, and the channel to the caller that waits for its response.
-struct Call<Q, A> {
-    request: Q,
-    caller: oneshot::Sender<A>,
+struct Call<Request, Response> {
+    request: Request,
+    caller: oneshot::Sender<Response>,
 }
 
-impl<Q, A> Call<Q, A> {
+impl<Request, Response> Call<Request, Response> {
     fn is_cancelled(&self) -> bool {
         self.caller.is_closed()
     }
 }
 
 /// Limits of one batch.
-pub struct BatchLimits<Q> {
+pub struct BatchLimits<Request> {
     /// Returns how much a request counts towards `weight_max`.
-    pub weight: fn(&Q) -> usize,
+    pub weight: fn(&Request) -> usize,
     /// Maximum weight of a batch. A single request that is heavier forms its own batch.
     pub weight_max: usize,
     /// Delays batches so that more requests can join. With `None`, a batch starts as soon as the
     /// previous one has finished.
-    pub pace: Option<BatchTimer>,
+    pub timer: Option<BatchTimer>,
 }
 
-impl<Q> BatchLimits<Q> {
+impl<Request> BatchLimits<Request> {
     /// Returns limits that allow all queued requests in one batch.
-    pub fn none() -> Self {
-        Self { weight: |_| 0, weight_max: 0, pace: None }
+    pub fn unlimited() -> Self {
+        Self { weight: |_| 0, weight_max: usize::MAX, timer: None }
     }
 }
 
-impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
+impl<Request: Send + 'static, Response: Send + 'static> Batcher<Request, Response> {
     /// Creates a batcher. `execute` must return one response for each request, in order.
-    pub fn new<F, R>(limits: BatchLimits<Q>, execute: F) -> Self
+    pub fn new<Execute, Responses>(limits: BatchLimits<Request>, execute: Execute) -> Self
     where
-        F: Fn(Vec<Q>) -> R + Send + 'static,
-        R: Future<Output = Vec<A>> + Send + 'static,
+        Execute: Fn(Vec<Request>) -> Responses + Send + 'static,
+        Responses: Future<Output = Vec<Response>> + Send + 'static,
     {
         let (queue, calls) = mpsc::channel(QUEUE_LEN_MAX);
-        let collector =
-            Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
+        let collector = Collector {
+            calls,
+            limits,
+            next_first: None,
+            previous_len: 1,
+            timer_epoch: Instant::now(),
+        };
         tokio::spawn(collector.run(execute));
         Self { queue }
     }
@@ -81,7 +86,7 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
 
     /// Returns the response from a batch that starts after this call. A request that is cancelled
     /// before its batch starts is skipped.
-    pub async fn call(&self, request: Q) -> Result<A, CommandFailure> {
+    pub async fn call(&self, request: Request) -> Result<Response, CommandFailure> {
         let (caller, response) = oneshot::channel();
         if self.queue.try_send(Call { request, caller }).is_err() {
             return Err(CommandFailure::NotApplied(FailureReason::Overloaded));
@@ -105,40 +110,42 @@ pub async fn until_deadline<T>(
 }
 
 /// The task that forms and executes a [`Batcher`]'s batches.
-struct Collector<Q, A> {
-    calls: mpsc::Receiver<Call<Q, A>>,
-    limits: BatchLimits<Q>,
+struct Collector<Request, Response> {
+    calls: mpsc::Receiver<Call<Request, Response>>,
+    limits: BatchLimits<Request>,
     /// The request that did not fit into the previous batch.
-    left_over: Option<Call<Q, A>>,
+    next_first: Option<Call<Request, Response>>,
     /// The number of requests in the previous batch.
-    last_len: usize,
+    previous_len: usize,
     /// The origin of the times that the [`BatchTimer`] works with.
-    began: Instant,
+    timer_epoch: Instant,
 }
 
-impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
-    async fn run<F, R>(mut self, execute: F)
+impl<Request: Send + 'static, Response: Send + 'static> Collector<Request, Response> {
+    async fn run<Execute, Responses>(mut self, execute: Execute)
     where
-        F: Fn(Vec<Q>) -> R,
-        R: Future<Output = Vec<A>> + Send + 'static,
+        Execute: Fn(Vec<Request>) -> Responses,
+        Responses: Future<Output = Vec<Response>> + Send + 'static,
     {
-        while let Some(batch) = self.next().await {
+        while let Some(batch) = self.next_batch().await {
             let (requests, callers): (Vec<_>, Vec<_>) =
                 batch.into_iter().map(|call| (call.request, call.caller)).unzip();
 
             // Requests accumulate while this batch runs. A slow batch continues in a task of its
             // own, so that it does not hold up the requests behind it.
             let mut responses = Box::pin(execute(requests));
-            match timeout(SLOW_BATCH, &mut responses).await {
+            match timeout(BATCH_WAIT_MAX, &mut responses).await {
                 Ok(responses) => deliver(callers, responses),
-                Err(_) => drop(tokio::spawn(async move { deliver(callers, responses.await) })),
+                Err(_) => {
+                    tokio::spawn(async move { deliver(callers, responses.await) });
+                }
             }
         }
     }
 
     /// Waits for a request and returns the next batch, or `None` once the batcher is dropped.
-    async fn next(&mut self) -> Option<Vec<Call<Q, A>>> {
-        let first = match self.left_over.take() {
+    async fn next_batch(&mut self) -> Option<Vec<Call<Request, Response>>> {
+        let first = match self.next_first.take() {
             // This request has already waited for one batch.
             Some(first) => first,
             None => {
@@ -153,16 +160,16 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
         let batch = self.fill_batch(first);
 
         // The size of this batch decides how long the next one waits for more requests.
-        self.last_len = batch.len();
+        self.previous_len = batch.len();
         let now_ms = self.now_ms();
-        if let Some(pace) = &mut self.limits.pace {
-            pace.end_batch(batch.len(), now_ms);
+        if let Some(timer) = &mut self.limits.timer {
+            timer.end_batch(batch.len(), now_ms);
         }
         Some(batch)
     }
 
     /// Returns a batch of `first` and the queued requests that fit behind it.
-    fn fill_batch(&mut self, first: Call<Q, A>) -> Vec<Call<Q, A>> {
+    fn fill_batch(&mut self, first: Call<Request, Response>) -> Vec<Call<Request, Response>> {
         let mut weight = (self.limits.weight)(&first.request);
         let mut batch = vec![first];
 
@@ -173,7 +180,7 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
 
             weight += (self.limits.weight)(&call.request);
             if weight > self.limits.weight_max {
-                self.left_over = Some(call);
+                self.next_first = Some(call);
                 break;
             }
             batch.push(call);
@@ -184,30 +191,36 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
     /// Gives further requests a chance to join the batch of one that has just arrived.
     async fn wait_for_more(&mut self) {
         let now_ms = self.now_ms();
-        if let Some(pace) = &mut self.limits.pace {
-            let due_ms = pace.add_request(now_ms);
-            if due_ms > now_ms {
-                sleep_until(self.began + Duration::from_millis(due_ms)).await;
-            }
-            return;
-        }
+        let Some(timer) = &mut self.limits.timer else {
+            return self.yield_to_callers().await;
+        };
 
-        // Clients that got their responses together often send their next requests together. Wait
-        // briefly for them, or they would have to wait for a whole batch.
-        let mut empty_polls = 0;
-        while empty_polls < EMPTY_POLLS_MAX && 1 + self.calls.len() < self.last_len {
+        let due_ms = timer.add_request(now_ms);
+        if due_ms > now_ms {
+            sleep_until(self.timer_epoch + Duration::from_millis(due_ms)).await;
+        }
+    }
+
+    /// Lets other tasks run until the batch would be as large as the previous one, or requests stop
+    /// arriving. Clients that got their responses together often send their next requests together,
+    /// and those that just miss this batch would have to wait for all of it.
+    async fn yield_to_callers(&mut self) {
+        let mut idle_yields = 0;
+        while idle_yields < IDLE_YIELDS_MAX && 1 + self.calls.len() < self.previous_len {
             let before = self.calls.len();
             yield_now().await;
-            empty_polls += usize::from(self.calls.len() == before);
+            if self.calls.len() == before {
+                idle_yields += 1;
+            }
         }
     }
 
     fn now_ms(&self) -> u64 {
-        self.began.elapsed().as_millis() as u64
+        self.timer_epoch.elapsed().as_millis() as u64
     }
 }
 
-fn deliver<A>(callers: Vec<oneshot::Sender<A>>, responses: Vec<A>) {
+fn deliver<Response>(callers: Vec<oneshot::Sender<Response>>, responses: Vec<Response>) {
     debug_assert_eq!(callers.len(), responses.len(), "a batch needs one response per request");
 
     for (caller, response) in callers.into_iter().zip(responses) {
@@ -225,9 +238,14 @@ mod tests {
     async fn queued_requests_are_batched_up_to_a_weight_and_cancelled_ones_are_skipped() {
         let (queue, calls) = mpsc::channel(16);
         let limits =
-            BatchLimits { weight: |number: &u64| *number as usize, weight_max: 4, pace: None };
-        let mut collector =
-            Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
+            BatchLimits { weight: |number: &u64| *number as usize, weight_max: 4, timer: None };
+        let mut collector = Collector {
+            calls,
+            limits,
+            next_first: None,
+            previous_len: 1,
+            timer_epoch: Instant::now(),
+        };
         let mut waiting = Vec::new();
         for number in [1, 9, 2, 1, 3, 9, 1] {
             let (response, responded) = oneshot::channel::<()>();
@@ -239,7 +257,7 @@ mod tests {
         }
         drop(queue);
         let mut batches = Vec::new();
-        while let Some(batch) = collector.next().await {
+        while let Some(batch) = collector.next_batch().await {
             batches.push(batch.into_iter().map(|call| call.request).collect::<Vec<_>>());
         }
         assert_eq!(batches, [vec![1, 2, 1], vec![3, 1]]);
@@ -247,7 +265,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_caller_gets_its_own_response_even_if_another_batch_hangs() {
-        let batcher = Batcher::new(BatchLimits::none(), async |numbers: Vec<u64>| {
+        let batcher = Batcher::new(BatchLimits::unlimited(), async |numbers: Vec<u64>| {
             if numbers == [0] {
                 pending::<()>().await;
             }
@@ -267,7 +285,7 @@ mod tests {
     #[tokio::test]
     async fn c9_requests_wait_20_ms_for_the_batch_before_them() {
         let (began, mut beginnings) = mpsc::unbounded_channel();
-        let batcher = Batcher::new(BatchLimits::none(), move |_: Vec<()>| {
+        let batcher = Batcher::new(BatchLimits::unlimited(), move |_: Vec<()>| {
             began.send(Instant::now()).unwrap();
             pending::<Vec<()>>()
         });

@@ -38,10 +38,10 @@ pub const IDS_MAX: usize = 10_000;
 /// Maximum weight of the response to a client's batch, where one unit is the size of a result with
 /// the largest possible metadata. That amounts to 1 MiB of metadata and about as much other data,
 /// so the response to one RPC stays far below the frame limit.
-const BATCH_RESULTS_WEIGHT_MAX: usize = 128;
+const RESPONSE_WEIGHT_MAX: usize = 128;
 /// Maximum total weight of the outstanding results of forwarded batches. The leader closes a
 /// connection with too many unread bytes, which would make the outcome of every request unknown.
-const BATCH_RESULTS_IN_FLIGHT_MAX: usize = 16 * BATCH_RESULTS_WEIGHT_MAX;
+const RESPONSE_WEIGHT_IN_FLIGHT_MAX: usize = 16 * RESPONSE_WEIGHT_MAX;
 
 /// A request to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -109,9 +109,7 @@ impl ForwardRequest {
     /// Returns how much this request counts towards [`COMMANDS_WEIGHT_MAX`] or [`IDS_MAX`].
     fn weight(&self) -> usize {
         match self {
-            ForwardRequest::Command { proposal } => {
-                proposal.weight().max(self.batch_results_weight())
-            }
+            ForwardRequest::Command { proposal } => proposal.weight().max(self.response_weight()),
             ForwardRequest::KeepAlive(keep_alive) => count_ids(keep_alive),
             ForwardRequest::ReadIndex
             | ForwardRequest::TransferLead { .. }
@@ -121,9 +119,9 @@ impl ForwardRequest {
 
     /// Returns the weight of the response to a batch, or 0 for other requests. Even a small command
     /// can be rejected with a response that contains large metadata.
-    fn batch_results_weight(&self) -> usize {
+    fn response_weight(&self) -> usize {
         let ForwardRequest::Command { proposal } = self else { return 0 };
-        proposal.batch_len().map_or(0, |len| len.min(BATCH_RESULTS_WEIGHT_MAX))
+        proposal.batch_len().map_or(0, |len| len.min(RESPONSE_WEIGHT_MAX))
     }
 }
 
@@ -137,7 +135,7 @@ pub struct Forwarder {
     large_commands: Arc<RequestBatcher>,
     keep_alives: Arc<RequestBatcher>,
     /// Permits for the weight of the outstanding results of clients' batches.
-    batch_results: Arc<Semaphore>,
+    response_permits: Arc<Semaphore>,
 }
 
 /// Batches requests into RPCs.
@@ -155,15 +153,15 @@ struct QueuedRequest {
 struct Connections {
     transport: PeerTransport,
     contacts: Arc<Contacts>,
-    clients: RwLock<BTreeMap<NodeId, PeerForwarder>>,
+    peers: RwLock<BTreeMap<NodeId, PeerHandle>>,
     address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
 }
 
 /// The handle of the task that owns the connection to one peer.
-struct PeerForwarder {
+struct PeerHandle {
     client: RpcClient,
     /// Makes the task dial without waiting for a request.
-    wanted: Arc<Notify>,
+    dial_now: Arc<Notify>,
 }
 
 impl Forwarder {
@@ -176,16 +174,16 @@ impl Forwarder {
         let connections = Arc::new(Connections {
             transport,
             contacts,
-            clients: RwLock::default(),
+            peers: RwLock::default(),
             address: Box::new(address),
         });
-        let keep_alive_pace = BatchTimer::new(KEEP_ALIVE_SPACING_MS);
+        let keep_alive_timer = BatchTimer::new(KEEP_ALIVE_SPACING_MS);
 
         Self {
-            small_commands: connections.batcher(COMMANDS_WEIGHT_MAX, None),
-            large_commands: connections.batcher(COMMANDS_WEIGHT_MAX, None),
-            keep_alives: connections.batcher(IDS_MAX, Some(keep_alive_pace)),
-            batch_results: Arc::new(Semaphore::new(BATCH_RESULTS_IN_FLIGHT_MAX)),
+            small_commands: connections.start_batcher(COMMANDS_WEIGHT_MAX, None),
+            large_commands: connections.start_batcher(COMMANDS_WEIGHT_MAX, None),
+            keep_alives: connections.start_batcher(IDS_MAX, Some(keep_alive_timer)),
+            response_permits: Arc::new(Semaphore::new(RESPONSE_WEIGHT_IN_FLIGHT_MAX)),
             connections,
         }
     }
@@ -194,13 +192,13 @@ impl Forwarder {
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn queued(&self) -> usize {
         let batchers = [&self.small_commands, &self.large_commands, &self.keep_alives];
-        let results = BATCH_RESULTS_IN_FLIGHT_MAX - self.batch_results.available_permits();
+        let results = RESPONSE_WEIGHT_IN_FLIGHT_MAX - self.response_permits.available_permits();
         results + batchers.iter().map(|batcher| batcher.queued()).sum::<usize>()
     }
 
     /// Opens the connection to a peer in the background, unless it is open.
     pub fn open(&self, peer: NodeId) {
-        self.connections.with_peer(peer, |forwarder| forwarder.wanted.notify_one());
+        self.connections.with_peer(peer, |handle| handle.dial_now.notify_one());
     }
 
     /// Sends a request to this peer, and returns its response.
@@ -219,18 +217,18 @@ impl Forwarder {
             ForwardRequest::ReadIndex
             | ForwardRequest::TransferLead { .. }
             | ForwardRequest::Lease(_) => {
-                let results = self.connections.ask(peer, &[request], deadline).await?;
+                let results = self.connections.send_rpc(peer, &[request], deadline).await?;
                 return results.into_iter().next().ok_or(RpcError::Lost);
             }
         };
 
         // A client's batch waits until the connection has room for its results.
-        let _permit = match request.batch_results_weight() as u32 {
+        let _permit = match request.response_weight() as u32 {
             0 => None,
             weight => {
                 // Leave half of the time for the response.
                 let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
-                let permit = timeout(time_limit, self.batch_results.acquire_many(weight)).await;
+                let permit = timeout(time_limit, self.response_permits.acquire_many(weight)).await;
                 Some(permit.map_err(|_| RpcError::Overloaded)?)
             }
         };
@@ -247,13 +245,13 @@ impl Forwarder {
 
 impl Connections {
     /// Starts a batcher whose batches are sent over these connections.
-    fn batcher(
+    fn start_batcher(
         self: &Arc<Self>,
         weight_max: usize,
-        pace: Option<BatchTimer>,
+        timer: Option<BatchTimer>,
     ) -> Arc<RequestBatcher> {
         let weight = |queued: &QueuedRequest| queued.request.weight();
-        let limits = BatchLimits { weight, weight_max, pace };
+        let limits = BatchLimits { weight, weight_max, timer };
         let connections = self.clone();
         Arc::new(Batcher::new(limits, move |batch| connections.clone().forward_all(batch)))
     }
@@ -268,9 +266,10 @@ impl Connections {
         // All requests go to the same peer, except during a leader change.
         for chunk in batch.chunk_by(|one, other| one.peer == other.peer) {
             let requests = chunk.iter().map(|queued| &queued.request).collect::<Vec<_>>();
-            let latest = chunk.iter().map(|queued| queued.deadline).max().expect("there is a call");
+            let deadline =
+                chunk.iter().map(|queued| queued.deadline).max().expect("there is a call");
 
-            match self.ask(chunk[0].peer, &requests, latest).await {
+            match self.send_rpc(chunk[0].peer, &requests, deadline).await {
                 Ok(results) => responses.extend(results.into_iter().map(Ok)),
                 Err(error) => responses.extend(chunk.iter().map(|_| Err(error))),
             }
@@ -279,16 +278,16 @@ impl Connections {
     }
 
     /// Sends one RPC, and returns a result for each request.
-    async fn ask(
+    async fn send_rpc(
         self: &Arc<Self>,
         peer: NodeId,
         requests: &[&ForwardRequest],
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
         // The peers share no clock, so the deadline travels as a duration.
-        let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-        let client = self.with_peer(peer, |forwarder| forwarder.client.clone());
-        let asking = client.ask(encode_requests(budget_ms, requests), deadline);
+        let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
+        let client = self.with_peer(peer, |handle| handle.client.clone());
+        let asking = client.ask(encode_requests(timeout_ms, requests), deadline);
         let response = self.transport.observe(peer, asking).await?;
 
         match decode_results(&response) {
@@ -302,39 +301,39 @@ impl Connections {
     }
 
     /// Uses the handle for a peer, after starting its task if there is none.
-    fn with_peer<T>(self: &Arc<Self>, peer: NodeId, work: impl FnOnce(&PeerForwarder) -> T) -> T {
-        let clients = self.clients.read().expect("no panic while held");
-        if let Some(forwarder) = clients.get(&peer)
-            && forwarder.client.is_open()
+    fn with_peer<T>(self: &Arc<Self>, peer: NodeId, work: impl FnOnce(&PeerHandle) -> T) -> T {
+        let peers = self.peers.read().expect("no panic while held");
+        if let Some(handle) = peers.get(&peer)
+            && handle.client.is_open()
         {
-            return work(forwarder);
+            return work(handle);
         }
-        drop(clients);
+        drop(peers);
 
         // Another thread may have started the task between the two locks.
-        let mut clients = self.clients.write().expect("no panic while held");
-        if !clients.get(&peer).is_some_and(|forwarder| forwarder.client.is_open()) {
+        let mut peers = self.peers.write().expect("no panic while held");
+        if !peers.get(&peer).is_some_and(|handle| handle.client.is_open()) {
             let (client, requests) = rpc::client(QUEUE_LEN_MAX);
-            let wanted = Arc::new(Notify::new());
-            tokio::spawn(run_connection(Arc::downgrade(self), peer, requests, wanted.clone()));
-            clients.insert(peer, PeerForwarder { client, wanted });
+            let dial_now = Arc::new(Notify::new());
+            tokio::spawn(run_connection(Arc::downgrade(self), peer, requests, dial_now.clone()));
+            peers.insert(peer, PeerHandle { client, dial_now });
         }
-        work(&clients[&peer])
+        work(&peers[&peer])
     }
 }
 
-/// Owns the connection to one peer, and opens it for a request or when it is `wanted`. Returns when
+/// Owns the connection to one peer, and opens it for a request or when it is `dial_now`. Returns when
 /// the [`Forwarder`] is dropped.
 async fn run_connection(
     connections: Weak<Connections>,
     peer: NodeId,
     mut requests: RpcQueue,
-    wanted: Arc<Notify>,
+    dial_now: Arc<Notify>,
 ) {
     loop {
         tokio::select! {
             has_clients = requests.wait() => if !has_clients { return },
-            () = wanted.notified() => {}
+            () = dial_now.notified() => {}
         }
 
         // A strong reference must not be held across a dial or for the life of a connection.
@@ -360,8 +359,8 @@ async fn run_connection(
 }
 
 /// Encodes requests together with their timeout in milliseconds.
-pub fn encode_requests(budget_ms: u64, requests: &[&ForwardRequest]) -> Bytes {
-    postcard::to_stdvec(&(budget_ms, requests)).expect("requests are plain data").into()
+pub fn encode_requests(timeout_ms: u64, requests: &[&ForwardRequest]) -> Bytes {
+    postcard::to_stdvec(&(timeout_ms, requests)).expect("requests are plain data").into()
 }
 
 pub fn decode_requests(bytes: &[u8]) -> Option<(u64, Vec<ForwardRequest>)> {
@@ -384,15 +383,18 @@ pub fn count_ids(keep_alive: &KeepAlive) -> usize {
 }
 
 /// Serves forwarded requests concurrently. `respond` executes one request.
-pub async fn serve<F, A>(accepted: mpsc::Receiver<Connection>, contacts: Arc<Contacts>, respond: F)
-where
-    F: Fn(ForwardRequest, Instant) -> A + Clone + Send + Sync + 'static,
-    A: Future<Output = ForwardResult> + Send + 'static,
+pub async fn serve<Respond, Responding>(
+    accepted: mpsc::Receiver<Connection>,
+    contacts: Arc<Contacts>,
+    respond: Respond,
+) where
+    Respond: Fn(ForwardRequest, Instant) -> Responding + Clone + Send + Sync + 'static,
+    Responding: Future<Output = ForwardResult> + Send + 'static,
 {
-    let serve_one = move |peer: NodeId, bytes: &[u8]| {
+    let serve_rpc = move |peer: NodeId, bytes: &[u8]| {
         contacts.heard(peer);
-        let (budget_ms, requests) = decode_requests(bytes)?;
-        let deadline = Instant::now() + Duration::from_millis(budget_ms);
+        let (timeout_ms, requests) = decode_requests(bytes)?;
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms);
 
         // The requests run concurrently, so that the leader can combine them into one log entry or
         // one keep-alive round.
@@ -400,5 +402,5 @@ where
         Some(async move { encode_results(&results.await) })
     };
 
-    rpc::serve(accepted, serve_one).await;
+    rpc::serve(accepted, serve_rpc).await;
 }

@@ -35,23 +35,25 @@ impl RevisionHistory {
         match from {
             WatchFrom::Now => {
                 // Changes that were acknowledged before the request must not appear as new events.
-                let call = QueryOptions::new(deadline, Consistency::Linearizable);
-                self.router.catch_up(&call).await.map_err(WatchFailure::Failed)?;
+                let options = QueryOptions::new(deadline, Consistency::Linearizable);
+                self.router.catch_up(&options).await.map_err(WatchFailure::Failed)?;
 
                 let table = self.view.now().table.clone();
-                Ok(self.source.after_state(table, filter, initial))
+                Ok(self.source.watch_after_state(table, filter, initial))
             }
 
             // If the history lacks the position, `After` fails and `Resume` begins with a resync.
-            WatchFrom::After(position) => match self.reach(&position, deadline).await? {
-                Some(revision) => self.source.after(self.bridge_gap(revision, &filter), filter),
-                None => Err(self.source.compacted()),
-            },
-            WatchFrom::Resume(position) => match self.reach(&position, deadline).await? {
+            WatchFrom::After(position) => match self.resolve(&position, deadline).await? {
                 Some(revision) => {
-                    Ok(self.source.resume(self.bridge_gap(revision, &filter), filter))
+                    self.source.watch_after(self.resume_revision(revision, &filter), filter)
                 }
-                None => Ok(self.source.lost(filter)),
+                None => Err(self.source.compacted_failure()),
+            },
+            WatchFrom::Resume(position) => match self.resolve(&position, deadline).await? {
+                Some(revision) => {
+                    Ok(self.source.watch_or_resync(self.resume_revision(revision, &filter), filter))
+                }
+                None => Ok(self.source.watch_with_resync(filter)),
             },
         }
     }
@@ -59,7 +61,7 @@ impl RevisionHistory {
     /// Waits until this node has reached a position, which may come from a node that was ahead, and
     /// returns its revision. Returns `None` if the position is not in this cluster's history
     /// (protocol C10).
-    async fn reach(
+    async fn resolve(
         &self,
         position: &Position,
         deadline: Instant,
@@ -71,14 +73,15 @@ impl RevisionHistory {
         // Either this node is behind, or the cluster has never reached the revision, for example
         // because it was rebuilt. Only a linearizable read can distinguish the two.
         if self.is_ahead(position) {
-            let call = QueryOptions::new(deadline, Consistency::Linearizable);
-            let has_caught_up = self.router.catch_up(&call).await.is_ok();
+            let options = QueryOptions::new(deadline, Consistency::Linearizable);
+            let has_caught_up = self.router.catch_up(&options).await.is_ok();
             if has_caught_up && self.is_ahead(position) {
                 return Ok(None);
             }
         }
 
-        self.wait_for(position, deadline).await.map(Some).map_err(WatchFailure::Failed)
+        let revision = self.wait_for(position, deadline).await.map_err(WatchFailure::Failed)?;
+        Ok(Some(revision))
     }
 
     /// Returns whether a position is beyond the last revision that this node has applied.
@@ -99,32 +102,33 @@ impl RevisionHistory {
 
         // The same revision in this cluster would not include the writes that the client has seen.
         if self.source.is_foreign(position) {
-            return Err(self.behind());
+            return Err(self.behind_failure());
         }
 
         let is_reached = |state: &PublishedState| state.table.revision() >= *wanted;
         match timeout_at(deadline, self.view.wait_until(is_reached)).await {
             Ok(reached) => reached.map(|()| *wanted),
-            Err(_) => Err(self.behind()),
+            Err(_) => Err(self.behind_failure()),
         }
     }
 
     /// Returns the failure for a position that this node has not reached.
-    fn behind(&self) -> FailureReason {
+    fn behind_failure(&self) -> FailureReason {
         FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) }
     }
 
     /// Returns the revision after which a watch resumes, which is normally `revision`. If that has
     /// been compacted, a watch of a single unchanged name can skip to the current revision, because
     /// it has missed nothing.
-    fn bridge_gap(&self, revision: u64, filter: &Filter) -> u64 {
+    fn resume_revision(&self, revision: u64, filter: &Filter) -> u64 {
         let table = &self.view.now().table;
         let Some(name) = filter.only_name() else { return revision };
         let Some(entry) = table.name(name) else { return revision };
 
         let is_unchanged = matches!(entry.revision, Revision::Cp(last) if last <= revision);
         let (oldest_kept, _) = self.source.feed.bounds();
-        if is_unchanged && revision + 1 < oldest_kept { table.revision() } else { revision }
+        let is_compacted = revision + 1 < oldest_kept;
+        if is_unchanged && is_compacted { table.revision() } else { revision }
     }
 
     /// Returns the current position, and whether the history proves that no name that the caller

@@ -37,7 +37,7 @@ struct AdmittedProposal {
 impl Proposer {
     pub fn new(raft: Raft, leadership: Arc<Leadership>, bugs: InjectedBugs) -> Self {
         let weight = |admitted: &AdmittedProposal| admitted.proposal.weight();
-        let limits = BatchLimits { weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
+        let limits = BatchLimits { weight, weight_max: COMMANDS_WEIGHT_MAX, timer: None };
         let batcher = Batcher::new(limits, move |batch| {
             propose_batch(raft.clone(), leadership.clone(), batch)
         });
@@ -75,9 +75,10 @@ async fn propose_batch(
     let (proposals, _permits): (Vec<_>, Vec<_>) =
         batch.into_iter().map(|admitted| (admitted.proposal, admitted.permit)).unzip();
 
-    let results = Proposal::join(&proposals).into_iter().map(|(entry, callers)| {
+    let entries = Proposal::join(&proposals);
+    let results = entries.into_iter().map(|(entry, proposal_count)| {
         let proposed = propose_entry(&raft, &leadership, entry);
-        async move { distribute(proposed.await, callers) }
+        async move { split_results(proposed.await, proposal_count) }
     });
     join_all(results).await.into_iter().flatten().collect()
 }
@@ -85,7 +86,7 @@ async fn propose_batch(
 /// Proposes one log entry, and waits until it is applied.
 async fn propose_entry(raft: &Raft, leadership: &Leadership, entry: Proposal) -> ProposalResult {
     // Without this check, openraft would keep appending for seconds, with unknown outcomes.
-    if !leadership.has_majority() {
+    if !leadership.is_followed_by_majority() {
         return Err(client_entry_not_appended(ForwardReason::LeaseExpired, leadership));
     }
 
@@ -104,11 +105,15 @@ async fn propose_entry(raft: &Raft, leadership: &Leadership, entry: Proposal) ->
 }
 
 /// Distributes the results of a log entry among the requests that it combines.
-fn distribute(proposed: ProposalResult, callers: usize) -> Vec<ProposalResult> {
+fn split_results(proposed: ProposalResult, proposal_count: usize) -> Vec<ProposalResult> {
     match proposed {
         // Only single commands are combined, so each request gets one result.
-        Ok(results) if callers > 1 => {
-            assert_eq!(results.len(), callers, "each command has its own result (protocol C9)");
+        Ok(results) if proposal_count > 1 => {
+            assert_eq!(
+                results.len(),
+                proposal_count,
+                "each command has its own result (protocol C9)"
+            );
             results.into_iter().map(|result| Ok(vec![result])).collect()
         }
         Ok(mut results) => {
@@ -117,7 +122,7 @@ fn distribute(proposed: ProposalResult, callers: usize) -> Vec<ProposalResult> {
             limit_rejected_metas(results.iter_mut().map(|result| &mut result.outcome));
             vec![Ok(results)]
         }
-        Err(failure) => vec![Err(failure); callers],
+        Err(failure) => vec![Err(failure); proposal_count],
     }
 }
 

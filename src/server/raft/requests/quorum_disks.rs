@@ -52,26 +52,26 @@ impl QuorumDisks {
     }
 
     /// Returns the capacity by which a leader admits commands.
-    pub fn capacity(&self) -> DiskCapacity {
+    pub fn capacity_for_admission(&self) -> DiskCapacity {
         // A quorum's capacity is unknown during an outage, and for one heartbeat afterwards.
         let cached = self.quorum_capacity.lock().expect("no panic while held");
         cached.unwrap_or_else(|| self.own_capacity())
     }
 
     /// Returns the capacity of a quorum if this node leads, and of its own disk otherwise.
-    pub fn known_capacity(&self) -> DiskCapacity {
-        if self.is_leader() { self.capacity() } else { self.own_capacity() }
+    pub fn capacity_for_status(&self) -> DiskCapacity {
+        if self.is_leader() { self.capacity_for_admission() } else { self.own_capacity() }
     }
 
     /// Returns the voter whose disk limits the table, and that limit in bytes. A follower knows
     /// only its own disk, whereas a leader returns the disk that completes its quorum.
     pub fn limiting_disk(&self) -> (NodeId, u64) {
         let own = self.own_capacity();
-        let quorum = self.capacity();
+        let quorum = self.capacity_for_admission();
 
         if self.is_leader()
             && quorum < own
-            && let Some(follower) = self.follower_with(quorum)
+            && let Some(follower) = self.find_follower_with(quorum)
         {
             return (follower, quorum.table_limit());
         }
@@ -79,7 +79,7 @@ impl QuorumDisks {
     }
 
     /// Returns a voter that has reported exactly this capacity.
-    fn follower_with(&self, capacity: DiskCapacity) -> Option<NodeId> {
+    fn find_follower_with(&self, capacity: DiskCapacity) -> Option<NodeId> {
         let voters = self.view.membership().borrow().voters();
         voters.into_iter().find(|id| self.leadership.follower_capacity(*id) == Some(capacity))
     }

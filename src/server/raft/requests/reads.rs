@@ -49,19 +49,24 @@ where
     F: Fn() -> R + Send + 'static,
     R: Future<Output = Result<T, FailureReason>> + Send + 'static,
 {
-    Batcher::new(BatchLimits::none(), move |reads: Vec<()>| {
+    Batcher::new(BatchLimits::unlimited(), move |reads: Vec<()>| {
         let round = round();
         async move { vec![round.await; reads.len()] }
     })
 }
 
+/// Waits for the next round to begin, and returns its result. Also fails if the queue is full.
+async fn join_round<T: Send + 'static>(rounds: &Rounds<T>) -> Result<T, FailureReason> {
+    rounds.call(()).await?
+}
+
 /// One node's reads.
 pub struct Reads {
     /// Rounds for reads served here, which end when this node has applied the index.
-    served: Rounds<()>,
+    read_rounds: Rounds<()>,
     /// Rounds that only confirm the index, while this node leads. Its own reads, those of its peers
     /// and keep-alives all share these rounds, because each one costs a message to every follower.
-    indexes: Arc<Rounds<ReadIndex>>,
+    quorum_rounds: Arc<Rounds<ReadIndex>>,
     leadership: Arc<Leadership>,
 }
 
@@ -81,25 +86,25 @@ impl Reads {
         let leadership = context.leadership.clone();
 
         let leader_context = context.clone();
-        let indexes = Arc::new(rounds(move || {
+        let quorum_rounds = Arc::new(rounds(move || {
             let context = leader_context.clone();
             async move { context.run_quorum_round().await }
         }));
 
-        let shared_indexes = indexes.clone();
-        let served = rounds(move || context.clone().run_read_round(shared_indexes.clone()));
+        let shared_rounds = quorum_rounds.clone();
+        let read_rounds = rounds(move || context.clone().run_read_round(shared_rounds.clone()));
 
-        Self { served, indexes, leadership }
+        Self { read_rounds, quorum_rounds, leadership }
     }
 
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn queued(&self) -> usize {
-        self.served.queued() + self.indexes.queued()
+        self.read_rounds.queued() + self.quorum_rounds.queued()
     }
 
     /// Waits until this node has applied every write that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), FailureReason> {
-        self.served.call(()).await?
+        join_round(&self.read_rounds).await
     }
 
     /// Returns the read index, which covers every write that was committed before this call. Fails
@@ -108,16 +113,19 @@ impl Reads {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return Err(FailureReason::NotLeader { leader: None });
         }
-        self.indexes.call(()).await?
+        join_round(&self.quorum_rounds).await
     }
 }
 
 impl ReadContext {
     /// Gets a read index from the leader, which may be this node, and waits until it is applied.
-    async fn run_read_round(self, indexes: Arc<Rounds<ReadIndex>>) -> Result<(), FailureReason> {
+    async fn run_read_round(
+        self,
+        quorum_rounds: Arc<Rounds<ReadIndex>>,
+    ) -> Result<(), FailureReason> {
         let (leader, term) = self.leadership.current();
         let index = match leader {
-            KnownLeader::ThisNode => indexes.call(()).await??.index,
+            KnownLeader::ThisNode => join_round(&quorum_rounds).await?.index,
             KnownLeader::Other(peer) => self.request_index(peer, term).await?,
             KnownLeader::Nobody => return Err(FailureReason::NoLeader),
         };
@@ -147,7 +155,7 @@ impl ReadContext {
         let response = tokio::select! {
             biased;
             response = asking => response,
-            () = self.wait_until_lost(leader, term) => Err(RpcError::Lost),
+            () = self.wait_until_leader_is_lost(leader, term) => Err(RpcError::Lost),
         };
 
         match response {
@@ -160,7 +168,7 @@ impl ReadContext {
     }
 
     /// Returns once this leader is silent or replaced.
-    async fn wait_until_lost(&self, leader: NodeId, term: u64) {
+    async fn wait_until_leader_is_lost(&self, leader: NodeId, term: u64) {
         while self.leadership.current() == (KnownLeader::Other(leader), term) {
             sleep(self.timing.heartbeat / 4).await;
         }

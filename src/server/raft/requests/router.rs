@@ -18,9 +18,9 @@ use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 /// A forwarded request fails after this many "not leader" responses. Several can occur in a row,
 /// because this node may be late to learn of a new leader, and because a leader that is being
 /// removed first transfers the leadership.
-const FORWARDS_MAX: u32 = 10;
+const NOT_LEADER_RESPONSES_MAX: u32 = 10;
 /// The pause after the first forwarding attempt. Later pauses grow linearly.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The part of a node that finds the leader for each request. Clones share the connections.
 ///
@@ -49,34 +49,35 @@ impl Router {
     pub async fn at_leader<F: Future<Output = ForwardResult>>(
         &self,
         request: ForwardRequest,
-        call: &CommandOptions,
+        options: &CommandOptions,
         respond_locally: impl Fn(ForwardRequest, Instant) -> F + Copy,
     ) -> ForwardResult {
         use CommandFailure::{NotApplied, Unknown};
 
-        let retry_until = halfway_to(call.deadline);
-        let mut forwards = 0;
+        let retry_until = halfway_to(options.deadline);
+        let mut not_leader_responses = 0;
         let mut may_be_applied = false;
 
         let reason = loop {
             let (target, term) = self.leadership.current();
-            if !call.forward
+            if !options.forward
                 && let KnownLeader::Other(leader) = target
             {
                 break FailureReason::NotLeader { leader: Some(leader) };
             }
 
             let mut wait_until = retry_until;
-            match self.ask(target, term, &request, call, respond_locally).await {
+            match self.send_once(target, term, &request, options, respond_locally).await {
                 // The peer no longer leads, or does not lead yet. It executed nothing.
                 Ok(Err(NotApplied(FailureReason::NotLeader { .. })))
                     if target != KnownLeader::ThisNode =>
                 {
-                    forwards += 1;
-                    if forwards == FORWARDS_MAX {
+                    not_leader_responses += 1;
+                    if not_leader_responses == NOT_LEADER_RESPONSES_MAX {
                         break FailureReason::NoLeader;
                     }
-                    wait_until = retry_until.min(Instant::now() + PAUSE * forwards);
+                    wait_until =
+                        retry_until.min(Instant::now() + RETRY_PAUSE * not_leader_responses);
                 }
 
                 // This node cannot act as the leader, or the request never left this node.
@@ -89,14 +90,14 @@ impl Router {
 
                 // The request timed out, the connection broke, or the leader was replaced. The
                 // leader may have executed the request, so only an idempotent one is sent again.
-                Err(RpcError::Lost) if Instant::now() >= call.deadline => {
+                Err(RpcError::Lost) if Instant::now() >= options.deadline => {
                     return Err(Unknown(FailureReason::Timeout));
                 }
                 Err(RpcError::Lost) if request.is_idempotent() => may_be_applied = true,
                 Err(RpcError::Lost) => return Err(Unknown(FailureReason::NoLeader)),
             }
 
-            if self.knows_leader_after(term) && Instant::now() < call.deadline {
+            if self.knows_leader_after(term) && Instant::now() < options.deadline {
                 continue;
             }
             if let Err(reason) = self.check_worth_waiting(retry_until) {
@@ -110,19 +111,21 @@ impl Router {
 
     /// Sends a request to the leader of this term, once. Gives up when a new leader is known,
     /// because the old leader may be paused, or blocked by a hanging disk (protocol C3).
-    async fn ask<F: Future<Output = ForwardResult>>(
+    async fn send_once<F: Future<Output = ForwardResult>>(
         &self,
         target: KnownLeader,
         term: u64,
         request: &ForwardRequest,
-        call: &CommandOptions,
+        options: &CommandOptions,
         respond_locally: impl Fn(ForwardRequest, Instant) -> F,
     ) -> Result<ForwardResult, RpcError> {
         let asking = async move {
             match target {
-                KnownLeader::ThisNode => Ok(respond_locally(request.clone(), call.deadline).await),
+                KnownLeader::ThisNode => {
+                    Ok(respond_locally(request.clone(), options.deadline).await)
+                }
                 KnownLeader::Other(leader) => {
-                    self.forwarder.ask(leader, request, call.deadline).await
+                    self.forwarder.ask(leader, request, options.deadline).await
                 }
                 KnownLeader::Nobody => Err(RpcError::NotSent),
             }
@@ -137,7 +140,7 @@ impl Router {
 
     /// Returns when a request should stop waiting for the leader of `term`.
     async fn wait_to_abandon(&self, request: &ForwardRequest, term: u64) {
-        self.leadership.replaced(term).await;
+        self.leadership.wait_until_replaced(term).await;
 
         if injected!(self.bugs, WaitForOldLeader) && matches!(request, ForwardRequest::KeepAlive(_))
         {
@@ -157,18 +160,18 @@ impl Router {
     }
 
     /// Waits until this node has applied every write that was committed before this call.
-    pub async fn catch_up(&self, call: &QueryOptions) -> Result<(), FailureReason> {
-        let retry_until = halfway_to(call.deadline);
+    pub async fn catch_up(&self, options: &QueryOptions) -> Result<(), FailureReason> {
+        let retry_until = halfway_to(options.deadline);
 
         loop {
             let (target, term) = self.leadership.current();
-            if !call.forward
+            if !options.forward
                 && let KnownLeader::Other(leader) = target
             {
                 return Err(FailureReason::NotLeader { leader: Some(leader) });
             }
 
-            match timeout_at(call.deadline, self.reads.catch_up()).await {
+            match timeout_at(options.deadline, self.reads.catch_up()).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(reason)) if is_leader_failure(&reason) => {}
                 Ok(Err(reason)) => return Err(reason),
@@ -193,10 +196,10 @@ impl Router {
     fn check_worth_waiting(&self, retry_until: Instant) -> Result<(), FailureReason> {
         if !self.leadership.has_quorum() {
             // If this node has stopped because of its own failure, that is the real cause.
-            return Err(self
-                .view
-                .failure()
-                .map_or(FailureReason::NoQuorum, FailureReason::Internal));
+            return match self.view.failure() {
+                Some(failure) => Err(FailureReason::Internal(failure)),
+                None => Err(FailureReason::NoQuorum),
+            };
         }
 
         if Instant::now() >= retry_until {

@@ -18,11 +18,11 @@ const GROUPS_LEN_MAX: usize = 100;
 pub struct StatePages {
     pub(super) table: Table,
     /// The ranges that remain to be sent, in order. They do not overlap.
-    rest: VecDeque<Span>,
+    scans: VecDeque<Scan>,
 }
 
 /// A range of the table.
-enum Span {
+enum Scan {
     Name(Name),
     Names(Page),
     Members(Group, Page),
@@ -31,7 +31,7 @@ enum Span {
 
 impl StatePages {
     pub fn new(table: Table, filter: &Filter) -> Self {
-        let mut rest = VecDeque::new();
+        let mut scans = VecDeque::new();
 
         // A filter that matches everything is the same as the empty prefix.
         let empty_prefix = [String::new()];
@@ -41,84 +41,85 @@ impl StatePages {
             (&filter.name_prefixes[..], &filter.group_prefixes[..])
         };
 
-        for (prefix, name) in disjoint(name_prefixes, &filter.names, Name::as_str) {
-            rest.push_back(match name {
-                Some(name) => Span::Name(name.clone()),
-                None => Span::Names(first_page(prefix)),
+        for selector in without_overlaps(name_prefixes, &filter.names, Name::as_str) {
+            scans.push_back(match selector {
+                Selector::Key(name) => Scan::Name(name.clone()),
+                Selector::Prefix(prefix) => Scan::Names(range_with_prefix(prefix)),
             });
         }
 
-        for (prefix, group) in disjoint(group_prefixes, &filter.groups, Group::as_str) {
-            rest.push_back(match group {
-                Some(group) => Span::Members(group.clone(), Page::default()),
-                None => Span::Groups(first_page(prefix)),
+        for selector in without_overlaps(group_prefixes, &filter.groups, Group::as_str) {
+            scans.push_back(match selector {
+                Selector::Key(group) => Scan::Members(group.clone(), Page::default()),
+                Selector::Prefix(prefix) => Scan::Groups(range_with_prefix(prefix)),
             });
         }
 
-        Self { table, rest }
+        Self { table, scans }
     }
 
     /// Returns the next page, which is never empty, or `None` at the end.
     pub fn next_page(&mut self) -> Option<Vec<Entry>> {
         let mut builder = PageBuilder::default();
         while !builder.is_full()
-            && let Some(span) = self.rest.pop_front()
+            && let Some(scan) = self.scans.pop_front()
         {
-            self.read_span(span, &mut builder);
+            self.run_scan(scan, &mut builder);
         }
 
         if builder.entries.is_empty() { None } else { Some(builder.entries) }
     }
 
     /// Adds as much of this range to the page as fits, and puts the rest back.
-    fn read_span(&mut self, span: Span, builder: &mut PageBuilder) {
-        match span {
-            Span::Name(name) => {
+    fn run_scan(&mut self, scan: Scan, builder: &mut PageBuilder) {
+        match scan {
+            Scan::Name(name) => {
                 if let Some(entry) = self.table.name(&name) {
                     builder.add(entry);
                 }
             }
 
-            Span::Names(mut page) => {
-                page.limit = builder.capacity();
-                let (entries, next) = self.look_up(&Query::Names { page: page.clone() });
+            Scan::Names(mut range) => {
+                range.limit = builder.free_slots();
+                let (entries, next) = self.look_up(&Query::Names { page: range.clone() });
 
-                page.after = builder.add_until_full(entries, next);
-                if page.after.is_some() {
-                    self.rest.push_front(Span::Names(page));
+                range.after = builder.add_until_full(entries, next);
+                if range.after.is_some() {
+                    self.scans.push_front(Scan::Names(range));
                 }
             }
 
-            Span::Members(group, mut page) => {
-                page.limit = builder.capacity();
-                let query = Query::Members { group: group.clone(), page: page.clone(), node: None };
+            Scan::Members(group, mut range) => {
+                range.limit = builder.free_slots();
+                let query =
+                    Query::Members { group: group.clone(), page: range.clone(), node: None };
                 let (entries, next) = self.look_up(&query);
 
-                page.after = builder.add_until_full(entries, next);
-                if page.after.is_some() {
-                    self.rest.push_front(Span::Members(group, page));
+                range.after = builder.add_until_full(entries, next);
+                if range.after.is_some() {
+                    self.scans.push_front(Scan::Members(group, range));
                 }
             }
 
-            Span::Groups(page) => self.expand_groups(page),
+            Scan::Groups(range) => self.expand_groups(range),
         }
     }
 
     /// Replaces the first groups of a range by the ranges of their members.
-    fn expand_groups(&mut self, mut page: Page) {
-        page.limit = GROUPS_LEN_MAX;
-        let query = Query::Groups { page: page.clone() };
+    fn expand_groups(&mut self, mut range: Page) {
+        range.limit = GROUPS_LEN_MAX;
+        let query = Query::Groups { page: range.clone() };
         let QueryResult::Groups { groups, next } = self.table.query(&query) else {
             unreachable!("groups are asked for");
         };
 
         // The ranges go to the front of the queue, so the last one has to be pushed first.
         if next.is_some() {
-            page.after = next;
-            self.rest.push_front(Span::Groups(page));
+            range.after = next;
+            self.scans.push_front(Scan::Groups(range));
         }
         for found in groups.into_iter().rev() {
-            self.rest.push_front(Span::Members(found.group, Page::default()));
+            self.scans.push_front(Scan::Members(found.group, Page::default()));
         }
     }
 
@@ -140,10 +141,10 @@ struct PageBuilder {
 
 impl PageBuilder {
     fn is_full(&self) -> bool {
-        self.capacity() == 0 || self.meta_bytes >= PAGE_BYTES_MAX
+        self.free_slots() == 0 || self.meta_bytes >= PAGE_BYTES_MAX
     }
 
-    fn capacity(&self) -> usize {
+    fn free_slots(&self) -> usize {
         PAGE_LEN_MAX - self.entries.len()
     }
 
@@ -178,17 +179,23 @@ impl PageBuilder {
     }
 }
 
-fn first_page(prefix: &str) -> Page {
+fn range_with_prefix(prefix: &str) -> Page {
     Page { prefix: prefix.to_owned(), after: None, ..Page::default() }
+}
+
+/// One item of a filter: a prefix, or an exact name or group.
+enum Selector<'a, Key> {
+    Prefix(&'a str),
+    Key(&'a Key),
 }
 
 /// Returns prefixes (without a key) and keys in byte order. Leaves out those that another prefix
 /// covers, so that nothing is sent twice.
-fn disjoint<'a, K>(
+fn without_overlaps<'a, Key>(
     prefixes: &'a [String],
-    keys: &'a [K],
-    text: fn(&K) -> &str,
-) -> Vec<(&'a str, Option<&'a K>)> {
+    keys: &'a [Key],
+    text: fn(&Key) -> &str,
+) -> impl Iterator<Item = Selector<'a, Key>> {
     let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), None));
     let mut all = prefixes.chain(keys.iter().map(|key| (text(key), Some(key)))).collect::<Vec<_>>();
 
@@ -209,7 +216,11 @@ fn disjoint<'a, K>(
 
     // A filter may list the same key twice.
     all.dedup_by_key(|(text, _)| *text);
-    all
+
+    all.into_iter().map(|(text, key)| match key {
+        Some(key) => Selector::Key(key),
+        None => Selector::Prefix(text),
+    })
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use crate::raft::table::Table;
 use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchLag, WatchStream};
 
 /// Maximum number of events that a watcher fetches from the history and buffers at a time.
-const TAKEN_LEN_MAX: usize = 64;
+const FETCH_LEN_MAX: usize = 64;
 /// The bytes that an old table keeps alive for each byte of later events: a change copies not only
 /// its entry, but also the nodes of the tree above the entry.
 const PINNED_FACTOR: usize = 8;
@@ -52,45 +52,52 @@ impl WatchSource {
 
     /// Watches the changes after this table's revision. With `initial`, the table's entries are
     /// sent first.
-    pub fn after_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
+    pub fn watch_after_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
         let next = table.revision() + 1;
         let stage = if initial {
             Stage::State(Box::new(StatePages::new(table, &filter)), Arc::new(self.feed.pin_state()))
         } else {
             Stage::Changes
         };
-        self.watch(filter, next, stage)
+        self.new_watch(filter, next, stage)
     }
 
     /// Watches the changes after this revision. Fails with the oldest possible revision if the
     /// history begins later.
-    pub fn after(&self, revision: u64, filter: Filter) -> Result<RaftWatch, WatchFailure> {
+    pub fn watch_after(&self, revision: u64, filter: Filter) -> Result<RaftWatch, WatchFailure> {
         let next = revision.saturating_add(1);
-        if next < self.feed.bounds().0 {
-            return Err(self.compacted());
+        if next < self.oldest_kept() {
+            return Err(self.compacted_failure());
         }
-        Ok(self.watch(filter, next, Stage::Changes))
+        Ok(self.new_watch(filter, next, Stage::Changes))
     }
 
     /// Watches the changes after this revision. If they have been compacted, the watch begins with
     /// a resync.
-    pub fn resume(&self, revision: u64, filter: Filter) -> RaftWatch {
-        self.after(revision, filter.clone()).unwrap_or_else(|_| self.lost(filter))
+    pub fn watch_or_resync(&self, revision: u64, filter: Filter) -> RaftWatch {
+        self.watch_after(revision, filter.clone())
+            .unwrap_or_else(|_| self.watch_with_resync(filter))
     }
 
     /// Returns the failure for a position that the history does not have.
-    pub fn compacted(&self) -> WatchFailure {
-        WatchFailure::Compacted { oldest: Revision::Cp(self.feed.bounds().0 - 1) }
+    pub fn compacted_failure(&self) -> WatchFailure {
+        WatchFailure::Compacted { oldest: Revision::Cp(self.oldest_kept() - 1) }
     }
 
     /// Watches the changes from now on, beginning with a resync because the position is not in the
     /// history.
-    pub fn lost(&self, filter: Filter) -> RaftWatch {
-        self.watch(filter, 0, Stage::Lost)
+    pub fn watch_with_resync(&self, filter: Filter) -> RaftWatch {
+        self.new_watch(filter, 0, Stage::NeedsResync)
+    }
+
+    /// Returns the oldest revision whose changes are still in the history.
+    fn oldest_kept(&self) -> u64 {
+        let (oldest, _next) = self.feed.bounds();
+        oldest
     }
 
     /// Creates a watch whose first change is that of the revision `next`.
-    fn watch(&self, filter: Filter, next: u64, stage: Stage) -> RaftWatch {
+    fn new_watch(&self, filter: Filter, next: u64, stage: Stage) -> RaftWatch {
         let mut reader = self.feed.reader(&filter);
         reader.seek(next);
 
@@ -98,7 +105,7 @@ impl WatchSource {
             cluster: self.cluster,
             reader,
             leader_status: LeaderStatusReader::new(self.leader_status.clone()),
-            taken: VecDeque::new(),
+            unsent: VecDeque::new(),
             stage,
             // Send a progress message first, so that a watcher that is disconnected immediately has
             // a position to resume from. The message also says whether this node has a quorum.
@@ -119,7 +126,7 @@ pub struct RaftWatch {
     reader: Reader,
     leader_status: LeaderStatusReader,
     /// Events that were fetched but not sent yet. They directly precede the reader's position.
-    taken: VecDeque<Arc<FeedEvent<ChangeSet>>>,
+    unsent: VecDeque<Arc<FeedEvent<ChangeSet>>>,
     stage: Stage,
     /// When the next progress message is due.
     progress_at: Instant,
@@ -133,7 +140,7 @@ enum Stage {
     /// The watch follows the history.
     Changes,
     /// The requested position is not in the history, and the watcher has not been notified yet.
-    Lost,
+    NeedsResync,
     Ended,
 }
 
@@ -198,7 +205,7 @@ impl RaftWatch {
                 // If the changes after this state have been dropped, report that now instead of
                 // after the last page.
                 if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
-                    return WatchStep::Send(self.overflow());
+                    return WatchStep::Send(self.end_with_overflow());
                 }
 
                 // A page has no position, because a watcher cannot resume from a partial state.
@@ -208,7 +215,7 @@ impl RaftWatch {
                 }
             }
             Stage::Changes => self.step_changes(),
-            Stage::Lost => WatchStep::Send(self.resync()),
+            Stage::NeedsResync => WatchStep::Send(self.resync()),
             Stage::Ended => WatchStep::End,
         }
     }
@@ -221,39 +228,42 @@ impl RaftWatch {
                 return WatchStep::Send(without_position(WatchEvent::Stalled));
             }
             // Report the recovery immediately, without waiting for the progress interval.
-            Some(StatusChange::Recovered) => return WatchStep::Send(self.progress()),
+            Some(StatusChange::Recovered) => return WatchStep::Send(self.report_progress()),
             None => {}
         }
         if Instant::now() >= self.progress_at {
-            return WatchStep::Send(self.progress());
+            return WatchStep::Send(self.report_progress());
         }
 
-        if let Some(wanted) = self.next_wanted() {
-            return WatchStep::SendChange(wanted);
+        if let Some(item) = self.take_next_match() {
+            return WatchStep::SendChange(item);
         }
 
         // Send only published events, so that a watcher is never ahead of a read at this node.
-        match self.reader.follow(TAKEN_LEN_MAX) {
+        match self.reader.follow(FETCH_LEN_MAX) {
             Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
-                self.taken.extend(events);
-                self.next_wanted().map_or(WatchStep::Continue, WatchStep::SendChange)
+                self.unsent.extend(events);
+                match self.take_next_match() {
+                    Some(item) => WatchStep::SendChange(item),
+                    None => WatchStep::Continue,
+                }
             }
             Err(FollowError::Resync) => WatchStep::Send(self.resync()),
-            Err(FollowError::Overflow) => WatchStep::Send(self.overflow()),
+            Err(FollowError::Overflow) => WatchStep::Send(self.end_with_overflow()),
         }
     }
 
     /// Returns the next event that passes the filter.
-    fn next_wanted(&mut self) -> Option<WatchItem> {
-        while let Some(event) = self.taken.pop_front() {
+    fn take_next_match(&mut self) -> Option<WatchItem> {
+        while let Some(event) = self.unsent.pop_front() {
             debug_assert_eq!(
                 event.content.revision,
                 self.position().revision,
                 "events are numbered by revision"
             );
-            if let Some(wanted) = self.reader.select(&event, || self.position()) {
-                return Some(wanted);
+            if let Some(item) = self.reader.select(&event, || self.position()) {
+                return Some(item);
             }
         }
         None
@@ -261,29 +271,29 @@ impl RaftWatch {
 
     /// Returns the position up to which everything was sent.
     fn position(&self) -> Position {
-        let revision = self.reader.next() - 1 - self.taken.len() as u64;
+        let revision = self.reader.next() - 1 - self.unsent.len() as u64;
         Position { revision: Revision::Cp(revision), cluster: Some(self.cluster) }
     }
 
-    fn message(&self, event: WatchEvent) -> WatchMessage {
+    fn with_position(&self, event: WatchEvent) -> WatchMessage {
         WatchMessage { event, position: Some(self.position()) }
     }
 
     /// Returns a progress message, and schedules the next one.
-    fn progress(&mut self) -> WatchMessage {
+    fn report_progress(&mut self) -> WatchMessage {
         // Events that the filter skips have not woken this reader.
-        if self.taken.is_empty() {
+        if self.unsent.is_empty() {
             self.reader.skip();
         }
 
         self.progress_at = Instant::now() + self.progress_period;
-        self.message(WatchEvent::Progress { quorum: Some(self.leader_status.has_quorum()) })
+        self.with_position(WatchEvent::Progress { quorum: Some(self.leader_status.has_quorum()) })
     }
 
     /// Continues at the end of the history, which a linearizable read always includes.
     fn resync(&mut self) -> WatchMessage {
         self.reader.seek_to_end();
-        self.taken.clear();
+        self.unsent.clear();
         self.begin_changes(WatchEvent::Resync)
     }
 
@@ -291,13 +301,13 @@ impl RaftWatch {
     fn begin_changes(&mut self, announcement: WatchEvent) -> WatchMessage {
         self.stage = Stage::Changes;
         self.progress_at = Instant::now() + self.progress_period;
-        self.message(announcement)
+        self.with_position(announcement)
     }
 
     /// Ends the watch, because the history has dropped changes that the watcher has not received.
-    fn overflow(&mut self) -> WatchMessage {
+    fn end_with_overflow(&mut self) -> WatchMessage {
         self.stage = Stage::Ended;
-        self.taken.clear();
+        self.unsent.clear();
         without_position(WatchEvent::Overflow)
     }
 }

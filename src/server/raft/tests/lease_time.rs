@@ -73,7 +73,7 @@ impl TestCluster {
     fn new(bugs: Bugs) -> Self {
         let began = Instant::now();
         let table = Table::default();
-        let timers = LeaseTimers::begin(1, table.leases(), began);
+        let timers = LeaseTimers::new(1, table.leases(), began);
 
         Self {
             began,
@@ -133,7 +133,7 @@ impl TestCluster {
         }
 
         let now = self.now();
-        let due = self.timers.due(now, |_| 0);
+        let due = self.timers.take_due(now, |_| 0);
         if !due.is_empty() {
             self.in_flight = Some(due);
         }
@@ -165,7 +165,7 @@ impl TestCluster {
             TimerState::Running => true,
             // The keep-alive waits until the lease has expired.
             TimerState::Expiring => self.bugs.over_expiry,
-            TimerState::Unknown => false,
+            TimerState::Missing => false,
         };
 
         let client = self.clients.get_mut(&number).expect("it lives");
@@ -206,7 +206,7 @@ impl TestCluster {
     fn begin_timers(&mut self) {
         self.led_since_ms = self.now_ms;
 
-        let timers = LeaseTimers::begin(self.leadership, self.table.leases(), self.now());
+        let timers = LeaseTimers::new(self.leadership, self.table.leases(), self.now());
         let last = std::mem::replace(&mut self.timers, timers);
         self.old.insert(last.term(), last);
     }
@@ -374,12 +374,12 @@ fn c5_the_end_of_an_outage_does_not_undo_a_later_renewal() {
     let ttl = Duration::from_millis(TTL_MS);
     let lease = LeaseFacts { number: 1, ttl_ms: TTL_MS, entries: 0, digest: Default::default() };
     let outage_ended = Instant::now();
-    let mut timers = LeaseTimers::begin(1, [lease].into_iter(), outage_ended);
+    let mut timers = LeaseTimers::new(1, [lease].into_iter(), outage_ended);
 
     // The thread that has noticed the end of the outage is descheduled before it takes the lock.
     let renewed = outage_ended + Duration::from_secs(2);
     timers.renew(1, renewed);
-    timers.resume(Duration::from_secs(1), outage_ended);
+    timers.resume_after_outage(Duration::from_secs(1), outage_ended);
 
     assert_eq!(timers.time_left(1, renewed), Some(ttl));
 }
@@ -396,7 +396,7 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
     }
 
     let began = Instant::now();
-    let mut timers = LeaseTimers::begin(1, table.leases(), began);
+    let mut timers = LeaseTimers::new(1, table.leases(), began);
     let due = began + Duration::from_millis(TTL_MS);
 
     // Play the leader's expiry task: it checks the timers when they ask for it, but not before the
@@ -407,7 +407,7 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
         let checked_at = now.max(next_check);
         let mut events = Events::default();
         table.apply_log_command(
-            &LogCommand::Expire { leases: timers.due(checked_at, |_| 0) },
+            &LogCommand::Expire { leases: timers.take_due(checked_at, |_| 0) },
             &mut events,
         );
 

@@ -71,7 +71,7 @@ fn tens() -> Filter {
 
 /// Starts a watch after this revision, and consumes its first message, which repeats the position.
 async fn after(watches: &WatchSource, position: u64, filter: Filter) -> RaftWatch {
-    let mut watch = watches.after(position, filter).unwrap();
+    let mut watch = watches.watch_after(position, filter).unwrap();
     let progress = WatchEvent::Progress { quorum: Some(true) };
     assert_eq!(watch.next().await, Some(WatchMessage { event: progress, position: at(position) }));
     watch
@@ -111,7 +111,7 @@ async fn every_revision_after_the_position_is_sent_once_and_in_order() {
 async fn a_position_advances_without_matching_events() {
     let (watches, _leader_status) = node(1005, 5000);
     let watches = WatchSource { progress_period: Duration::from_millis(20), ..watches };
-    let mut watch = watches.after(1000, tens()).unwrap();
+    let mut watch = watches.watch_after(1000, tens()).unwrap();
 
     // None of the revisions 1001 to 1005 matches, so only progress messages move the position.
     loop {
@@ -190,13 +190,13 @@ async fn a_compacted_position_is_rejected_or_reported() {
 
     // The history has the revisions 51 to 100, so a watch can begin after 50 at the earliest.
     assert_eq!(
-        watches.after(49, tens()).err(),
+        watches.watch_after(49, tens()).err(),
         Some(WatchFailure::Compacted { oldest: Revision::Cp(50) })
     );
-    assert!(watches.after(50, tens()).is_ok());
+    assert!(watches.watch_after(50, tens()).is_ok());
 
     // A resumed watch is not rejected. It reports the gap, and continues from the present.
-    let mut watch = watches.resume(10, Filter::default());
+    let mut watch = watches.watch_or_resync(10, Filter::default());
     let message = watch.next().await.unwrap();
     assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: at(100) });
     publish(&watches, 101..=101);
@@ -232,7 +232,7 @@ async fn unpublished_events_are_not_sent() {
 #[tokio::test]
 async fn a_stalled_node_says_so_and_a_stopped_one_ends_the_watch() {
     let (watches, leader_status) = node(1, 50);
-    let mut watch = watches.after_state(Table::default(), Filter::default(), false);
+    let mut watch = watches.watch_after_state(Table::default(), Filter::default(), false);
     let received = watch.next().await.unwrap().event;
     assert_eq!(received, WatchEvent::Progress { quorum: Some(true) });
 
@@ -248,7 +248,7 @@ async fn a_stalled_node_says_so_and_a_stopped_one_ends_the_watch() {
 #[tokio::test]
 async fn m4_a_watcher_gets_no_more_of_a_state_whose_changes_were_dropped() {
     let (watches, _leader_status) = node(0, 50);
-    let mut watch = watches.after_state(Table::default(), Filter::default(), true);
+    let mut watch = watches.watch_after_state(Table::default(), Filter::default(), true);
 
     // The history keeps 50 revisions, so the changes that follow the initial state are dropped
     // before the watcher has read that state.
