@@ -1,4 +1,19 @@
 //! Records what this node has last heard from each peer, and when.
+//!
+//! Elections and failure detection ask how long a peer has been silent, but the messages arrive in
+//! many different tasks. Each of those tasks reports to the shared [`Contacts`], with a `heard*`
+//! method. There are three kinds of silence:
+//!
+//! | method             | time since                                        |
+//! |--------------------|---------------------------------------------------|
+//! | `silence`          | a peer sent anything at all                       |
+//! | `follower_silence` | a peer acknowledged this node as its leader       |
+//! | `leader_silence`   | the leader, whichever node that is, was heard     |
+//!
+//! `Contacts` also keeps what the messages report: who leads, the leader's commit index, and the
+//! state of the followers' disks. A disk's *stall* is the time for which it has been full, or busy
+//! with one write. Finally, it lets a candidate withdraw its pre-vote requests in favour of another
+//! candidate.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,13 +40,13 @@ pub struct ElectedLeader {
     pub node: NodeId,
 }
 
-/// The times at which this node last heard from each peer over the `cp` connections, and what the
-/// peers reported. Fields that end in `_ms` count milliseconds since `started_at`.
+/// One node's record of its peers' messages over the `cp` connections. Fields that end in `_ms`
+/// count milliseconds since `started_at`.
 ///
 /// - The term of the known leader never decreases, so a delayed message from a deposed leader
 ///   neither brings that leader back nor postpones an election.
-/// - A peer that has never sent anything has been silent since `started_at`, so that a node which has
-///   just started does not consider all others dead.
+/// - A peer that has never sent anything has been silent since `started_at`, so that a node which
+///   has just started does not consider all others dead.
 /// - A peer that has never acknowledged this node as its leader has been silent *as a follower*
 ///   forever, so that it does not count towards a majority.
 pub struct Contacts {
@@ -40,21 +55,24 @@ pub struct Contacts {
     last_frame_ms: RwLock<BTreeMap<NodeId, AtomicU64>>,
     /// The leader with the highest term so far, perhaps this node.
     leader: watch::Sender<Option<ElectedLeader>>,
-    /// When a message last arrived from the leader that was the latest at the time.
+    /// When a leader's message last arrived. Messages of leaders known to be deposed do not count.
     leader_heard_ms: AtomicU64,
     state: std::sync::Mutex<ContactState>,
 }
 
+/// The fields of [`Contacts`] that share one lock.
 #[derive(Default)]
 struct ContactState {
     /// When each peer last accepted this node as its leader.
     followed_ms: BTreeMap<NodeId, u64>,
-    /// How long each follower's disk had been busy when it last responded to a heartbeat.
+    /// The disk stall in each follower's last response to a heartbeat.
     stalls: BTreeMap<NodeId, Duration>,
     /// The disk capacity that each follower has reported.
     capacities: BTreeMap<NodeId, DiskCapacity>,
-    /// The report that this node sends as the leader, or else the last one that it has received.
+    /// The leader's summary of its majority and of all disks, which heartbeats carry. A leader
+    /// keeps the report that it sends here, and a follower the last one that it has received.
     report: LeaderReport,
+    /// The leader's recent commit indexes, which show how out of date this node's state may be.
     freshness: Freshness,
     /// How often this node has yielded, by granting a pre-vote to a candidate with higher priority.
     yield_count: u64,
@@ -126,7 +144,7 @@ impl Contacts {
         self.leader.subscribe()
     }
 
-    /// Records the commit index that the leader of this term had `age` ago.
+    /// Records that `committed` was the commit index of the leader of `term`, as of `age` ago.
     pub fn heard_commit(&self, term: u64, committed: Option<LogId>, age: Duration) {
         // A leader does not know the commit index until it has committed an entry of its own term.
         let Some(committed) = committed else { return };
@@ -139,7 +157,9 @@ impl Contacts {
         self.state().freshness.note(committed.index(), at);
     }
 
-    /// Returns the last time at which a state with all entries before `next` was current.
+    /// Returns the last time at which this node is known to have lacked no committed entry, given
+    /// that it has applied all entries before `next_index`. Discards the recorded commit indexes
+    /// that are applied by now.
     pub(super) fn last_current_at(&self, next_index: u64) -> Option<Instant> {
         self.state().freshness.fresh_at(next_index)
     }
@@ -150,7 +170,7 @@ impl Contacts {
         self.state().followed_ms.insert(peer, now);
     }
 
-    /// Records how long a follower's disk has been busy with one write.
+    /// Records the disk stall that a follower has reported.
     pub fn heard_stall(&self, peer: NodeId, stall: Duration) {
         self.state().stalls.insert(peer, stall);
     }
@@ -160,7 +180,8 @@ impl Contacts {
         self.state().capacities.insert(peer, capacity);
     }
 
-    /// Returns the capacity that a follower has last reported.
+    /// Returns the disk capacity that a follower has last reported. Without a report, it is
+    /// unlimited.
     pub fn capacity(&self, peer: NodeId) -> DiskCapacity {
         self.state().capacities.get(&peer).copied().unwrap_or(DiskCapacity::UNLIMITED)
     }
@@ -208,6 +229,7 @@ impl Contacts {
         self.state().yield_count
     }
 
+    /// Returns the last report that this node has received from a leader, or has written as one.
     pub fn report(&self) -> LeaderReport {
         self.state().report.clone()
     }
@@ -216,7 +238,7 @@ impl Contacts {
         self.state().report = report;
     }
 
-    /// Returns how long this peer has been silent.
+    /// Returns the time since this peer's last frame, or since this node's start if there was none.
     pub fn silence(&self, peer: NodeId) -> Duration {
         let peers = self.last_frame_ms.read().expect("no panic while held");
         match peers.get(&peer) {

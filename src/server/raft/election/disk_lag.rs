@@ -1,4 +1,17 @@
 //! Measures how far a voter's disk is behind those of the other voters (protocol C15).
+//!
+//! A leader with a slow disk delays every write, so it should hand over to a voter with a faster
+//! one. The duration of a sync cannot decide that, because all disks may be equally slow. The
+//! leader therefore times a sample of the log entries, and compares each voter with the quorum that
+//! committed them:
+//!
+//! ```text
+//!     0 ms  the leader appends entry 7
+//!   100 ms  entry 7 commits, so the other voters took 100 ms
+//! 1,000 ms  this voter's disk still lacks entry 7, which is 900 ms after the commit
+//! ```
+//!
+//! The *lag* of this disk is 900 ms - 100 ms = 800 ms. `fitness.rs` decides which lag is too much.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +21,7 @@ use tokio::time::Instant;
 /// Maximum number of entries that are timed on their way to the disk.
 const SAMPLES_MAX: usize = 64;
 
-/// The time by which one voter stores entries after the others have committed them.
+/// The lag of one voter's disk.
 ///
 /// - Only committed entries count. A disk that every quorum needs therefore has no lag, because any
 ///   leader would have to wait for it.
@@ -20,6 +33,7 @@ const SAMPLES_MAX: usize = 64;
 pub struct DiskLag {
     /// Some entries that are not on the disk yet, in the order of their indexes.
     pending: VecDeque<EntrySample>,
+    /// The index of the newest entry that was sampled, so that no entry is sampled twice.
     last_sampled: Option<u64>,
     /// The lag of the last sample that has reached the disk.
     last_stored_lag: Duration,
@@ -29,16 +43,18 @@ pub struct DiskLag {
 #[derive(Debug)]
 struct EntrySample {
     index: u64,
+    /// When the entry was first seen in the leader's log.
     appended_at: Instant,
+    /// When the entry was first seen to be committed.
     committed_at: Option<Instant>,
-    /// The lag when the entry was last seen to be missing. A pause of this process before the entry
-    /// is seen on the disk therefore adds nothing.
+    /// The lag when the entry was last seen to be missing from the disk. It is not updated when the
+    /// entry is found there, because this process may have been paused in between.
     lag: Duration,
 }
 
 impl DiskLag {
-    /// Records the leader's last log index, its commit index, and the first index that is not on
-    /// the voter's disk. Call this at short intervals.
+    /// Updates the samples from the leader's last log index and commit index. `stored_end` is the
+    /// first index that is not on the voter's disk. Call this at short intervals.
     pub fn observe(
         &mut self,
         last_index: Option<u64>,
@@ -58,7 +74,7 @@ impl DiskLag {
             self.last_sampled = last_index;
         }
 
-        // A sample that has reached the disk leaves its lag behind, until the next one does.
+        // Samples that have reached the disk are finished. Only the lag of the newest one is kept.
         while let Some(oldest) = self.pending.front()
             && oldest.index < stored_end
         {
@@ -66,7 +82,7 @@ impl DiskLag {
             self.pending.pop_front();
         }
 
-        // The disk is late with each committed sample that it still lacks.
+        // The lag grows for each entry that is committed, but is still missing from this disk.
         for sample in self.pending.iter_mut().filter(|sample| Some(sample.index) <= commit_index) {
             let committed_at = *sample.committed_at.get_or_insert(now);
             let others_took = committed_at - sample.appended_at;

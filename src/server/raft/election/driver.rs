@@ -1,9 +1,18 @@
 //! Connects the [`ElectionMachine`] to openraft, the clock and the network.
 //!
-//! openraft has a *leader lease*: after a leader's message, a follower neither votes nor campaigns
-//! for `election_timeout_max`. We set that to seconds, so that a vote can wait for a slow disk.
-//! Only a leadership transfer bypasses the lease, so both [`Elector::vote`] and [`campaign`] pose
-//! as one. That is safe because none of our reads relies on the lease (protocol C8).
+//! The machine decides when to campaign, vote, send heartbeats and resign, but does no I/O. The
+//! [`Elector`] does that for it:
+//!
+//! - [`Elector::run`] loops: it collects the facts about this node into an [`ElectionView`], steps
+//!   the machine, executes the effects, and waits for the next input. The same loop also triggers
+//!   the periodic measurements of disks and replication.
+//! - [`Elector::pre_vote`] and [`Elector::vote`] respond to other candidates.
+//!
+//! One obstacle is openraft's *leader lease*: after a leader's message, a follower neither votes
+//! nor campaigns for `election_timeout_max`. We set that timeout to seconds, so that a vote can
+//! wait for a slow disk, but a failover must not take that long. openraft waives the lease during a
+//! leadership transfer, so both [`Elector::vote`] and [`campaign`] pretend that a transfer is under
+//! way. That is safe because none of our reads relies on the lease (protocol C8).
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -50,11 +59,11 @@ pub struct Elector {
     disconnected: watch::Sender<Option<PeerProcess>>,
     observer: Observer,
 
-    // The parts for which the driver takes samples at each step.
+    // The parts whose measurements the loop in `run` keeps up to date.
     health: Arc<MemberHealth>,
     disks: Arc<QuorumDisks>,
 
-    // The handles on which the driver acts for the machine.
+    // The handles with which the driver executes the machine's effects.
     changer: Arc<MembershipChanger>,
     raft: Raft,
     leadership: Arc<Leadership>,
@@ -106,7 +115,7 @@ impl Elector {
         self.disconnected.send_replace(Some(leader));
     }
 
-    /// Reports that a leader is transferring the leadership.
+    /// Reports that a leader is transferring the leadership, to this node or to another one.
     pub fn note_transfer(&self, request: &TransferLeaderRequest<TypeConfig>) {
         let term = request.from_leader().leader_id().term;
         self.machine().note_transfer(term, *request.to_node_id(), Instant::now());
@@ -206,6 +215,7 @@ impl Elector {
         }
     }
 
+    /// Begins to transfer the leadership to `successor`.
     async fn resign_to(&self, successor: NodeId) -> Result<(), Fatal<TypeConfig>> {
         if injected!(self.bugs, NeverResign) {
             return Ok(());
@@ -213,7 +223,8 @@ impl Elector {
         self.changer.begin_handover(successor).await
     }
 
-    /// Dials the leader until the result is clear, for at most `election_min` (protocol C13).
+    /// Connects to the leader's port, to find out whether its process still runs. Retries after
+    /// network errors, for at most `election_min` (protocol C13).
     async fn probe(&self, leader: NodeId) -> ProbeResult {
         let Self { leadership, transport, timing, .. } = self;
         let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
@@ -282,6 +293,7 @@ impl Observer {
         }
     }
 
+    /// Returns whether this node has voted since it started, and whether that vote is on disk.
     fn vote_progress(&self) -> VoteProgress {
         let progress = self.log.vote_progress();
         if injected!(self.bugs, ForgetUnsavedVote) {
@@ -309,8 +321,8 @@ pub async fn campaign(
     node: NodeId,
     stored_vote: Vote,
 ) -> Result<(), Fatal<TypeConfig>> {
-    // A transfer from the leader to itself ends the lease, and has no other effect. A transfer to
-    // this node would skip the pre-vote.
+    // Pretend that the leader is transferring the leadership to itself. That ends its lease here,
+    // and has no other effect. Naming this node as the successor would skip the pre-vote.
     let leader = stored_vote.leader_id().voted_for;
     if leader != node {
         let last_log_id = None;

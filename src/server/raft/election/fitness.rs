@@ -1,4 +1,18 @@
-//! Which members work, and the facts by which a leader ranks the voters (protocol C15 and C18).
+//! Judges the health of the members (protocol C15 and C18).
+//!
+//! Before a leader promotes a learner or hands over to a voter, it has to know that the member can
+//! do the job. [`MemberHealth`] has three tests, each stricter than the one before:
+//!
+//! | test           | the member                                                          |
+//! |----------------|---------------------------------------------------------------------|
+//! | `is_working`   | responds, has a disk that does not hang, and is not cut off         |
+//! | `is_caught_up` | also lacks at most 1,000 entries and 8 MiB of the log               |
+//! | `may_vote`     | also knows the membership, and has reached every working voter      |
+//!
+//! It also collects the facts about disks and links from which a [`Ranking`] picks the best leader.
+//! The facts about links come from probes between all members, which [`measure_links`] keeps
+//! running. A link is *proven* if its latest probe has succeeded, and *broken* if it has failed.
+//! Until then, it is neither.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,7 +108,8 @@ impl MemberHealth {
             return (stall >= self.timing.election_max).then_some(stall);
         }
 
-        // The other disks are known from the leader's report, which is out of date without one.
+        // Other nodes' disks are known only from the leader's heartbeats, so without a leader the
+        // last report is out of date.
         if self.leadership.leader() == KnownLeader::Nobody {
             return None;
         }
@@ -110,7 +125,8 @@ impl MemberHealth {
         matched.index() + 1
     }
 
-    /// Returns how many entries a node lacks, as far as this leader knows.
+    /// Returns how many entries a node lacks, as far as this leader knows. This is unrelated to the
+    /// lag of its disk, which is a time.
     pub fn lag(&self, node: NodeId) -> u64 {
         let last = self.raft.metrics().borrow_watched().last_log_index;
         last.map_or(0, |last| last + 1).saturating_sub(self.stored_end(node))
@@ -132,7 +148,8 @@ impl MemberHealth {
 
     /// Returns whether a learner has shown that it can do a voter's work (protocol T10).
     pub fn may_vote(&self, learner: NodeId, membership: &Membership) -> bool {
-        // In a short log, even a learner without the membership counts as caught up.
+        // The learner must have stored the membership entry. In a short log, it could lack that
+        // entry and still count as caught up.
         let stored_end = self.stored_end(learner);
         let knows_members = membership.stored.log_id().is_some_and(|id| id.index() < stored_end);
         if !knows_members || !self.is_caught_up(learner) {
@@ -150,7 +167,8 @@ impl MemberHealth {
     pub(super) fn measure_voters(&self, is_new_leader: bool) {
         let voters = self.leadership.latest_voters();
 
-        // A dead predecessor's links stay proven for a moment, and could make a voter look fit.
+        // The old leader may have died. Its links to the other voters would still count as proven,
+        // and could make a voter look better than it is, so have all links probed again.
         if is_new_leader && voters.iter().any(|id| self.is_cut_off(*id)) {
             self.transport.begin_round();
         }
@@ -236,8 +254,9 @@ impl MemberHealth {
         }
     }
 
-    /// Returns whether this node's disk hangs. The lag does not always show that, because it counts
-    /// only committed entries, and a follower may need entries that only this disk has.
+    /// Returns whether this node's disk hangs. The disk lag counts only committed entries, so it
+    /// misses a hanging disk when nothing commits, because a follower needs entries that only this
+    /// disk has.
     fn own_disk_hangs(&self) -> bool {
         if injected!(self.bugs, ResignOnlyAfterCommit) {
             return false;

@@ -1,4 +1,23 @@
-//! Tracks the leader and this node's contact with a majority.
+//! Tracks who leads, and whether this node is in contact with a majority.
+//!
+//! openraft's own view is not enough for that. It blocks while it saves a vote, and a partitioned
+//! leader keeps its role. [`Leadership`] therefore combines openraft's metrics with the messages
+//! that [`Contacts`] has recorded. It has four jobs, each in its own `impl` block:
+//!
+//! 1. It says who leads, so that requests go to the right node.
+//! 2. It says whether a majority is in reach, and how much disk space that majority has.
+//! 3. On a leader, it measures how well the followers keep up.
+//! 4. It tells requests how stale this node's state is, and lets them wait for a new leader.
+//!
+//! The tests for a majority differ in how strict they are:
+//!
+//! | method                    | counts                           | decides whether     |
+//! |---------------------------|----------------------------------|---------------------|
+//! | `has_quorum`              | any message, or hearing a leader | requests wait       |
+//! | `is_followed_by_majority` | acknowledgements of this leader  | writes are appended |
+//! | `working_quorum_silence`  | the same, with a working disk    | leases expire       |
+//!
+//! This file also defines the election timeouts, in [`Timing`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,8 +55,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 /// merely slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
+    /// The time between two heartbeats of a leader.
     pub heartbeat: Duration,
+    /// The base of the random wait before a campaign, and the time limit of a probe of the leader.
     pub election_min: Duration,
+    /// The silence after which a node stops relying on a leader, or a leader on a follower.
     pub election_max: Duration,
 }
 
@@ -49,8 +71,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Returns the maximum time allowed for an election. A voter responds only once its vote is on
-    /// disk.
+    /// Returns the maximum time allowed for an election. It is at least [`DISK_TIMEOUT`], because a
+    /// voter responds only once its vote is on disk.
     pub fn election_limit(&self) -> Duration {
         DISK_TIMEOUT.max(self.election_max * 2)
     }
@@ -97,8 +119,8 @@ fn read_role(metrics: &mut ServerMetrics) -> RaftServerMetrics<TypeConfig> {
 ///   while it saves a vote, so a node whose disk hangs would never learn who leads.
 /// - This node counts as the leader only while openraft says so, and no other leader of the same
 ///   or a later term has been heard.
-/// - After [`stop`](Self::stop), there is no leader and no quorum, whatever openraft's last metrics
-///   say.
+/// - After [`stop`](Self::stop), [`leader`](Self::leader) and [`has_quorum`](Self::has_quorum)
+///   report no leader and no quorum, whatever openraft's last metrics say.
 /// - During joint consensus, a quorum needs a majority of both sets of voters.
 pub struct Leadership {
     node: NodeId,
@@ -107,11 +129,13 @@ pub struct Leadership {
     /// openraft's log indexes.
     metrics: Metrics,
     role_changes: watch::Receiver<()>,
+    /// The state that this node has applied.
     view: StateView,
     contacts: Arc<Contacts>,
     timing: Timing,
     /// True if Raft has stopped while the node keeps running.
     has_stopped: AtomicBool,
+    /// How long each follower has made no progress, while this node leads.
     replication: std::sync::Mutex<ReplicationProgress>,
     /// The lags of the voters' disks in the present leadership of this node.
     disk_lags: std::sync::Mutex<BTreeMap<NodeId, DiskLag>>,
@@ -168,7 +192,8 @@ impl Leadership {
         self.has_stopped.load(Ordering::Relaxed)
     }
 
-    /// Returns the last leader that this node knows, unless an election has begun since.
+    /// Returns the last leader that this node knows, unless an election has begun since. Unlike
+    /// [`leader`](Self::leader), this includes a leader that has fallen silent.
     pub fn latest(&self) -> Option<ElectedLeader> {
         let metrics = self.server_metrics.borrow_watched();
         let term = metrics.vote.leader_id().term;
@@ -197,7 +222,8 @@ impl Leadership {
         leader
     }
 
-    /// Returns the leader and the term. If both are the same later, nobody else has led meanwhile.
+    /// Returns the leader and its term, which is 0 for [`KnownLeader::Nobody`]. If two calls return
+    /// the same leader and term, this node has learned of no other leader in between.
     pub fn current(&self) -> (KnownLeader, u64) {
         let Some(ElectedLeader { term, node }) = self.latest() else {
             return (KnownLeader::Nobody, 0);
@@ -214,7 +240,7 @@ impl Leadership {
         (KnownLeader::Other(node), term)
     }
 
-    /// Returns once this node knows a leader of a later term.
+    /// Waits until this node knows a leader of a later term than `term`.
     pub async fn wait_until_replaced(&self, term: u64) {
         let mut leaders = self.contacts.watch_leader();
         let is_later = |leader: &Option<ElectedLeader>| leader.is_some_and(|new| new.term > term);
@@ -226,8 +252,8 @@ impl Leadership {
 
 /// Contact with a quorum.
 impl Leadership {
-    /// Returns whether this node, directly or through a leader, has reached a majority within two
-    /// election timeouts.
+    /// Returns whether this node has heard from a majority, or from a leader, within twice
+    /// `election_max`.
     pub fn has_quorum(&self) -> bool {
         if self.has_stopped() {
             return false;
@@ -258,7 +284,8 @@ impl Leadership {
         }
     }
 
-    /// Returns the time since this node last heard from a majority, counting itself.
+    /// Returns the time within which a majority was heard, given the silence of each peer. This
+    /// node counts as heard just now.
     fn majority_silence(&self, silence: impl Fn(NodeId) -> Duration) -> Duration {
         // A shorter silence is better, so the order is reversed.
         let recency = |id| Reverse(if id == self.node { Duration::ZERO } else { silence(id) });
@@ -292,7 +319,7 @@ impl Leadership {
             return None;
         }
 
-        // A full disk reports a stall too, but there the capacity is the explanation.
+        // A full disk looks like a hanging one, because it stores nothing. Report it as full.
         if capacity != DiskCapacity::Full && self.contacts.has_hanging_disk(peer) {
             return None;
         }
@@ -306,7 +333,8 @@ impl Leadership {
         self.quorum_value(capacity_of).flatten()
     }
 
-    /// Returns the greatest value that a quorum of the voters reaches, or none without voters.
+    /// Returns the greatest value that a majority of the voters reaches or exceeds, or `None`
+    /// without voters. For five voters with the values 9, 7, 4, 2 and 1, that is 4.
     fn quorum_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
         // In descending order, the middle value and those before it form the smallest majority.
         let majority_value = |voters: &BTreeSet<NodeId>| {
@@ -344,8 +372,8 @@ impl Leadership {
         (leads && stall >= self.timing.election_limit()).then_some(stall)
     }
 
-    /// Samples the disks of exactly these voters, given the last log index and the first index that
-    /// each disk lacks. The lags of all other nodes are forgotten.
+    /// Updates the [`DiskLag`] of each voter in `stored_ends`, which gives the first index that the
+    /// voter's disk lacks. `last` is the last log index. The lags of all other nodes are forgotten.
     pub(super) fn sample_disk_lags(&self, last: Option<u64>, stored_ends: &BTreeMap<NodeId, u64>) {
         let committed = self.metrics.borrow_watched().cluster_committed.map(|id| id.index());
 
@@ -387,8 +415,8 @@ impl Leadership {
 
 /// What requests need to know, and to wait for.
 impl Leadership {
-    /// Returns how old this node's state may be. None means that it has not caught up with a leader
-    /// since it started.
+    /// Returns the time since this node's state last included every committed entry, as far as the
+    /// node can prove. Returns `None` if it has not caught up with a leader since it started.
     pub fn staleness(&self) -> Option<Duration> {
         // A follower records commit indexes as they arrive, and a leader records its own here. That
         // index is known to be current as of a majority's last response.
@@ -414,15 +442,19 @@ impl Leadership {
         membership.membership().get_node(&node).map(|node| node.addr.clone())
     }
 
-    /// Waits until the leader differs from `tried`, it is time to retry `tried`, or `until` has
-    /// passed. One waiter polls on behalf of all, because there may be thousands of them just when
-    /// an election needs the CPU.
+    /// Waits before a request is retried, after its attempt at the leader `tried` has failed.
+    /// Returns when the leader or the contact with a quorum changes, when `tried` is worth another
+    /// attempt, or at `until`.
+    ///
+    /// Thousands of requests may wait here, just when an election needs the CPU. Only one of them
+    /// polls for changes, and it wakes the others.
     pub async fn wait(&self, tried: KnownLeader, until: Instant) {
         // Subscribe before the first check, so that no change is missed.
         let changed = self.changed.notified();
         let had_quorum = self.has_quorum();
 
-        // A leader that has failed a request may accept it soon, without any visible change.
+        // A leader that has rejected a request may accept it soon, without any change that this
+        // node can see, so the wait is cut short.
         let until = match tried {
             KnownLeader::Nobody => until,
             // A new leader may write as soon as a majority has responded to it once.
@@ -441,8 +473,8 @@ impl Leadership {
         }
     }
 
-    /// Takes its turn as the polling waiter, and wakes all others once the leader or the contact
-    /// with a quorum has changed. If this future is dropped, the next waiter takes over.
+    /// Waits to become the polling waiter, and wakes all others once the leader or the contact with
+    /// a quorum has changed. If this future is dropped, the next waiter takes over.
     async fn poll_for_change(&self, leader: KnownLeader, had_quorum: bool) {
         let _polling = self.polling.lock().await;
 

@@ -6,6 +6,8 @@
 //! may be silent, how long a voter rejects other candidates, and how long a vote may take. The
 //! first two must be short, and the third must outlast a slow disk.
 //!
+//! A node begins in the phase `Starting`, and then moves like this:
+//!
 //! ```text
 //!              wins a pre-vote, or grants a vote          on disk         wins
 //!   any phase ──────────────────────────────────▶ Saving ────────▶ Voted ─────▶ Leading
@@ -44,9 +46,11 @@ use super::ranking::{Advantage, BetterLeader};
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
-/// The time for which another voter must have had a greater reach, before a fit leader hands over.
+/// How long another voter must have reached more voters than a working leader does, before that
+/// leader hands over.
 const REACH_ADVANTAGE_MIN: Duration = Duration::from_secs(10);
-/// The time for which a fit leader stays after any transfer, which may have been an operator's.
+/// How long after any transfer a working leader ignores a voter that merely reaches more voters.
+/// The transfer may have been an operator's choice.
 const TRANSFER_SPACING: Duration = Duration::from_secs(60);
 /// Maximum number of times that an election timeout is doubled, so that the factor cannot overflow.
 const DOUBLINGS_MAX: u64 = 16;
@@ -63,6 +67,7 @@ pub struct ElectionView {
     pub leader_silence: Duration,
     /// The vote on this node's disk.
     pub stored_vote: Vote,
+    /// Whether this node has voted since it started, and whether that vote is on disk yet.
     pub vote_progress: VoteProgress,
     pub last_log_id: Option<LogId>,
     /// The time for which this node's disk has been full, or busy with one write.
@@ -76,8 +81,9 @@ pub struct ElectionView {
 pub struct LeaderView {
     /// True if a quorum has responded to this leader within `election_max`.
     pub has_quorum: bool,
+    /// The best voter that is proven to rank above this leader.
     pub better_leader: Option<BetterLeader>,
-    /// True if there is a better leader, or will be one once the links in doubt are proven.
+    /// True if some voter ranks above this leader, assuming that the untested links work.
     pub may_have_better_leader: bool,
 }
 
@@ -135,7 +141,7 @@ pub enum PreVoteDecision {
     GrantAndYield,
 }
 
-/// A node's place in the diagram above. It is derived from the view, and never stored.
+/// A node's phase, as in the diagram above. It is derived from the view, and never stored.
 #[derive(Clone, Copy, Debug)]
 enum Phase {
     /// The node has neither heard a leader nor voted since it started.
@@ -162,15 +168,16 @@ struct PendingProbe {
     closed_by: Option<u64>,
 }
 
-/// A failed probe of the leader of a term. It lets this node campaign early, for a limited time.
+/// The belief that the leader of `term` has failed, because a probe of it has. Until the suspicion
+/// expires, this node may campaign without waiting for the usual silence.
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
     term: u64,
     expires: Instant,
 }
 
-/// A transfer to this node by the leader of a term. The node campaigns once it has stored all of
-/// that leader's entries, and gives up when the transfer expires.
+/// A leadership transfer to this node by the leader of `term`. openraft campaigns once the node has
+/// stored all of that leader's entries. Meanwhile, the node rejects other candidates' pre-votes.
 #[derive(Clone, Copy, Debug)]
 struct Succession {
     term: u64,
@@ -202,20 +209,22 @@ struct LeaderTimers {
 pub struct ElectionMachine {
     node: NodeId,
     timing: Timing,
-    /// The term of this node's vote when it started.
+    /// The term of this node's vote when it started. Failed elections are counted from here, until
+    /// a later leader is heard.
     term_at_start: u64,
     /// A random number from 0 to 1 that keeps candidates apart. Each campaign draws a new one.
     jitter: f64,
+    /// The earliest time of the next campaign. It spaces out retries, and staggers the followers.
     campaign_not_before: Instant,
     probe: Option<PendingProbe>,
-    /// A disconnect that still has to be examined, after the probe in flight.
+    /// A peer that has closed a connection. If a probe is in flight, this waits for its result.
     disconnected: Option<PeerProcess>,
     suspicion: Option<Suspicion>,
     /// The last leader whose port showed that its process has exited. A firewall can fake that,
     /// which at worst causes a needless election.
     dead_leader: Option<ElectedLeader>,
     leader_timers: Option<LeaderTimers>,
-    /// When the last transfer by any leader began, unless a leader has failed a probe since.
+    /// When the last transfer by any leader began. Reset when a leader fails a probe.
     last_transfer: Option<Instant>,
     succession: Option<Succession>,
 }
@@ -328,7 +337,8 @@ impl ElectionMachine {
         }
     }
 
-    /// Returns the time that an election gets, if this node took `save_time` to store its vote.
+    /// Returns how long this node waits for a winner after it has cast `vote`, before jitter.
+    /// `save_time` is the time that its disk took to store the vote.
     fn election_timeout(&self, vote: Vote, save_time: Duration, view: &ElectionView) -> Duration {
         let first_timeout = if vote.leader_id().voted_for == self.node {
             // The voters probably need as long for their disks as the candidate did.
@@ -369,8 +379,8 @@ impl ElectionMachine {
             Some(_) | None => None,
         };
 
-        // A probe after this window would delay the ordinary campaign. Within the window, a busy
-        // leader is probed once for each tick, rather than in a tight loop.
+        // Silence triggers probes only for `election_min`, because a later probe would delay the
+        // ordinary campaign. If the leader has just passed a probe, the next one waits for a tick.
         let probe_range =
             self.silence_before_probe()..self.silence_before_probe() + self.timing.election_min;
         let has_just_probed = matches!(input, ElectionInput::Probed(_));
@@ -407,7 +417,7 @@ impl ElectionMachine {
             return;
         }
 
-        // An unreachable leader may be alive, so its next message refutes the suspicion.
+        // A leader that did not respond to the probe is not suspected if its messages still arrive.
         let has_timed_out = matches!(result, ProbeResult::TimedOut);
         if has_timed_out && view.leader_silence >= self.timing.election_max {
             self.suspect(leader, view);
@@ -418,12 +428,13 @@ impl ElectionMachine {
     fn suspect(&mut self, leader: ElectedLeader, view: &ElectionView) {
         tracing::info!(leader = leader.node, "the leader does not respond: an election begins");
 
-        // No transfer matters any more: this leader was its successor, or cannot complete it.
+        // Forget the last transfer. Either the failed leader was its successor, so there is no
+        // choice left to respect, or the failed leader began it and cannot complete it.
         self.last_transfer = None;
         self.succession = None;
 
         // All followers notice a crash at the same time, and would split the vote. They therefore
-        // take turns, in the order of their ids.
+        // campaign one after another, in the order of their ids.
         let earlier_voters =
             view.voters.range(..self.node).filter(|id| **id != leader.node).count();
         let delay_per_voter = self.timing.heartbeat / 4;
@@ -433,7 +444,8 @@ impl ElectionMachine {
             Some(Suspicion { term: leader.term, expires: campaign_at + self.timing.election_max });
     }
 
-    /// Returns whether a recent probe has failed, and the leader has not refuted that.
+    /// Returns whether a recent probe of this leader has failed, and the leader has not been heard
+    /// again. Messages do not clear a leader whose process was found to have exited.
     fn suspects(&self, leader: ElectedLeader, view: &ElectionView) -> bool {
         let Some(Suspicion { term, expires }) = self.suspicion else { return false };
         term == leader.term && view.now < expires && !self.has_live_leader(view)
@@ -479,7 +491,8 @@ impl ElectionMachine {
                 (election_max + random_timeout).saturating_sub(view.leader_silence)
             }
             Phase::Voted { is_candidate, elapsed, timeout } => {
-                // A voter waits longer, because the winner has to connect before it is heard.
+                // A candidate waits 1 to 2 timeouts. A voter waits 1.5 to 2, because the winner has
+                // to connect before it is heard.
                 let factor = if is_candidate { 1.0 + self.jitter } else { 1.5 + self.jitter / 2.0 };
                 timeout.mul_f64(factor).saturating_sub(elapsed)
             }
@@ -533,7 +546,8 @@ impl ElectionMachine {
         match self.phase(view) {
             Phase::Saving => true,
             Phase::Voted { is_candidate, elapsed, timeout } => !is_candidate && elapsed < timeout,
-            // With a slow disk, a successor is not ready before the others miss the heartbeats.
+            // A successor with a slow disk may still be storing entries when the other followers
+            // miss the old leader's heartbeats. It must not help one of them to win instead.
             Phase::Following(leader) => self.is_successor_of(leader, view.now),
             Phase::Starting | Phase::Leading { .. } => false,
         }
@@ -605,7 +619,8 @@ impl ElectionMachine {
             return None;
         }
 
-        // A handover pauses all writes, so a leader that works does not follow every flapping link.
+        // A handover pauses all writes. If this leader works and the other voter only reaches more
+        // nodes, wait until the advantage is stable, in case a link is flapping.
         if better.advantage == Advantage::Reach {
             let advantage_has_lasted = now >= timers.was_best_at + REACH_ADVANTAGE_MIN;
             let last_transfer_is_old =

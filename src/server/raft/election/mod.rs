@@ -8,7 +8,7 @@
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
 //! - [`contacts`]: what this node has last heard from each peer
 //! - [`leadership`]: who leads, and whether this node is in contact with a majority
-//! - [`status`]: the same, as watchers see it
+//! - [`status`]: reports to watchers when this node has lost contact with the leader
 //! - `tests/system/simulation/openraft_assumptions.rs`, at the root of the repository: the
 //!   undocumented behaviour that the driver relies on
 

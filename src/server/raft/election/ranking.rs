@@ -1,8 +1,24 @@
 //! Ranks the voters as leaders (protocol C15 and C18).
 //!
-//! Every choice of a successor comes from this one ranking, whether the leader resigns by itself,
-//! stops, or is asked to hand over. A leader resigns only to a voter that ranks above it, so the
-//! successor finds no reason to hand the leadership back.
+//! Raft keeps any leader that can send heartbeats, even one with a failing disk, or one that some
+//! voters cannot reach. A leader therefore keeps comparing itself with the other voters, and
+//! resigns if one ranks above it. A voter's *reach* is the number of voters with a working disk to
+//! which it has working links, including itself. These criteria decide, in this order:
+//!
+//! 1. The voter is *fit*: its own disk works, and its reach is a quorum.
+//! 2. Its disk is *adequate*: there is no quorum of better disks that another voter could lead.
+//! 3. It has caught up with the log.
+//! 4. Its reach is greater.
+//!
+//! For example, five voters have good disks and the whole log, and the link between leader 1 and
+//! voter 5 breaks. All are still fit, but voter 2 has a reach of 5 and the leader only 4.
+//!
+//! A link is *proven* to work, known to be *broken*, or *unknown* until it has been probed. A
+//! leader resigns only if the other voter ranks higher however the unknown links turn out.
+//!
+//! Every automatic choice of a successor comes from this one ranking, whether the leader resigns by
+//! itself, stops, or is asked to hand over. A successor that ranks above the old leader therefore
+//! finds no reason to hand the leadership back.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +31,7 @@ use quorate_api::NodeId;
 #[derive(Debug)]
 pub struct Ranking {
     pub leader: NodeId,
+    /// The size of a majority of all voters, including those that are down.
     pub quorum: usize,
     /// The leader, and the other voters that may be running.
     pub voters: BTreeMap<NodeId, Voter>,
@@ -24,9 +41,9 @@ pub struct Ranking {
 #[derive(Debug)]
 pub struct Voter {
     pub disk: DiskGrade,
-    /// The voters to which both links are proven to work, including this voter.
+    /// The voters to which the links are proven in both directions, including this voter.
     pub proven_peers: BTreeSet<NodeId>,
-    /// The voters to which no link is known to be broken, including this voter.
+    /// The `proven_peers`, plus the voters to which the links are unknown.
     pub possible_peers: BTreeSet<NodeId>,
     /// True if the voter has nearly all of the leader's log, and can receive the rest.
     pub is_caught_up: bool,
@@ -39,7 +56,7 @@ pub struct Voter {
 pub enum DiskGrade {
     /// The disk hangs or is full, so it stores nothing.
     Stalled,
-    /// The disk has no room for a snapshot (protocol S4).
+    /// The disk has no space for a snapshot (protocol S4).
     ShortOfSpace,
     /// The disk stores entries long after the other voters have committed them.
     Slow,
@@ -56,20 +73,20 @@ pub struct BetterLeader {
 /// The most important respect in which a voter is better than the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advantage {
-    /// The leader's broken links rule out a quorum.
+    /// The leader's broken links keep it from reaching a quorum.
     Quorum,
     /// The leader's disk holds the cluster back.
     Disk,
-    /// The leader works, but the voter could serve more of the others.
+    /// The leader works, but the voter reaches more of the others.
     Reach,
 }
 
-/// The assumption about links that are neither proven nor broken.
+/// An assumption about the links that are neither proven nor broken.
 #[derive(Clone, Copy, Debug)]
 enum UnknownLinks {
-    /// Such links are assumed to work.
+    /// The best case for the voter that is being ranked.
     Work,
-    /// Such links are assumed to be broken.
+    /// The worst case for that voter.
     Fail,
 }
 
@@ -82,7 +99,7 @@ impl UnknownLinks {
     }
 }
 
-/// A voter's place in the ranking. The fields are compared in their order, and more is better.
+/// A voter's score by the four criteria. The fields are compared in order, and more is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Standing {
     /// True if the voter's disk works, and its reach is a quorum.
@@ -95,13 +112,14 @@ struct Standing {
 }
 
 impl Ranking {
-    /// Returns the successor of a leader that has to hand over, unless no voter has caught up.
+    /// Returns the best follower that has caught up, even if it ranks below the leader. This is for
+    /// a leader that has to hand over in any case.
     pub fn successor(&self) -> Option<NodeId> {
         self.best_of(self.followers().filter(|id| self.voters[id].is_caught_up))
     }
 
-    /// Returns the best voter among those that rank above the leader, however the links that are
-    /// in doubt turn out.
+    /// Returns the best of the voters that rank above the leader, however the unknown links turn
+    /// out.
     ///
     /// The voter need not have caught up, because the fit voters may be just those that the
     /// leader's entries do not reach. If it cannot win, an ordinary election follows.
@@ -119,9 +137,9 @@ impl Ranking {
         Some(BetterLeader { node, advantage })
     }
 
-    /// Returns whether some voter ranks above the leader, if the links that are in doubt work.
-    /// Unlike [`better_leader`](Self::better_leader), this does not change when a new round of
-    /// probes begins.
+    /// Returns whether some voter ranks above the leader, if the unknown links work. Unlike
+    /// [`better_leader`](Self::better_leader), this does not change when proven links become
+    /// unknown because they are due to be probed again.
     pub fn may_have_better_leader(&self) -> bool {
         self.voters_above_leader(UnknownLinks::Work).next().is_some()
     }
@@ -130,7 +148,8 @@ impl Ranking {
         self.voters.keys().copied().filter(|id| *id != self.leader)
     }
 
-    /// Returns the fit voters that rank above the leader, which gets the benefit of any doubt.
+    /// Returns the fit voters that rank above the leader. `assumption` applies to their links,
+    /// whereas the leader is always judged by its best case.
     fn voters_above_leader(&self, assumption: UnknownLinks) -> impl Iterator<Item = NodeId> {
         let own = self.standing(self.leader, UnknownLinks::Work);
         self.followers().filter(move |id| {
@@ -139,8 +158,8 @@ impl Ranking {
         })
     }
 
-    /// Returns the best of these voters. The standing that a voter may have counts first, and then
-    /// the one that is proven. The better disk, the longer log and the lower id break ties.
+    /// Returns the best of these voters, by their best case and then by their worst case. The
+    /// better disk, the longer log and the lower id break ties.
     fn best_of(&self, candidates: impl Iterator<Item = NodeId>) -> Option<NodeId> {
         candidates.max_by_key(|id| {
             let possible = self.standing(*id, UnknownLinks::Work);
@@ -161,12 +180,14 @@ impl Ranking {
         }
     }
 
-    /// Returns whether a leader with such a disk would do no harm.
+    /// Returns whether a leader with a disk of this grade would be as fast as any other.
     ///
     /// A leader applies only the entries on its own disk, so a bad disk there delays every write.
-    /// But if no voter reaches a quorum of better disks, any leader would wait for such a disk.
+    /// But if no voter reaches a quorum of better disks, any leader would have to wait for a disk
+    /// that is this bad.
     fn is_disk_adequate(&self, disk: DiskGrade, assumption: UnknownLinks) -> bool {
-        // A link that helps another voter counts against this disk, so the doubt is reversed.
+        // The best case for this disk is the worst case for the other voters' links, and vice
+        // versa.
         let has_better_quorum = |other: &Voter| {
             other.disk > disk && self.reach(other, assumption.opposite(), disk) >= self.quorum
         };

@@ -1,4 +1,18 @@
 //! Reports to watchers whether this node is in contact with a leader (protocol C10).
+//!
+//! A watcher that receives no events cannot tell a quiet cluster from a node that is partitioned.
+//! The node therefore reports when it *stalls*, which means that it has not caught up with a leader
+//! for twice `election_max`, and again when it recovers.
+//!
+//! One task, [`update_leader_status`], publishes the node's [`LeaderStatus`] on a channel. Each
+//! watch has a [`LeaderStatusReader`], which turns that status into the changes to report:
+//!
+//! | `is_stalled` | `stalls` | the reader reports                           |
+//! |--------------|----------|----------------------------------------------|
+//! | true         | 1        | `Stalled`                                    |
+//! | true         | 2        | `Stalled` again: it has missed a recovery    |
+//! | false        | 2        | `Recovered`                                  |
+//! | false        | 3        | nothing: stall 3 was over before it was read |
 
 use std::sync::Arc;
 
@@ -7,13 +21,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::leadership::{Leadership, Timing};
 
-/// This node's contact with a leader. Without it, watchers could not tell a partitioned node from a
-/// quiet cluster, because neither produces events.
+/// This node's contact with a leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaderStatus {
     /// True if this node reaches a majority that has a leader.
     pub has_quorum: bool,
-    /// True if this node has not caught up with a leader for two election timeouts.
+    /// True while this node stalls.
     pub is_stalled: bool,
     /// How many times this node has stalled so far, including the current stall.
     pub stalls: u64,
@@ -25,7 +38,8 @@ pub struct LeaderStatus {
 /// reads. The reader therefore compares the number of stalls, and reports each at most once.
 pub struct LeaderStatusReader {
     leader_status: watch::Receiver<LeaderStatus>,
-    /// The number of the last stall that needs no report. It never exceeds the status's `stalls`.
+    /// The number of the last stall that was reported, or that ended before this reader was
+    /// created. It never exceeds the status's `stalls`.
     reported_stalls: u64,
     /// True if the last reported change was a stall.
     must_report_recovery: bool,
@@ -34,7 +48,7 @@ pub struct LeaderStatusReader {
 /// A change of the leader status that a watcher needs to know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatusChange {
-    /// This node has not caught up with a leader for two election timeouts.
+    /// A stall has begun.
     Stalled,
     /// The stall that was reported is over.
     Recovered,

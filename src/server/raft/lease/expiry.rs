@@ -1,9 +1,18 @@
 //! Expires leases while this node leads (protocol C4, C5 and C16).
 //!
-//! The timers start once the leader has applied the first entry of its term, and stop when it loses
-//! the leadership. An expiry is proposed for the term in which the timer fired, and is never
-//! forwarded. openraft checks that term when it appends the entry, so a former leader that resumes
-//! after a pause cannot expire a lease.
+//! When a lease's holder stops sending keep-alives, the lease and its entries have to be deleted on
+//! all nodes. Only the leader has the timers, so it proposes the expiry as a log command. In each
+//! term in which this node leads, [`LeaseExpiry`] does the following:
+//!
+//! 1. It waits until the first entry of the term is applied, and starts a timer for every lease.
+//! 2. It proposes the expiry of the leases that are due, one log entry at a time.
+//! 3. It expires nothing during an *outage*, a time without a quorum, because holders cannot renew
+//!    then. Afterwards, it extends the deadlines.
+//! 4. It deletes a lease with more than [`EXPIRE_RELEASES_MAX`] entries in several log entries.
+//!
+//! An expiry is proposed for the term in which the timer fired, and is never forwarded. openraft
+//! checks that term when it appends the entry, so a former leader that resumes after a pause cannot
+//! expire a lease that its successor has renewed.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -27,10 +36,14 @@ use crate::registry::CommandFailure;
 pub struct LeaseExpiry {
     pub env: Env,
     pub raft: Raft,
+    /// The state that this node has applied, with the table of leases.
     pub view: StateView,
+    /// The lease timers, which are shared with the keep-alive handler.
     pub clock: Arc<LeaseClock>,
+    /// The metric that counts expired leases.
     pub expired: Counter,
     pub leadership: Arc<Leadership>,
+    /// The log, which shows whether this node's disk hangs.
     pub log: LogStore,
     pub timing: Timing,
     pub bugs: InjectedBugs,
@@ -105,6 +118,8 @@ impl LeaseExpiry {
         // At most one expiry is in flight. This loop polls it, instead of awaiting it, so that the
         // quorum is still checked while the expiry cannot commit.
         let mut pending_expiry = None;
+
+        // The deletion of large leases runs beside the expiries, and ends with this function.
         let deleting = self.finish_deletions(term);
         tokio::pin!(deleting);
 
@@ -113,8 +128,9 @@ impl LeaseExpiry {
                 return;
             };
 
-            // Check the quorum once per heartbeat interval, even if no lease is due. A long gap
-            // between successful checks then means an outage.
+            // Check the quorum once per heartbeat interval, even if no lease is due, so that a long
+            // gap between two successful checks means an outage. Wake up earlier for a lease only
+            // if its expiry could be proposed.
             let next_heartbeat = checked_at + self.timing.heartbeat;
             let check_at = if has_quorum && pending_expiry.is_none() {
                 next_due.min(next_heartbeat)
@@ -143,8 +159,9 @@ impl LeaseExpiry {
         }
     }
 
-    /// Returns whether this leader has a quorum now, and resumes the timers if an outage has just
-    /// ended. `quorum_seen_at` is the last time with a quorum. A pause of this process is an outage.
+    /// Returns whether this leader has a quorum with working disks. If so, advances
+    /// `quorum_seen_at`, and extends the deadlines if the last quorum was seen so long ago that
+    /// there was an outage. A pause of this process looks the same, and counts as an outage too.
     fn track_quorum(&self, quorum_seen_at: &mut Instant, now: Instant) -> bool {
         if injected!(self.bugs, ExpireDuringOutage) {
             return true;
@@ -179,8 +196,8 @@ impl LeaseExpiry {
 
     /// Proposes the expiry of these leases, and waits for the outcome.
     async fn expire(&self, term: u64, leases: Vec<u64>) {
-        // A lease that is too long for one log entry is always selected alone. This entry begins
-        // its deletion, and `finish_deletions` completes it.
+        // A lease with too many entries for one log entry is always selected alone. This log
+        // command begins its deletion, and `finish_deletions` completes it.
         let log_command = match leases[..] {
             [lease] if self.needs_several_log_entries(lease) => release_command(lease),
             _ => LogCommand::Expire { leases: leases.clone() },
@@ -212,6 +229,8 @@ impl LeaseExpiry {
         let mut clock_changed = self.clock.subscribe();
         loop {
             clock_changed.borrow_and_update();
+
+            // A lease is *ending* if clients no longer see it, but some of its entries remain.
             let next = self.view.now().table.ending().first();
             match next {
                 Some(lease) => {

@@ -1,12 +1,18 @@
-//! Handles keep-alives at the leader. A keep-alive is acknowledged only when no leader, old or new,
-//! can expire the lease within its renewed TTL (protocol C4).
+//! Handles keep-alives at the leader, and requests for the time that a lease has left.
 //!
-//! One round serves all keep-alives that arrived together:
+//! A client whose keep-alive is acknowledged relies on its locks for another TTL. But keep-alives
+//! are not written to the log. If a partitioned leader simply acknowledged them, its successor
+//! would never hear of them, and would expire the lease while the client still used its locks. A
+//! keep-alive is therefore acknowledged only when no leader, old or new, can expire the lease
+//! within its renewed TTL (protocol C4).
 //!
-//! 1. Extend the deadlines when the requests arrive.
-//! 2. Wait for any expiry of these leases that is in progress.
-//! 3. Confirm the leadership in a quorum round (ReadIndex) that starts after the requests arrived,
-//!    and apply the log up to the read index.
+//! Keep-alives that arrive together are served in one *round*:
+//!
+//! 1. Extend the deadlines.
+//! 2. If one of the leases is already being expired, wait for the outcome, and begin again.
+//! 3. Have a quorum confirm that this node still leads (ReadIndex), and apply the log up to the
+//!    read index. Any successor is then elected after the requests arrived, and starts its timers
+//!    with a full TTL.
 //! 4. Check that the leases still exist, and that this node still leads in the same term.
 
 use std::collections::BTreeSet;
@@ -87,7 +93,7 @@ impl LeaseService {
     }
 }
 
-/// The handles with which a round renews leases.
+/// The part of the [`LeaseService`] that runs the rounds. The batcher's task shares it.
 struct LeaseRenewer {
     view: StateView,
     reads: Arc<Reads>,
@@ -101,7 +107,7 @@ struct Round {
     /// The term whose timers were extended. The round acknowledges nothing in any other term,
     /// because another leader may have expired the leases in between.
     term: u64,
-    /// The numbers of the leases whose deadline was extended.
+    /// The leases whose deadline was extended, by their numbers in the table.
     extended: BTreeSet<u64>,
     /// True if one of the leases is being expired, so the round has to wait.
     has_expiring: bool,
@@ -172,8 +178,8 @@ impl LeaseRenewer {
 
             for request in requests {
                 for id in &request.leases {
-                    // This state may be stale, so a rejection must wait for the end of the round
-                    // (protocol C2).
+                    // This table may not have a lease that was just created. An unknown lease is
+                    // therefore rejected only at the end of the round (protocol C2).
                     let Ok(lease) = state.table.renewable(id, request.by.as_ref()) else {
                         continue;
                     };
@@ -214,8 +220,8 @@ impl LeaseRenewer {
         }
     }
 
-    /// Runs a quorum round, and waits until its read index is applied, so that the table reflects
-    /// every expiry that was committed before. Returns the term that the quorum confirmed.
+    /// Has a quorum confirm this leader, and waits until the read index is applied, so that the
+    /// table reflects every expiry that was committed before. Returns the confirmed term.
     async fn apply_read_index(&self) -> Result<u64, FailureReason> {
         let read = self.reads.leaders_index().await?;
         self.view.wait_for(read.index).await?;
@@ -264,11 +270,12 @@ impl LeaseRenewer {
             return true;
         }
 
-        // A quorum round can take longer than the TTL, so even the extended deadline may be over.
+        // The quorum can take longer than the TTL, so even the extended deadline may have passed.
         timers.state(number) == TimerState::Running
     }
 
-    /// Returns how much time a lease has left, according to the timers of a confirmed leader.
+    /// Returns how much time a lease has left, according to the timers of a confirmed leader. The
+    /// reply has no time if the lease does not exist.
     async fn time_left(&self, id: &LeaseId) -> ForwardResult {
         let read = self.reads.leaders_index().await.map_err(CommandFailure::NotApplied)?;
 
@@ -307,6 +314,7 @@ impl LeaseRenewer {
     }
 }
 
+/// Waits until the timers change, for at most [`POLL_PERIOD`].
 async fn wait_for_change(clock_changed: &mut watch::Receiver<()>) {
     let _ = timeout(POLL_PERIOD, clock_changed.changed()).await;
 }

@@ -1,10 +1,22 @@
-//! Lease deadlines. The timers belong to one leader's term, and are dropped when the leadership is
-//! lost (protocol C4).
+//! Keeps the deadline of each lease, in the leader's memory (protocol C4).
 //!
-//! [`LeaseTimers`] is pure: the time is an argument. A keep-alive only updates a deadline in a hash
-//! map. The priority queue holds each lease once, no later than its deadline, and an outdated queue
-//! entry is corrected when it comes due. The state machine, the keep-alive handler and the expiry
-//! task share the timers through [`LeaseClock`].
+//! A client keeps its names by renewing a lease before the lease's TTL has passed. Writing each
+//! keep-alive to the log would be too expensive, so only the leader knows the deadlines, and only
+//! the expiry is replicated. A new leader starts every timer with the full TTL.
+//!
+//! There are far more keep-alives than expiries, so a keep-alive only updates a hash map. The
+//! priority queue of deadlines is corrected when an outdated item comes due. With a TTL of 10 s:
+//!
+//! | time | event                                        | deadline | queued for |
+//! |------|----------------------------------------------|----------|------------|
+//! | 0 s  | the lease is created                         | 10 s     | 10 s       |
+//! | 4 s  | a keep-alive arrives                         | 14 s     | 10 s       |
+//! | 10 s | `take_due` finds the later deadline          | 14 s     | 14 s       |
+//! | 14 s | `take_due` returns it, and it is *expiring*  | 14 s     |            |
+//!
+//! The timer is removed when the expiry is applied. [`LeaseTimers`] holds the timers of one term,
+//! and takes the time as an argument. [`LeaseClock`] shares them between the state machine, the
+//! keep-alive handler and the expiry task.
 
 #![allow(
     clippy::disallowed_types,
@@ -30,7 +42,7 @@ const CHECK_PERIOD_MIN: Duration = Duration::from_millis(100);
 /// not need to wake the expiry task.
 const CHECK_PERIOD_MAX: Duration = Duration::from_millis(500);
 
-/// The longest queue that a debug build checks.
+/// Maximum number of timers for which a debug build asserts the invariants, which takes a scan.
 const ASSERTED_LEN_MAX: usize = 256;
 
 /// The lease timers of one leader's term.
@@ -47,9 +59,10 @@ const ASSERTED_LEN_MAX: usize = 256;
 #[derive(Debug)]
 pub struct LeaseTimers {
     term: u64,
-    /// The timers, by lease number.
+    /// The timers, by lease number. That is the table's internal key, not the id that clients use.
     leases: HashMap<u64, Timer>,
-    /// When to examine each lease next, earliest first. It can still list deleted leases.
+    /// The time at which to examine each lease next, and its number, earliest first. Deleted leases
+    /// can still be listed.
     queue: BinaryHeap<Reverse<(Instant, u64)>>,
 }
 
@@ -69,7 +82,7 @@ pub enum TimerState {
     Running,
     /// The expiry has been proposed, so the keep-alive waits for its outcome.
     Expiring,
-    /// There is no timer for this lease.
+    /// There is no timer: the lease is deleted, or its creation has not been reported yet.
     Missing,
 }
 
@@ -113,8 +126,8 @@ impl LeaseTimers {
             LeaseEvent::Ended { number } => {
                 self.leases.remove(&number);
 
-                // The queue entry may not come due for a day, and no memory budget counts it.
-                // Removing obsolete entries takes a scan, so wait until they are the majority.
+                // The lease's queue item may not come due for a day, and no memory budget counts
+                // it. Removing obsolete items takes a scan, so wait until they are the majority.
                 if self.queue.len() > 2 * self.leases.len() {
                     self.queue.retain(|Reverse((_, number))| self.leases.contains_key(number));
                 }
@@ -122,7 +135,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Extends the deadline. Call this when a keep-alive arrives, before anything else.
+    /// Extends the deadline to a full TTL from `now`, unless the lease is expiring. Call this as
+    /// soon as a keep-alive arrives, before the leadership is confirmed.
     pub fn renew(&mut self, number: u64, now: Instant) -> TimerState {
         match self.leases.get_mut(&number) {
             None => TimerState::Missing,
@@ -161,8 +175,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns the leases to expire now, up to the limits of one log entry, and marks them as
-    /// expiring. `entry_count` returns the number of entries that are bound to a lease.
+    /// Returns the leases to expire now, as many as fit into one log entry, and marks them as
+    /// expiring. `entry_count` returns how many names and group members are bound to a lease.
     pub fn take_due(&mut self, now: Instant, entry_count: impl Fn(u64) -> u64) -> Vec<u64> {
         if cfg!(debug_assertions) {
             self.assert_invariants(now);
@@ -173,7 +187,7 @@ impl LeaseTimers {
         while let Some(Reverse((queued_at, number))) = self.queue.peek().copied()
             && queued_at <= now
         {
-            // The queue entry is obsolete if the lease is gone, or is already being expired.
+            // The queue item is obsolete if the lease is gone, or is already being expired.
             let Some(timer) = self.leases.get_mut(&number).filter(|timer| !timer.expiring) else {
                 self.queue.pop();
                 continue;
@@ -239,8 +253,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns when to check for due leases next, given the last check at `checked_at`. The result
-    /// may be too early, but never too late.
+    /// Returns when to call [`take_due`](Self::take_due) next, given the last call at `checked_at`.
+    /// That call may find nothing due, or find leases that are up to `CHECK_PERIOD_MIN` overdue.
     pub fn next_check(&self, checked_at: Instant) -> Instant {
         match self.queue.peek() {
             // More leases were due than fit in one log entry, so check again immediately.
@@ -335,7 +349,8 @@ impl LeaseClock {
         *phase = Phase::Loading(Vec::new());
     }
 
-    /// Starts timers that were made from a state published after [`begin_loading`](Self::begin_loading).
+    /// Starts timers that were built from a table which was read after
+    /// [`begin_loading`](Self::begin_loading).
     pub fn start(&self, mut timers: LeaseTimers) {
         let mut phase = self.phase();
         debug_assert!(
@@ -384,7 +399,7 @@ impl LeaseClock {
         }
     }
 
-    /// Postpones expiries that were definitely not proposed.
+    /// Calls [`LeaseTimers::postpone`] on the timers of `term`, and wakes the waiting keep-alives.
     pub fn postpone(&self, term: u64, numbers: &[u64]) {
         self.timers_in_term(term, |timers| timers.postpone(numbers, Instant::now()));
         self.changed.send_replace(());

@@ -1,5 +1,17 @@
-//! Admission control at the leader. Before it proposes a log command, the leader checks the cluster
-//! version, and that there is space in the backlog, in memory and on the disks of a quorum.
+//! Admission control: decides whether the leader proposes a command.
+//!
+//! Once a command is committed, every node has to store and apply it. The leader is therefore the
+//! last place where a lack of resources can reject the command. It checks:
+//!
+//! | resource         | meaning                                   | if it is exhausted      |
+//! |------------------|-------------------------------------------|-------------------------|
+//! | forwarded permit | peers' requests in progress               | `Overloaded`            |
+//! | table space      | memory, and the disks of a quorum         | `Full`                  |
+//! | backlog          | bytes that are proposed but not applied   | wait, then `Overloaded` |
+//! | log space        | the log's share of the leader's own disk  | wait, then `Overloaded` |
+//!
+//! It also rejects a command that needs a higher version than the cluster has. On any node, this
+//! file reports the table's usage and limits.
 
 use std::sync::Arc;
 
@@ -24,26 +36,28 @@ use crate::raft::table::GROWTH_FACTOR_MAX;
 use crate::raft::types::version_of;
 use crate::registry::CommandFailure;
 
-/// Maximum number of forwarded commands in flight, in case a peer ignores the limits on its
-/// clients. A large command counts once for each [`BYTES_PER_PERMIT`] bytes.
+/// The number of permits for forwarded requests in progress, in case a peer ignores the limits on
+/// its clients.
 const FORWARDED_PERMITS: usize = 16 * 1024;
+/// A forwarded request takes one permit, and another one for each time that it has this many bytes.
 const BYTES_PER_PERMIT: usize = 4 * 1024;
 
+// Otherwise the largest command would wait for the backlog forever.
 const _: () = assert!(LOG_COMMAND_LEN_MAX <= BACKLOG_BYTES_MAX);
 
-/// The part of a node that decides whether there is room for a command.
+/// The part of a node that admits commands to the log.
 ///
 /// - A command holds its [`ProposalPermit`] until its log entry is applied or discarded. Otherwise
 ///   clients that time out and write again could grow the log without limit (protocol C17).
-/// - A command holds no room in the table while it waits for room in the backlog, because that
-///   would keep the room from commands that could proceed.
+/// - A command holds no table space while it waits for the backlog, because other commands could
+///   use that space meanwhile.
 /// - Every rejection happens before the command is proposed, so it is certainly not applied.
 pub struct CommandAdmission {
     /// Permits for the commands and keep-alives that peers have forwarded.
     forwarded: Semaphore,
     /// The bytes that are proposed but not yet applied.
     backlog: Backlog,
-    /// The room that those commands may take in a nearly full table.
+    /// The space that is set aside for those commands while the table is nearly full.
     table: TableAdmission,
     memory: Budget,
     disks: Arc<QuorumDisks>,
@@ -105,7 +119,7 @@ impl CommandAdmission {
     ) -> Result<ProposalPermit, CommandFailure> {
         self.check_version(proposal)?;
 
-        // Usually there is room everywhere, and the command does not wait.
+        // Usually there is space everywhere, and the command does not wait.
         let table_space = self.reserve_table_space(proposal)?;
         let bytes = proposal.bytes().len() + ENTRY_OVERHEAD_BYTES;
         match self.backlog.try_reserve(bytes, proposal.is_large()) {
@@ -156,9 +170,12 @@ impl CommandAdmission {
         Ok(())
     }
 
-    /// Rejects a log command that does not fit in memory, or on the disks of a quorum. Only the
-    /// leader checks this, before it proposes the log command, so replicas never diverge (protocol
-    /// M2 and S4).
+    /// Sets aside the space by which a log command may grow the table, or rejects the command if it
+    /// does not fit in memory or on the disks of a quorum. Returns `None` if no reservation is
+    /// needed.
+    ///
+    /// Only the leader checks this, before it proposes the log command, so replicas never diverge
+    /// (protocol M2 and S4).
     fn reserve_table_space(
         &self,
         proposal: &Proposal,
@@ -167,7 +184,8 @@ impl CommandAdmission {
         let capacity = self.disks.capacity_for_admission();
         let limits = self.table_limits(capacity);
 
-        // The log command need not be decoded if not even a whole backlog could reach the reserve.
+        // Only the last fifth of the table is rationed. If even a whole backlog of commands could
+        // not grow the table that far, there is no need to decode this one.
         let backlog_growth_max = GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX;
         if table.bytes() + backlog_growth_max < limits.unreserved() {
             return Ok(None);
@@ -176,7 +194,7 @@ impl CommandAdmission {
         let log_command = proposal.decode().map_err(rejected)?;
         let actions = log_command.commands().iter().map(|command| &command.action);
         let table_space = match capacity {
-            // Deleting is how clients make room on a nearly full disk.
+            // Deleting is how clients free space on a nearly full disk.
             DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
             DiskCapacity::Table(_) => {
@@ -198,7 +216,8 @@ impl CommandAdmission {
         (self.view.now().table.usage(), self.table_limits(disk))
     }
 
-    /// Reports the table's usage to the [`TableAdmission`].
+    /// Updates the [`TableAdmission`], which shares a nearly full table among this many tenants.
+    /// Call this a few times a second.
     pub fn observe_usage(&self, tenants: usize) {
         let (usage, limits) = self.table_usage();
         self.table.observe(&usage, limits, tenants);

@@ -1,6 +1,19 @@
-//! Batches requests: those that arrive while one batch is processed form the next batch.
+//! Combines concurrent requests into batches.
 //!
-//! Forwarded commands, proposals, read rounds and keep-alives all use this.
+//! A sync or a round trip costs about as much for a thousand requests as for one. A [`Batcher`]
+//! therefore executes one batch at a time, and the requests that arrive meanwhile form the next
+//! batch. A lone request is not delayed, and the batches grow with the load:
+//!
+//! ```text
+//! requests    A   B  C D     E F
+//! batches     [A        ][B C D    ][E F    ]
+//! ```
+//!
+//! Before a batch starts, more requests get a chance to join it, in one of two ways. By default,
+//! the batcher only yields to other tasks a few times. With a [`BatchTimer`], it waits for
+//! milliseconds if requests are frequent.
+//!
+//! Forwarded commands, proposals, reads and keep-alives all use this.
 
 use std::time::Duration;
 
@@ -14,13 +27,14 @@ use crate::registry::CommandFailure;
 
 /// Maximum number of queued requests. Further requests are rejected as overloaded.
 const QUEUE_LEN_MAX: usize = 64 * 1024;
-/// The time after which the next batch starts concurrently, in case a peer never responds.
+/// How long a running batch holds up the next one. After that, both run concurrently, in case a
+/// peer never responds.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(20);
-/// The number of polls that find no new request before a batch starts.
+/// A batch without a timer starts once this many yields have brought no new request.
 const IDLE_YIELDS_MAX: usize = 3;
 
-/// A queue of requests `Request`, which a task executes in batches until the queue is dropped. Each
-/// request gets its own response `Response`.
+/// A queue of requests, which a task executes in batches until the queue is dropped. Each request
+/// gets its own response.
 ///
 /// - A request never joins a batch that has already started. Linearizable reads and keep-alives
 ///   depend on this, because their quorum round must begin after they arrived (protocol C4, C8).
@@ -48,8 +62,7 @@ pub struct BatchLimits<Request> {
     pub weight: fn(&Request) -> usize,
     /// Maximum weight of a batch. A single request that is heavier forms its own batch.
     pub weight_max: usize,
-    /// Delays batches so that more requests can join. With `None`, a batch starts as soon as the
-    /// previous one has finished.
+    /// Delays batches under load, so that more requests can join.
     pub timer: Option<BatchTimer>,
 }
 
@@ -84,8 +97,12 @@ impl<Request: Send + 'static, Response: Send + 'static> Batcher<Request, Respons
         QUEUE_LEN_MAX - self.queue.capacity()
     }
 
-    /// Returns the response from a batch that starts after this call. A request that is cancelled
-    /// before its batch starts is skipped.
+    /// Returns the response from a batch that starts after this call. Fails if the queue is full,
+    /// or the node is stopping.
+    ///
+    /// If this future is dropped while the request is queued, the request is skipped. Once the
+    /// request has been taken from the queue, it is executed, even if its batch has not started
+    /// yet.
     pub async fn call(&self, request: Request) -> Result<Response, CommandFailure> {
         let (caller, response) = oneshot::channel();
         if self.queue.try_send(Call { request, caller }).is_err() {
@@ -96,8 +113,9 @@ impl<Request: Send + 'static, Response: Send + 'static> Batcher<Request, Respons
     }
 }
 
-/// Waits for the result of a [`Batcher::call`] until the deadline. The outcome of a timeout is
-/// unknown, because the request's batch may have started.
+/// Waits for a [`Batcher::call`] until the deadline, and merges three kinds of failure: the
+/// request's own, the batcher's, and a timeout. The outcome of a timeout is unknown, because the
+/// request's batch may have started.
 pub async fn until_deadline<T>(
     deadline: Instant,
     call: impl Future<Output = Result<Result<T, CommandFailure>, CommandFailure>>,
@@ -113,7 +131,7 @@ pub async fn until_deadline<T>(
 struct Collector<Request, Response> {
     calls: mpsc::Receiver<Call<Request, Response>>,
     limits: BatchLimits<Request>,
-    /// The request that did not fit into the previous batch.
+    /// The request that did not fit into the previous batch, and therefore begins the next one.
     next_first: Option<Call<Request, Response>>,
     /// The number of requests in the previous batch.
     previous_len: usize,
@@ -159,7 +177,7 @@ impl<Request: Send + 'static, Response: Send + 'static> Collector<Request, Respo
         };
         let batch = self.fill_batch(first);
 
-        // The size of this batch decides how long the next one waits for more requests.
+        // Both ways of waiting for more requests adapt to the size of this batch.
         self.previous_len = batch.len();
         let now_ms = self.now_ms();
         if let Some(timer) = &mut self.limits.timer {
@@ -220,6 +238,7 @@ impl<Request: Send + 'static, Response: Send + 'static> Collector<Request, Respo
     }
 }
 
+/// Sends each caller its response, unless the caller has given up.
 fn deliver<Response>(callers: Vec<oneshot::Sender<Response>>, responses: Vec<Response>) {
     debug_assert_eq!(callers.len(), responses.len(), "a batch needs one response per request");
 

@@ -1,5 +1,20 @@
-//! Forwards requests from a follower to the leader. There is one connection to each peer, and each
-//! RPC carries the commands or keep-alives of many clients.
+//! Forwards requests from a follower to the leader.
+//!
+//! A client may talk to any node, but only the leader can write, renew leases and confirm reads.
+//! This file has both ends of the exchange: the [`Forwarder`] that sends, [`serve`] that receives,
+//! and the messages between them. There is one connection to each peer, and one RPC carries the
+//! requests of many clients:
+//!
+//! ```text
+//! small commands ─▶ batcher ─┐
+//! large commands ─▶ batcher ─┤   (timeout in ms, [request, ...])
+//! keep-alives ────▶ batcher ─┼─────────────────────────────────▶ leader
+//! other requests ────────────┘ ◀──────── [result, ...] ─────────
+//! ```
+//!
+//! A *client batch* differs from a batcher's batch, in that it is a single request in which one
+//! client has sent several commands. Its response can be large, so the forwarder limits how many
+//! such responses are outstanding. Their *weight* estimates their size.
 //!
 //! [`RpcError`] says what is known about a request that got no response. If it was never written to
 //! the connection, it was definitely not executed. Otherwise its outcome is unknown.
@@ -35,23 +50,23 @@ pub const KEEP_ALIVE_SPACING_MS: u64 = 50;
 /// client sends more. An id has at most [`ID_LEN_MAX`](quorate_api::ID_LEN_MAX) bytes, so a request
 /// stays far below the frame limit.
 pub const IDS_MAX: usize = 10_000;
-/// Maximum weight of the response to a client's batch, where one unit is the size of a result with
-/// the largest possible metadata. That amounts to 1 MiB of metadata and about as much other data,
-/// so the response to one RPC stays far below the frame limit.
+/// Maximum weight of the response to a client batch. One unit is the size of a result with the
+/// largest possible metadata. The maximum amounts to 1 MiB of metadata and about as much other
+/// data, so the response to one RPC stays far below the frame limit.
 const RESPONSE_WEIGHT_MAX: usize = 128;
-/// Maximum total weight of the outstanding results of forwarded batches. The leader closes a
+/// Maximum total weight of the outstanding responses to client batches. The leader closes a
 /// connection with too many unread bytes, which would make the outcome of every request unknown.
 const RESPONSE_WEIGHT_IN_FLIGHT_MAX: usize = 16 * RESPONSE_WEIGHT_MAX;
 
 /// A request to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardRequest {
-    /// Proposes a command or a batch for one log entry.
+    /// Proposes a command or a client batch for one log entry.
     Command { proposal: Proposal },
     /// Asks for the read index: the log index that a node must apply to serve a linearizable read.
     ReadIndex,
-    /// Transfers the leadership to a node, or to the most up-to-date voter if `to` is `None`. There
-    /// is no such request for membership changes, because a compromised member could use it to
+    /// Transfers the leadership to a node, or to the best-ranked voter if `to` is `None`. Other
+    /// membership changes cannot be forwarded, because a compromised member could use that to
     /// remove all others.
     TransferLead { to: Option<NodeId> },
     /// Keeps leases alive.
@@ -65,19 +80,14 @@ pub enum ForwardRequest {
 pub enum ForwardReply {
     /// The result of each client command of a log entry.
     Applied(Vec<CommandResult>),
+    /// The read index.
     Index(u64),
     /// The result of a leadership transfer.
     LeadDecided(Result<MembershipOutcome, MembershipRejection>),
     /// The result for each lease.
-    KeptAlive {
-        leases: Vec<Result<KeepAliveReply, Rejection>>,
-        revision: u64,
-    },
+    KeptAlive { leases: Vec<Result<KeepAliveReply, Rejection>>, revision: u64 },
     /// A lease's remaining TTL, or `None` if it does not exist, along with the leader's read index.
-    Lease {
-        index: u64,
-        left_ms: Option<u64>,
-    },
+    Lease { index: u64, left_ms: Option<u64> },
 }
 
 /// The result of a request to the leader.
@@ -106,7 +116,8 @@ impl ForwardRequest {
         }
     }
 
-    /// Returns how much this request counts towards [`COMMANDS_WEIGHT_MAX`] or [`IDS_MAX`].
+    /// Returns how much this request counts towards the limit of one RPC, which is
+    /// [`COMMANDS_WEIGHT_MAX`] for commands and [`IDS_MAX`] for keep-alives.
     fn weight(&self) -> usize {
         match self {
             ForwardRequest::Command { proposal } => proposal.weight().max(self.response_weight()),
@@ -117,8 +128,8 @@ impl ForwardRequest {
         }
     }
 
-    /// Returns the weight of the response to a batch, or 0 for other requests. Even a small command
-    /// can be rejected with a response that contains large metadata.
+    /// Returns the weight of the response to a client batch, or 0 for other requests. Each command
+    /// counts, because even a small one can be rejected with a result that has large metadata.
     fn response_weight(&self) -> usize {
         let ForwardRequest::Command { proposal } = self else { return 0 };
         proposal.batch_len().map_or(0, |len| len.min(RESPONSE_WEIGHT_MAX))
@@ -134,7 +145,7 @@ pub struct Forwarder {
     small_commands: Arc<RequestBatcher>,
     large_commands: Arc<RequestBatcher>,
     keep_alives: Arc<RequestBatcher>,
-    /// Permits for the weight of the outstanding results of clients' batches.
+    /// One permit for each unit of [`RESPONSE_WEIGHT_IN_FLIGHT_MAX`].
     response_permits: Arc<Semaphore>,
 }
 
@@ -154,11 +165,13 @@ struct Connections {
     transport: PeerTransport,
     contacts: Arc<Contacts>,
     peers: RwLock<BTreeMap<NodeId, PeerHandle>>,
+    /// Returns a member's address, or `None` for a node that is no member.
     address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
 }
 
 /// The handle of the task that owns the connection to one peer.
 struct PeerHandle {
+    /// Queues RPCs for the task.
     client: RpcClient,
     /// Makes the task dial without waiting for a request.
     dial_now: Arc<Notify>,
@@ -201,7 +214,8 @@ impl Forwarder {
         self.connections.with_peer(peer, |handle| handle.dial_now.notify_one());
     }
 
-    /// Sends a request to this peer, and returns its response.
+    /// Sends a request to this peer. The outer error means that no response has arrived, and the
+    /// inner one that the peer has responded with a failure.
     pub async fn ask(
         &self,
         peer: NodeId,
@@ -222,7 +236,7 @@ impl Forwarder {
             }
         };
 
-        // A client's batch waits until the connection has room for its results.
+        // A client batch waits until few enough other responses are outstanding.
         let _permit = match request.response_weight() as u32 {
             0 => None,
             weight => {
@@ -233,7 +247,8 @@ impl Forwarder {
             }
         };
 
-        // Only a request that the queue rejects has certainly not been sent.
+        // A request that the full queue rejects has certainly not been sent. After a timeout, it
+        // may have been.
         let queued = QueuedRequest { peer, request: request.clone(), deadline };
         match timeout_at(deadline, batcher.call(queued)).await {
             Ok(Ok(result)) => result,
@@ -300,7 +315,7 @@ impl Connections {
         }
     }
 
-    /// Uses the handle for a peer, after starting its task if there is none.
+    /// Calls `work` with the handle for a peer, after starting the peer's task if none is running.
     fn with_peer<T>(self: &Arc<Self>, peer: NodeId, work: impl FnOnce(&PeerHandle) -> T) -> T {
         let peers = self.peers.read().expect("no panic while held");
         if let Some(handle) = peers.get(&peer)
@@ -322,8 +337,8 @@ impl Connections {
     }
 }
 
-/// Owns the connection to one peer, and opens it for a request or when it is `dial_now`. Returns when
-/// the [`Forwarder`] is dropped.
+/// Owns the connection to one peer, and opens it when a request is queued or `dial_now` is
+/// notified. Returns when the [`Forwarder`] is dropped.
 async fn run_connection(
     connections: Weak<Connections>,
     peer: NodeId,
@@ -336,7 +351,8 @@ async fn run_connection(
             () = dial_now.notified() => {}
         }
 
-        // A strong reference must not be held across a dial or for the life of a connection.
+        // Hold the strong reference only briefly. During a dial or a connection, it would keep this
+        // task alive after the forwarder is dropped.
         let Some(strong) = connections.upgrade() else { return };
         let transport = strong.transport.clone();
         let contacts = strong.contacts.clone();
@@ -363,6 +379,7 @@ pub fn encode_requests(timeout_ms: u64, requests: &[&ForwardRequest]) -> Bytes {
     postcard::to_stdvec(&(timeout_ms, requests)).expect("requests are plain data").into()
 }
 
+/// Returns the timeout in milliseconds and the requests, or `None` if the bytes are malformed.
 pub fn decode_requests(bytes: &[u8]) -> Option<(u64, Vec<ForwardRequest>)> {
     postcard::from_bytes(bytes).ok()
 }

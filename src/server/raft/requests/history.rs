@@ -1,7 +1,21 @@
 //! Resolves the positions that clients send, for watches and for reads with a minimum revision.
 //!
-//! A position may come from a node that is ahead of this one, from a part of the history that has
-//! been compacted, or from another cluster (protocol C10).
+//! Each change of the table has a revision number, and each node keeps the recent changes as its
+//! *history*. A client's *position* is the last revision that it has seen, and usually identifies
+//! the cluster too. The client may have got it from any node, a long time ago (protocol C10).
+//! Suppose that this node's history has the revisions 100 to 200, and the cluster is at 210:
+//!
+//! | position           | a watch from there                                       |
+//! |--------------------|----------------------------------------------------------|
+//! | 150                | begins with revision 151                                 |
+//! | 205                | waits until this node has applied 205                    |
+//! | 50                 | cannot continue: those changes are *compacted* (dropped) |
+//! | 900                | cannot continue: the cluster was probably rebuilt        |
+//! | of another cluster | cannot continue                                          |
+//!
+//! A watch that cannot continue either fails, or begins with a *resync*, an event that tells the
+//! client to read the state again. The history can also prove that the names which a client has
+//! read are unchanged since its position.
 
 use quorate_api::{
     Consistency, FailureReason, Filter, Name, Position, Revision, WatchFrom, WatchRequest,
@@ -13,7 +27,7 @@ use super::watch::{RaftWatch, WatchSource};
 use crate::raft::state_machine::{PublishedState, StateView};
 use crate::registry::{HistoryCheck, QueryOptions, WatchFailure};
 
-/// The revisions that this node has applied, and the changes that it still has of them.
+/// The part of a node that compares clients' positions with its own history.
 pub struct RevisionHistory {
     source: WatchSource,
     view: StateView,
@@ -117,9 +131,10 @@ impl RevisionHistory {
         FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) }
     }
 
-    /// Returns the revision after which a watch resumes, which is normally `revision`. If that has
-    /// been compacted, a watch of a single unchanged name can skip to the current revision, because
-    /// it has missed nothing.
+    /// Returns the revision after which a watch resumes, which is normally `revision`. The
+    /// exception is a watch of a single name whose position has been compacted. If the name's entry
+    /// shows no change since then, the watch has missed nothing, and resumes at the current
+    /// revision.
     fn resume_revision(&self, revision: u64, filter: &Filter) -> u64 {
         let table = &self.view.now().table;
         let Some(name) = filter.only_name() else { return revision };
@@ -131,8 +146,8 @@ impl RevisionHistory {
         if is_unchanged && is_compacted { table.revision() } else { revision }
     }
 
-    /// Returns the current position, and whether the history proves that no name that the caller
-    /// `wants` has changed after `since`. Returns `None` while the history is incomplete.
+    /// Returns the current position, and whether the history proves that the names which `wants`
+    /// selects are unchanged after `since`. Returns `None` while the history is incomplete.
     pub fn check(
         &self,
         since: Option<&Position>,

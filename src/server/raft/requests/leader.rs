@@ -1,6 +1,14 @@
-//! The leader's side of a request, whether it comes from this node or from a peer.
+//! Executes a request at the leader, whether it comes from this node's client or from a peer.
 //!
-//! The futures of rare requests are boxed, because a future is as large as its largest path.
+//! The [`LeaderService`] checks that this node leads, and hands the request to the part that
+//! executes it:
+//!
+//! | request                | executed by                                 |
+//! |------------------------|---------------------------------------------|
+//! | `Command`              | [`CommandAdmission`], then the [`Proposer`] |
+//! | `KeepAlive`, `Lease`   | [`LeaseService`]                            |
+//! | `ReadIndex`            | [`Reads`]                                   |
+//! | `TransferLead`         | [`MembershipChanger`]                       |
 
 use std::sync::Arc;
 
@@ -64,6 +72,8 @@ impl LeaderService {
             return Err(NOT_LEADER);
         }
 
+        // A future is as large as its largest branch. Some branches are boxed, so that they do not
+        // add to the memory of every command in progress.
         match request {
             ForwardRequest::Command { proposal } => {
                 let permit = self.admission.admit_to_log(&proposal, deadline).await?;

@@ -5,7 +5,7 @@
 //! - [`batcher`]: combines concurrent requests into batches
 //! - [`leader`]: hands each request at the leader to the part that executes it
 //! - [`admission`]: what the leader checks before it proposes a command
-//! - [`quorum_disks`]: how much room the disks of a quorum have
+//! - [`quorum_disks`]: how much space the disks of a quorum have
 //! - [`propose`]: writes commands to the Raft log
 //! - [`reads`]: when this node's state is new enough for a linearizable read
 //! - [`history`]: where a client's position is in this node's history

@@ -1,5 +1,19 @@
-//! Writes to the Raft log while this node leads. Commands of many clients are combined into few
-//! entries (protocol C9). The leader also proposes internal log commands, such as lease expiries.
+//! Writes to the Raft log while this node leads.
+//!
+//! Each log entry has a fixed cost, so the [`Proposer`] collects the commands that arrive while the
+//! previous ones commit. Adjacent single commands of the same kind and credential share one entry,
+//! and the entry's results are split among their clients again (protocol C9). A batch of commands
+//! that a client has sent keeps an entry of its own:
+//!
+//! ```text
+//! proposals     A   B   C   [D E]   F
+//! log entries   [A  B   C]  [D E]  [F]
+//! ```
+//!
+//! The leader's own log commands, such as lease expiries, go through [`propose_internal`] instead.
+//!
+//! A failure is `NotApplied` only if the entry was never appended. An appended entry may still be
+//! committed by a later leader, so every other failure is `Unknown`.
 
 use std::sync::Arc;
 
@@ -28,7 +42,8 @@ pub struct Proposer {
     bugs: InjectedBugs,
 }
 
-/// A proposal, and the room that was reserved for it. Only an injected bug leaves out the permit.
+/// A proposal, and the space that admission control has set aside for it. Only an injected bug
+/// leaves out the permit.
 struct AdmittedProposal {
     proposal: Proposal,
     permit: Option<ProposalPermit>,
@@ -85,7 +100,8 @@ async fn propose_batch(
 
 /// Proposes one log entry, and waits until it is applied.
 async fn propose_entry(raft: &Raft, leadership: &Leadership, entry: Proposal) -> ProposalResult {
-    // Without this check, openraft would keep appending for seconds, with unknown outcomes.
+    // A leader that has lost its majority rejects writes here. openraft would keep appending
+    // them for seconds, and all of their outcomes would be unknown.
     if !leadership.is_followed_by_majority() {
         return Err(client_entry_not_appended(ForwardReason::LeaseExpired, leadership));
     }
@@ -104,7 +120,7 @@ async fn propose_entry(raft: &Raft, leadership: &Leadership, entry: Proposal) ->
     }
 }
 
-/// Distributes the results of a log entry among the requests that it combines.
+/// Splits the results of a log entry among the proposals that the entry combines.
 fn split_results(proposed: ProposalResult, proposal_count: usize) -> Vec<ProposalResult> {
     match proposed {
         // Only single commands are combined, so each request gets one result.
@@ -117,8 +133,8 @@ fn split_results(proposed: ProposalResult, proposal_count: usize) -> Vec<Proposa
             results.into_iter().map(|result| Ok(vec![result])).collect()
         }
         Ok(mut results) => {
-            // Limit the results' size before they are sent to a follower together with other
-            // results.
+            // A rejection can include the metadata of the conflicting entry. Limit the total for a
+            // client's batch, so that a response to a follower stays within the frame limit.
             limit_rejected_metas(results.iter_mut().map(|result| &mut result.outcome));
             vec![Ok(results)]
         }
@@ -126,17 +142,19 @@ fn split_results(proposed: ProposalResult, proposal_count: usize) -> Vec<Proposa
     }
 }
 
-/// Returns the failure for clients whose entry was not appended.
+/// Returns the failure for clients whose entry was not appended. `LeaseExpired` refers to
+/// openraft's leader lease, and means that no majority has responded recently.
 fn client_entry_not_appended(reason: ForwardReason, leadership: &Leadership) -> CommandFailure {
     match reason {
-        // The majority has only just stopped responding and may be back soon, so allow a retry.
+        // The majority has only just stopped responding, and may be back soon. The router retries
+        // after `NOT_LEADER`, whereas `NoQuorum` would go to the client.
         ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
         reason => not_appended(reason),
     }
 }
 
-/// Returns the failure for an entry that openraft rejected without appending it. A test verifies
-/// that behaviour of openraft.
+/// Returns the failure for an entry that openraft has rejected with `ForwardToLeader`. openraft
+/// does not append such an entry, which a test verifies.
 fn not_appended(reason: ForwardReason) -> CommandFailure {
     match reason {
         ForwardReason::LeaseExpired => CommandFailure::NotApplied(FailureReason::NoQuorum),

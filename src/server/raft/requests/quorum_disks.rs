@@ -1,5 +1,16 @@
-//! Tracks how much room the disks of a quorum have. An entry commits only if a quorum can store it,
-//! so that is the capacity by which the leader admits commands (protocol S4).
+//! Tracks how much space the disks of a quorum have (protocol S4).
+//!
+//! An entry commits only if a quorum can store it. One full disk therefore need not stop the
+//! cluster, but the leader must reject the commands that no quorum has space for.
+//!
+//! Each follower reports a [`DiskCapacity`] to the leader, which says what its disk can still take.
+//! From least to most, that is `Full` (nothing), `Deletes` (only deletes), or `Table(n)` (anything,
+//! until the table has `n` bytes). The capacity of a quorum is the greatest one that a majority of
+//! the voters has:
+//!
+//! | node 1 (leader) | node 2        | node 3 | quorum        | limiting disk |
+//! |-----------------|---------------|--------|---------------|---------------|
+//! | `Table(8 GB)`   | `Table(2 GB)` | `Full` | `Table(2 GB)` | node 2        |
 
 use std::sync::{Arc, Mutex};
 
@@ -13,8 +24,8 @@ use crate::raft::storage::disk_budget::{DiskBudget, DiskCapacity};
 /// The disks of the voters, as far as this node knows them. Only a leader learns about the disks of
 /// the others.
 pub struct QuorumDisks {
-    /// The commands that a quorum has disk space for, as of the last heartbeat (protocol S4).
-    /// `None` if no quorum has working disks.
+    /// The capacity of a quorum at the last [`refresh`](Self::refresh). `None` if too few voters
+    /// were responding with a working disk.
     quorum_capacity: Mutex<Option<DiskCapacity>>,
     own: DiskBudget,
 
@@ -40,7 +51,9 @@ impl QuorumDisks {
         &self.own
     }
 
-    /// Caches the disk capacity of a quorum, so that it is not computed for each command.
+    /// Recomputes the capacity of a quorum, so that commands can use a cached value. On a node that
+    /// does not lead, also discards the followers' reports. The election driver calls this at least
+    /// once per heartbeat interval.
     pub fn refresh(&self) {
         let capacity = self.leadership.quorum_capacity(self.own_capacity());
         *self.quorum_capacity.lock().expect("no panic while held") = capacity;
@@ -51,20 +64,23 @@ impl QuorumDisks {
         }
     }
 
-    /// Returns the capacity by which a leader admits commands.
+    /// Returns the capacity by which a leader admits commands, which is normally that of a quorum.
     pub fn capacity_for_admission(&self) -> DiskCapacity {
-        // A quorum's capacity is unknown during an outage, and for one heartbeat afterwards.
+        // Without a quorum, and until the next refresh after it is back, the only disk that this
+        // node knows enough about is its own.
         let cached = self.quorum_capacity.lock().expect("no panic while held");
         cached.unwrap_or_else(|| self.own_capacity())
     }
 
-    /// Returns the capacity of a quorum if this node leads, and of its own disk otherwise.
+    /// Returns the capacity behind the table limits that this node reports: that of a quorum if the
+    /// node leads, and that of its own disk otherwise.
     pub fn capacity_for_status(&self) -> DiskCapacity {
         if self.is_leader() { self.capacity_for_admission() } else { self.own_capacity() }
     }
 
-    /// Returns the voter whose disk limits the table, and that limit in bytes. A follower knows
-    /// only its own disk, whereas a leader returns the disk that completes its quorum.
+    /// Returns the node whose disk limits the table, and that limit in bytes. If this node leads
+    /// and the quorum's capacity is below its own, that is the follower with the quorum's capacity.
+    /// Otherwise it is this node.
     pub fn limiting_disk(&self) -> (NodeId, u64) {
         let own = self.own_capacity();
         let quorum = self.capacity_for_admission();

@@ -1,10 +1,19 @@
-//! Batched linearizable reads, on any node.
+//! Makes reads linearizable, on any node.
 //!
-//! This is ReadIndex (Raft dissertation, section 6.4): the leader records its commit index, and a
-//! round of heartbeats proves that it still leads. Any node that has applied that index can serve
-//! the read. One round serves all reads that arrived *before the round began*. A later read must
-//! not join the round, because a write may have been acknowledged in between. After a failed round
-//! a new one starts, and an index is never reused.
+//! A read must see every write that was acknowledged before it began. A follower may lag, and even
+//! a leader may have been replaced without knowing it, so no node can simply read its own state.
+//! The solution is ReadIndex (Raft dissertation, section 6.4):
+//!
+//! 1. The leader notes its commit index, which is called the *read index*.
+//! 2. It sends heartbeats, and a quorum's responses prove that it still leads.
+//! 3. The node that serves the read waits until it has applied the read index.
+//!
+//! Reads share this work. In a *quorum round*, the leader performs steps 1 and 2. In a *read
+//! round*, any node gets an index from the leader's next quorum round, and performs step 3.
+//!
+//! A round serves only the reads that arrived before it began. A later read must wait for the next
+//! round, because a write may have been acknowledged in between. For the same reason, an index is
+//! never reused.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +46,7 @@ impl ReadIndex {
     }
 }
 
-/// Reads that share rounds. A round determines the index for all reads that arrived before it
-/// began.
+/// A queue of callers that wait for the next round, and all get its result.
 pub type Rounds<T> = Batcher<(), Result<T, FailureReason>>;
 
 /// Creates [`Rounds`] that call `round` once for each batch of reads, and give all of them its
@@ -60,12 +68,12 @@ async fn join_round<T: Send + 'static>(rounds: &Rounds<T>) -> Result<T, FailureR
     rounds.call(()).await?
 }
 
-/// One node's reads.
+/// One node's queues of reads.
 pub struct Reads {
-    /// Rounds for reads served here, which end when this node has applied the index.
+    /// The reads that this node serves.
     read_rounds: Rounds<()>,
-    /// Rounds that only confirm the index, while this node leads. Its own reads, those of its peers
-    /// and keep-alives all share these rounds, because each one costs a message to every follower.
+    /// The requests for a read index, while this node leads. Its own reads, those of its peers and
+    /// keep-alives all share these rounds, because each one costs a message to every follower.
     quorum_rounds: Arc<Rounds<ReadIndex>>,
     leadership: Arc<Leadership>,
 }
@@ -140,8 +148,9 @@ impl ReadContext {
                 return applied;
             }
 
-            // The index of a deposed or partitioned leader may never be replicated to this node.
-            // Otherwise this node is only behind, and a new index would be even further ahead.
+            // The index is still not applied. Give up if the leader is deposed or partitioned,
+            // because the entry may never arrive. Otherwise this node is only behind, and keeps
+            // waiting, because a new index would be even further ahead.
             if self.leadership.current() != (leader, term) || !self.leadership.has_quorum() {
                 return Err(FailureReason::NoLeader);
             }
@@ -167,7 +176,7 @@ impl ReadContext {
         }
     }
 
-    /// Returns once this leader is silent or replaced.
+    /// Waits until this leader is silent or replaced.
     async fn wait_until_leader_is_lost(&self, leader: NodeId, term: u64) {
         while self.leadership.current() == (KnownLeader::Other(leader), term) {
             sleep(self.timing.heartbeat / 4).await;
@@ -176,7 +185,8 @@ impl ReadContext {
 
     /// Confirms with a quorum that this node still leads, and returns the read index.
     async fn run_quorum_round(&self) -> Result<ReadIndex, FailureReason> {
-        // A round waits for the heartbeats in flight, and then for its own.
+        // Allow for more than one round trip: openraft waits for the heartbeats that are in flight
+        // before it sends this round's.
         let time_limit = self.timing.election_max * 3 / 2;
 
         // Fail early: no quorum has responded for so long that the round would only time out.

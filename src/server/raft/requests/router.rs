@@ -1,5 +1,17 @@
-//! Gets a request to the leader, and retries it while the leadership changes. Each failure says
-//! whether the request may have been applied (protocol C3).
+//! Gets a request to the leader, and retries it while the leadership changes (protocol C3).
+//!
+//! A client should not have to notice a short election. The [`Router`] sends each request to the
+//! node that it believes to lead, which may be this one. What happens next depends on the attempt:
+//!
+//! | the attempt                     | the request                                             |
+//! |---------------------------------|---------------------------------------------------------|
+//! | was not sent, or "not leader"   | waits for a leader, and is sent again                   |
+//! | got any other response          | ends with that response                                 |
+//! | was sent, but got no response   | is sent again if idempotent, or else fails as `Unknown` |
+//!
+//! A request waits for a leader for at most half of its time, and not at all on a node that reaches
+//! no quorum. [`Router::at_leader`] does this for requests that the leader executes, and
+//! [`Router::catch_up`] for linearizable reads, which this node serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +31,7 @@ use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 /// because this node may be late to learn of a new leader, and because a leader that is being
 /// removed first transfers the leadership.
 const NOT_LEADER_RESPONSES_MAX: u32 = 10;
-/// The pause after the first forwarding attempt. Later pauses grow linearly.
+/// The pause after the first "not leader" response. Later pauses grow linearly.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The part of a node that finds the leader for each request. Clones share the connections.
@@ -45,7 +57,8 @@ impl Router {
         Self { leadership, forwarder, reads, view, timing, bugs }
     }
 
-    /// Executes a request at the leader. If this node leads, `respond_locally` executes it.
+    /// Executes a request at the leader. If this node leads, `respond_locally` executes it. If the
+    /// client has disallowed forwarding, the failure names the leader instead.
     pub async fn at_leader<F: Future<Output = ForwardResult>>(
         &self,
         request: ForwardRequest,
@@ -83,7 +96,7 @@ impl Router {
                 // This node cannot act as the leader, or the request never left this node.
                 Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) | Err(RpcError::NotSent) => {}
 
-                // Any other response is final, and so is a full queue.
+                // Any other response ends the request, and so does a full queue to the leader.
                 Ok(Err(NotApplied(reason))) => break reason,
                 Ok(result) => return result,
                 Err(RpcError::Overloaded) => break FailureReason::Overloaded,
@@ -97,6 +110,7 @@ impl Router {
                 Err(RpcError::Lost) => return Err(Unknown(FailureReason::NoLeader)),
             }
 
+            // A newer leader is tried immediately. Otherwise, wait for something to change.
             if self.knows_leader_after(term) && Instant::now() < options.deadline {
                 continue;
             }
@@ -109,8 +123,9 @@ impl Router {
         Err(if may_be_applied { Unknown(reason) } else { NotApplied(reason) })
     }
 
-    /// Sends a request to the leader of this term, once. Gives up when a new leader is known,
-    /// because the old leader may be paused, or blocked by a hanging disk (protocol C3).
+    /// Sends a request to the leader of this term. The outer error means that there is no response.
+    /// Gives up when a new leader is known, because the old leader may be paused, or blocked by a
+    /// hanging disk (protocol C3).
     async fn send_once<F: Future<Output = ForwardResult>>(
         &self,
         target: KnownLeader,

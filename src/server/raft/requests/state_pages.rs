@@ -1,4 +1,19 @@
 //! Splits the initial state of a watch into pages.
+//!
+//! A watch can begin with all entries that match its filter. There may be millions, so they are
+//! read lazily, from one version of the table, and sent in small pages: names first, then the
+//! members of groups, in byte order.
+//!
+//! The filter becomes a queue of *scans*, each for one range of the table, so a narrow watch of a
+//! large table is cheap. For example, the name prefix `db/`, the names `db/1` and `web`, and the
+//! group prefix `pool-` become:
+//!
+//! ```text
+//! Names("db/"), Name("web"), Groups("pool-")
+//! ```
+//!
+//! The name `db/1` needs no scan, because the prefix covers it. A page takes entries from the first
+//! scans until it is full, and an unfinished scan returns to the front of the queue with a cursor.
 
 use std::collections::VecDeque;
 
@@ -13,19 +28,20 @@ const PAGE_BYTES_MAX: usize = 256 * 1024;
 /// The number of groups that are fetched in one query.
 const GROUPS_LEN_MAX: usize = 100;
 
-/// The initial state of a watch, in pages: names first, then groups, in byte order. Only the ranges
-/// that match the filter are read, so a narrow watch of a large table is cheap.
+/// The part of a watch's initial state that has not been sent yet.
 pub struct StatePages {
     pub(super) table: Table,
-    /// The ranges that remain to be sent, in order. They do not overlap.
+    /// The remaining scans, in order. They do not overlap.
     scans: VecDeque<Scan>,
 }
 
-/// A range of the table.
+/// A range of the table to read. The API's [`Page`] describes it: a prefix, and the key after which
+/// to continue.
 enum Scan {
     Name(Name),
     Names(Page),
     Members(Group, Page),
+    /// The members of all groups in the range. It is replaced by a `Members` scan for each group.
     Groups(Page),
 }
 
@@ -70,7 +86,7 @@ impl StatePages {
         if builder.entries.is_empty() { None } else { Some(builder.entries) }
     }
 
-    /// Adds as much of this range to the page as fits, and puts the rest back.
+    /// Adds as much of this scan to the page as fits, and puts the rest back into the queue.
     fn run_scan(&mut self, scan: Scan, builder: &mut PageBuilder) {
         match scan {
             Scan::Name(name) => {
@@ -105,7 +121,8 @@ impl StatePages {
         }
     }
 
-    /// Replaces the first groups of a range by the ranges of their members.
+    /// Queues a `Members` scan for each of the first groups in a range, and then the rest of the
+    /// range.
     fn expand_groups(&mut self, mut range: Page) {
         range.limit = GROUPS_LEN_MAX;
         let query = Query::Groups { page: range.clone() };
@@ -113,7 +130,7 @@ impl StatePages {
             unreachable!("groups are asked for");
         };
 
-        // The ranges go to the front of the queue, so the last one has to be pushed first.
+        // The scans go to the front of the queue, so the last one has to be pushed first.
         if next.is_some() {
             range.after = next;
             self.scans.push_front(Scan::Groups(range));
@@ -123,7 +140,7 @@ impl StatePages {
         }
     }
 
-    /// Returns the entries of a query for a list, and the cursor at which the list continues.
+    /// Runs a query for names or members. Returns the entries, and the cursor if more follow.
     fn look_up(&self, query: &Query) -> (Vec<Entry>, Option<String>) {
         match self.table.query(query) {
             QueryResult::Entries { entries, next } => (entries, next),
@@ -160,8 +177,9 @@ impl PageBuilder {
         self.entries.push(entry);
     }
 
-    /// Adds entries of one list until the page is full, and returns the cursor at which the list
-    /// continues. `next` is the cursor after all of `entries`.
+    /// Adds a query's entries until the page is full. Returns the key after which the scan
+    /// continues, or `None` if it is complete. `next` is the query's own cursor, which applies if
+    /// all entries fit.
     fn add_until_full(&mut self, entries: Vec<Entry>, next: Option<String>) -> Option<String> {
         let mut entries = entries.into_iter().peekable();
         while let Some(entry) = entries.next() {
@@ -189,8 +207,8 @@ enum Selector<'a, Key> {
     Key(&'a Key),
 }
 
-/// Returns prefixes (without a key) and keys in byte order. Leaves out those that another prefix
-/// covers, so that nothing is sent twice.
+/// Returns a filter's prefixes and keys in byte order. Leaves out those that another prefix covers,
+/// so that nothing is sent twice. `text` returns a key as a string.
 fn without_overlaps<'a, Key>(
     prefixes: &'a [String],
     keys: &'a [Key],

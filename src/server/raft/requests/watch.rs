@@ -1,9 +1,25 @@
-//! Watches in `cp`: optionally the initial state, and then each revision's changes, in order and
-//! without gaps.
+//! Streams the changes of the table to a watcher, in `cp`.
 //!
-//! The state machine appends each revision's changes to a bounded history ([`Feed`]) and never
-//! waits for a reader. All nodes apply the same revisions, so a position is valid at every node. A
-//! node's history begins at the snapshot that the node started from or was sent.
+//! The state machine appends each revision's changes to a bounded history ([`Feed`]), and never
+//! waits for a watcher. Each [`RaftWatch`] reads that history at its own speed, and sends the
+//! changes that match its filter, in order. A watch that asks for the initial state looks like
+//! this:
+//!
+//! ```text
+//! state, state, ...   the matching entries at revision 41, in pages
+//! synced     at 41    the initial state is complete
+//! change     at 42
+//! change     at 45    revisions 43 and 44 did not match the filter
+//! progress   at 50    sent periodically: nothing else has matched up to here
+//! ```
+//!
+//! The number is the watcher's *position*. All nodes apply the same revisions, so a watcher can
+//! resume there at any node whose history still has the next revision. A history begins no earlier
+//! than the snapshot that the node started from or was sent.
+//!
+//! If the history lacks changes that a watcher needs, the watcher gets one of two events. After a
+//! *resync*, the stream continues with new changes, and the client has to read the state again. An
+//! *overflow* ends the stream of a client that was too slow to catch up in the first place.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,8 +38,8 @@ use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchLag, WatchStr
 
 /// Maximum number of events that a watcher fetches from the history and buffers at a time.
 const FETCH_LEN_MAX: usize = 64;
-/// The bytes that an old table keeps alive for each byte of later events: a change copies not only
-/// its entry, but also the nodes of the tree above the entry.
+/// The estimated memory that an old version of the table keeps alive, for each byte of later
+/// events. Versions share a tree, and a change copies not only its entry, but also the nodes above.
 const PINNED_FACTOR: usize = 8;
 
 /// The parts of a node that watches read from.
@@ -31,6 +47,7 @@ const PINNED_FACTOR: usize = 8;
 pub struct WatchSource {
     /// The [`cluster_hash`] in this cluster's positions.
     pub cluster: u32,
+    /// The history of recent changes. Each event's number is its revision.
     pub feed: Feed<ChangeSet>,
     pub leader_status: watch::Receiver<LeaderStatus>,
     /// Time between two progress messages.
@@ -62,8 +79,8 @@ impl WatchSource {
         self.new_watch(filter, next, stage)
     }
 
-    /// Watches the changes after this revision. Fails with the oldest possible revision if the
-    /// history begins later.
+    /// Watches the changes after this revision. Fails if they have been compacted, which means that
+    /// the history has dropped them.
     pub fn watch_after(&self, revision: u64, filter: Filter) -> Result<RaftWatch, WatchFailure> {
         let next = revision.saturating_add(1);
         if next < self.oldest_kept() {
@@ -79,7 +96,8 @@ impl WatchSource {
             .unwrap_or_else(|_| self.watch_with_resync(filter))
     }
 
-    /// Returns the failure for a position that the history does not have.
+    /// Returns the failure for a position that the history does not have. It names the oldest
+    /// position from which a watch can resume.
     pub fn compacted_failure(&self) -> WatchFailure {
         WatchFailure::Compacted { oldest: Revision::Cp(self.oldest_kept() - 1) }
     }
@@ -87,6 +105,7 @@ impl WatchSource {
     /// Watches the changes from now on, beginning with a resync because the position is not in the
     /// history.
     pub fn watch_with_resync(&self, filter: Filter) -> RaftWatch {
+        // The revision does not matter, because the resync moves to the end of the history.
         self.new_watch(filter, 0, Stage::NeedsResync)
     }
 
@@ -123,6 +142,7 @@ impl WatchSource {
 ///   resync or an overflow.
 pub struct RaftWatch {
     cluster: u32,
+    /// This watch's cursor in the history, and its filter.
     reader: Reader,
     leader_status: LeaderStatusReader,
     /// Events that were fetched but not sent yet. They directly precede the reader's position.
@@ -133,9 +153,10 @@ pub struct RaftWatch {
     progress_period: Duration,
 }
 
-/// The stage of a watch. Every watch that does not end early gets to `Changes`.
+/// The stage of a watch. It begins in one of the first three, and then stays in `Changes` until it
+/// ends.
 enum Stage {
-    /// The initial state is being sent.
+    /// The initial state is being sent. The pin counts the changes that are made meanwhile.
     State(Box<StatePages>, Arc<StatePin<ChangeSet>>),
     /// The watch follows the history.
     Changes,
@@ -146,7 +167,9 @@ enum Stage {
 
 /// The next step of a watch.
 enum WatchStep {
+    /// Send a message that was made for this watcher alone.
     Send(WatchMessage),
+    /// Send a change from the history.
     SendChange(WatchItem),
     /// Check for more events.
     Continue,
@@ -202,8 +225,8 @@ impl RaftWatch {
     fn step(&mut self) -> WatchStep {
         match &mut self.stage {
             Stage::State(pages, _) => {
-                // If the changes after this state have been dropped, report that now instead of
-                // after the last page.
+                // Reading zero events only checks the history. If it has already dropped the
+                // changes that follow this state, report that now instead of after the last page.
                 if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
                     return WatchStep::Send(self.end_with_overflow());
                 }
@@ -239,7 +262,8 @@ impl RaftWatch {
             return WatchStep::SendChange(item);
         }
 
-        // Send only published events, so that a watcher is never ahead of a read at this node.
+        // The reader returns only changes that reads at this node can see too, so a watcher is
+        // never ahead of a read.
         match self.reader.follow(FETCH_LEN_MAX) {
             Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
@@ -254,7 +278,7 @@ impl RaftWatch {
         }
     }
 
-    /// Returns the next event that passes the filter.
+    /// Removes fetched events up to the first one that matches the filter, and returns that one.
     fn take_next_match(&mut self) -> Option<WatchItem> {
         while let Some(event) = self.unsent.pop_front() {
             debug_assert_eq!(
@@ -281,7 +305,8 @@ impl RaftWatch {
 
     /// Returns a progress message, and schedules the next one.
     fn report_progress(&mut self) -> WatchMessage {
-        // Events that the filter skips have not woken this reader.
+        // Changes that do not match the filter do not wake this watch. Move past them now, so that
+        // the position in the message is recent.
         if self.unsent.is_empty() {
             self.reader.skip();
         }
@@ -290,7 +315,8 @@ impl RaftWatch {
         self.with_position(WatchEvent::Progress { quorum: Some(self.leader_status.has_quorum()) })
     }
 
-    /// Continues at the end of the history, which a linearizable read always includes.
+    /// Skips to the end of the history, and returns the resync message. The linearizable read with
+    /// which the client reloads its state includes everything that was skipped.
     fn resync(&mut self) -> WatchMessage {
         self.reader.seek_to_end();
         self.unsent.clear();
