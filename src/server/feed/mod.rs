@@ -12,8 +12,8 @@
 //! - [`marks`]: how a writer finds and wakes the readers that want an event
 //! - [`reader`]: a reader's position, its pauses, and its lag
 
-mod marks;
 mod reader;
+mod reader_index;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -23,8 +23,8 @@ use quorate_api::memory::{AGELESS_BYTES, HistoryAge};
 use quorate_api::{Change, ChangeSet, Name, Subject};
 use tokio::time::Instant;
 
-use self::marks::Readers;
 pub use self::reader::{FollowError, Reader};
+use self::reader_index::ReaderIndex;
 use crate::registry::EncodedMessage;
 
 /// The history of events. Clones share it.
@@ -33,7 +33,7 @@ use crate::registry::EncodedMessage;
 #[derive(Debug)]
 pub struct Feed<E> {
     ring: Arc<Mutex<Ring<E>>>,
-    readers: Arc<Mutex<Readers>>,
+    readers: Arc<Mutex<ReaderIndex>>,
 }
 
 /// An event in the history.
@@ -51,7 +51,7 @@ pub struct FeedEvent<E> {
 struct RingSlot<E> {
     event: Arc<FeedEvent<E>>,
     /// The event's part of the ring's weight: its content, and its encoding once there is one.
-    charged: usize,
+    weight: usize,
 }
 
 /// The ring buffer of events.
@@ -68,7 +68,7 @@ struct Ring<E> {
     /// The number of the oldest event.
     first: u64,
     /// The number of the first event since the last restart.
-    began: u64,
+    first_since_restart: u64,
     len_max: usize,
     weight: usize,
     weight_max: usize,
@@ -76,7 +76,7 @@ struct Ring<E> {
     weigh: fn(&E) -> usize,
     age: HistoryAge,
     /// The total weight of all events that were ever appended.
-    appended: u64,
+    appended_weight: u64,
     /// The value of `appended` at the creation of each [`StatePin`], by its id. Ids grow with time.
     pins: BTreeMap<u64, u64>,
 }
@@ -92,6 +92,9 @@ pub struct Gone {
 
 /// Maximum number of events that a search examines while it keeps writers waiting.
 const SEARCH_LEN_MAX: u64 = 256;
+
+/// The weight that stands for the replacement of all entries. It only has to be very large.
+const WHOLE_STATE_WEIGHT: u64 = u32::MAX as u64;
 
 /// The size of an event without its changes.
 const EVENT_BYTES: usize = 160;
@@ -122,7 +125,7 @@ fn meta_size(change: &Change) -> usize {
 impl Feed<ChangeSet> {
     /// Creates an empty history for a registry, limited to `len_max` events and `bytes_max` bytes.
     pub fn of_events(len_max: usize, bytes_max: usize) -> Self {
-        Self::weighing(1, len_max, bytes_max, event_size)
+        Self::with_weight_limit(1, len_max, bytes_max, event_size)
     }
 
     /// Makes appended events visible and wakes the readers that want them. A writer calls this
@@ -130,20 +133,21 @@ impl Feed<ChangeSet> {
     pub fn publish(&self) {
         let mut readers = self.readers();
         let (first, next) = self.bounds();
-        let unpublished = std::mem::replace(&mut readers.published, next);
-        if readers.is_empty() || unpublished >= next {
+        let first_unpublished = readers.published;
+        readers.published = next;
+        if readers.is_empty() || first_unpublished >= next {
             return;
         }
 
-        match self.read(unpublished.max(first), usize::MAX) {
-            Ok(events) if unpublished >= first => {
-                for (number, event) in (unpublished..).zip(&events) {
-                    readers.mark(number, event);
+        match self.read(first_unpublished.max(first), usize::MAX) {
+            Ok(events) if first_unpublished >= first => {
+                for (number, event) in (first_unpublished..).zip(&events) {
+                    readers.wake(number, event);
                 }
             }
             // The ring has dropped events before they were published. Any reader may have wanted
             // them, so all readers must notice the gap.
-            Ok(_) | Err(_) => readers.mark_all(unpublished),
+            Ok(_) | Err(_) => readers.wake_all(first_unpublished),
         }
     }
 
@@ -185,36 +189,44 @@ impl<E> Feed<E> {
     /// Returns an empty history whose next event has this number. It keeps at most `len_max`
     /// events, but at least one.
     pub fn new(next: u64, len_max: usize) -> Self {
-        Self::weighing(next, len_max, usize::MAX, |_| 0)
+        Self::with_weight_limit(next, len_max, usize::MAX, |_| 0)
     }
 
     /// Returns an empty history that also limits the total weight of its events. The last event is
     /// kept regardless of its weight.
-    pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
+    pub fn with_weight_limit(
+        next: u64,
+        len_max: usize,
+        weight_max: usize,
+        weigh: fn(&E) -> usize,
+    ) -> Self {
         let ring = Ring {
             events: VecDeque::new(),
             first: next,
-            began: next,
+            first_since_restart: next,
             len_max: len_max.max(1),
             weight: 0,
             weight_max,
             weigh,
             age: HistoryAge::default(),
-            appended: 0,
+            appended_weight: 0,
             pins: BTreeMap::new(),
         };
-        Self { ring: Arc::new(Mutex::new(ring)), readers: Arc::new(Mutex::new(Readers::new(next))) }
+        Self {
+            ring: Arc::new(Mutex::new(ring)),
+            readers: Arc::new(Mutex::new(ReaderIndex::new(next))),
+        }
     }
 
     fn ring(&self) -> MutexGuard<'_, Ring<E>> {
         self.ring.lock().expect("no panic while held")
     }
 
-    fn readers(&self) -> MutexGuard<'_, Readers> {
+    fn readers(&self) -> MutexGuard<'_, ReaderIndex> {
         self.readers.lock().expect("no panic while held")
     }
 
-    /// Appends events. Readers see them after [`publish`](Self::publish).
+    /// Appends events. ReaderIndex see them after [`publish`](Self::publish).
     pub fn append(&self, events: impl IntoIterator<Item = E>) {
         self.append_at(events, Instant::now());
     }
@@ -225,18 +237,18 @@ impl<E> Feed<E> {
         for event in events {
             let weight = (ring.weigh)(&event);
             ring.weight += weight;
-            ring.appended += weight as u64;
+            ring.appended_weight += weight as u64;
 
             let content = Arc::new(event);
             let event =
                 FeedEvent { number: ring.next(), content, appended_at, encoded: OnceLock::new() };
-            ring.events.push_back(RingSlot { event: Arc::new(event), charged: weight });
+            ring.events.push_back(RingSlot { event: Arc::new(event), weight });
             ring.trim();
         }
     }
 
     /// Adds to the weight of an event, unless the history has dropped the event meanwhile.
-    fn charge(&self, event: &Arc<FeedEvent<E>>, weight: usize) {
+    fn add_weight(&self, event: &Arc<FeedEvent<E>>, weight: usize) {
         let mut ring = self.ring();
         let Some(index) = event.number.checked_sub(ring.first) else { return };
         let Some(slot) = ring.events.get_mut(index as usize) else { return };
@@ -246,7 +258,7 @@ impl<E> Feed<E> {
             return;
         }
 
-        slot.charged += weight;
+        slot.weight += weight;
         ring.weight += weight;
         ring.trim();
     }
@@ -276,17 +288,17 @@ impl<E> Feed<E> {
 
         // The new state shares nothing with the copies that watches hold, so every pin has to count
         // as if all of its entries had been replaced.
-        ring.appended += u64::from(u32::MAX);
+        ring.appended_weight += WHOLE_STATE_WEIGHT;
 
         ring.first = next;
-        ring.began = next;
+        ring.first_since_restart = next;
         ring.weight = 0;
         drop(ring);
 
         // Wake every reader, so that it finds out that its next event is gone.
         let mut readers = self.readers();
         readers.published = next;
-        readers.mark_all(0);
+        readers.wake_all(0);
     }
 
     /// Returns the numbers of the oldest event and of the next one.
@@ -313,14 +325,14 @@ impl<E> Feed<E> {
         // A restart can move the numbers in either direction, so a number after the end is also
         // from before a restart.
         if !(ring.first..=ring.next()).contains(&from) {
-            let replaced = from < ring.began || from > ring.next();
+            let replaced = from < ring.first_since_restart || from > ring.next();
             return Err(Gone { first: ring.first, replaced });
         }
 
         let mut events = Vec::new();
         let mut weight = 0;
         for slot in ring.events.iter().skip((from - ring.first) as usize).take(max) {
-            weight += slot.charged;
+            weight += slot.weight;
             if weight > weight_max && !events.is_empty() {
                 break;
             }
@@ -333,8 +345,8 @@ impl<E> Feed<E> {
     pub fn pin_state(&self) -> StatePin<E> {
         let mut ring = self.ring();
         let id = ring.pins.last_key_value().map_or(0, |(last, _)| last + 1);
-        let appended = ring.appended;
-        ring.pins.insert(id, appended);
+        let appended_weight = ring.appended_weight;
+        ring.pins.insert(id, appended_weight);
         StatePin { feed: self.clone(), id }
     }
 }
@@ -353,7 +365,7 @@ impl<E> StatePin<E> {
         let ring = self.feed.ring();
         let until = match ring.pins.range(self.id + 1..).next() {
             Some((_, appended_at_next_pin)) => *appended_at_next_pin,
-            None => ring.appended,
+            None => ring.appended_weight,
         };
         usize::try_from(until - ring.pins[&self.id]).unwrap_or(usize::MAX)
     }
@@ -384,7 +396,7 @@ impl<E> Ring<E> {
         let oldest = self.events.pop_front().expect("only events have weight");
         debug_assert_eq!(oldest.event.number, self.first, "events are not consecutive");
 
-        self.weight -= oldest.charged;
+        self.weight -= oldest.weight;
         self.first += 1;
         debug_assert!(
             self.weight == 0 || !self.events.is_empty(),
@@ -413,7 +425,7 @@ mod tests {
 
     #[test]
     fn heavy_events_shorten_the_history_but_the_last_one_is_kept() {
-        let feed = Feed::weighing(1, 100, 10, |text: &&str| text.len());
+        let feed = Feed::with_weight_limit(1, 100, 10, |text: &&str| text.len());
         feed.append(["aaaa", "bbbb", "cc"]);
         assert_eq!(feed.bounds(), (1, 4));
         feed.append(["d"]);

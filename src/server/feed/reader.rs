@@ -9,7 +9,7 @@ use quorate_api::{ChangeSet, Filter, Position, WatchEvent, WatchMessage, event};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::marks::{Mark, NONE};
+use super::reader_index::{NO_EVENT, ReaderSignal, SOLE_READER};
 use super::{ENCODED_BYTES, Feed, FeedEvent, Gone};
 use crate::registry::{EncodedMessage, WatchItem, WatchLag};
 
@@ -41,7 +41,7 @@ pub enum FollowError {
 pub struct Reader {
     feed: Feed<ChangeSet>,
     filter: Filter,
-    mark: Arc<Mark>,
+    signal: Arc<ReaderSignal>,
     /// The number of the next event to read.
     next: u64,
     /// The number after the last event that was published when the reader last checked.
@@ -50,9 +50,9 @@ pub struct Reader {
     pause_ends: Instant,
     /// The number of the first event that was published after the reader's creation. A watcher
     /// reads earlier events only because it has asked for them.
-    first_live: u64,
+    published_at_creation: u64,
     /// True once the watcher has read the state or the history that it asked for.
-    is_live: bool,
+    has_caught_up: bool,
     /// The time of the oldest event or state that is being sent. `None` if all have been sent.
     unsent_since: Arc<Mutex<Option<Instant>>>,
 }
@@ -60,16 +60,16 @@ pub struct Reader {
 impl Feed<ChangeSet> {
     /// Returns a reader that begins with the next event.
     pub fn reader(&self, filter: &Filter) -> Reader {
-        let mark = Arc::new(Mark {
-            first: AtomicU64::new(NONE),
-            fan_out: AtomicUsize::new(1),
+        let signal = Arc::new(ReaderSignal {
+            first_wanted: AtomicU64::new(NO_EVENT),
+            fan_out: AtomicUsize::new(SOLE_READER),
             notify: Notify::new(),
         });
 
         // Join the index and choose the first event under one lock, so that no event is published
         // in between.
         let mut readers = self.readers();
-        readers.update_lists(filter, |marks| marks.push(mark.clone()));
+        readers.update_lists(filter, |signals| signals.push(signal.clone()));
         let next = readers.published;
         drop(readers);
 
@@ -77,12 +77,12 @@ impl Feed<ChangeSet> {
         Reader {
             feed: self.clone(),
             filter: filter.clone(),
-            mark,
+            signal,
             next,
             end: next,
             pause_ends: now,
-            first_live: next,
-            is_live: false,
+            published_at_creation: next,
+            has_caught_up: false,
             unsent_since: Arc::new(Mutex::new(Some(now))),
         }
     }
@@ -107,8 +107,9 @@ impl Reader {
         // The mark says nothing about events that were published earlier, so treat the first of
         // them as wanted.
         if next < readers.published {
-            self.mark.set(next, 1);
-            self.set_unsent(&self.feed.read_within(next, 1, usize::MAX).unwrap_or_default());
+            self.signal.raise(next, SOLE_READER);
+            let oldest_unsent = self.feed.read_within(next, 1, usize::MAX).unwrap_or_default();
+            self.set_unsent(&oldest_unsent);
         }
     }
 
@@ -121,10 +122,10 @@ impl Reader {
 
         // Taking the mark under the lock ensures that it accounts for all events before `end`.
         let readers = self.feed.readers();
-        let first_wanted = self.mark.first.swap(NONE, Ordering::AcqRel);
+        let first_wanted = self.signal.first_wanted.swap(NO_EVENT, Ordering::AcqRel);
         self.end = self.next.max(readers.published);
 
-        // If no event is wanted, the mark is `NONE`, and the reader skips to the end.
+        // If no event is wanted, the mark is `NO_EVENT`, and the reader skips to the end.
         self.next = self.next.max(first_wanted.min(self.end));
     }
 
@@ -148,14 +149,16 @@ impl Reader {
     pub fn follow(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
         let events = match self.read(max) {
             Ok(events) => events,
-            Err(Gone { replaced: false, .. }) if !self.is_live => {
+            Err(Gone { replaced: false, .. }) if !self.has_caught_up => {
                 return Err(FollowError::Overflow);
             }
             Err(_) => return Err(FollowError::Resync),
         };
 
         // The watcher has caught up with what it asked for once no older event is left to send.
-        self.is_live |= events.first().is_none_or(|oldest| oldest.number >= self.first_live);
+        if events.first().is_none_or(|oldest| oldest.number >= self.published_at_creation) {
+            self.has_caught_up = true;
+        }
         self.set_unsent(&events);
         Ok(events)
     }
@@ -177,8 +180,9 @@ impl Reader {
 
     /// Skips all events in the history, for a watcher that is sent `resync`.
     pub fn seek_to_end(&mut self) {
-        self.seek(self.feed.bounds().1);
-        self.is_live = true;
+        let (_, end) = self.feed.bounds();
+        self.seek(end);
+        self.has_caught_up = true;
     }
 
     /// Returns the message with the wanted changes of an event, if it has any. `position` returns
@@ -203,7 +207,7 @@ impl Reader {
             let message = message();
             // The copy has no spare capacity, which the history would keep without counting it.
             let bytes = Bytes::copy_from_slice(&event::message(&message));
-            self.feed.charge(event, ENCODED_BYTES + bytes.len());
+            self.feed.add_weight(event, ENCODED_BYTES + bytes.len());
             Arc::new(EncodedMessage { message, bytes })
         });
         Some(WatchItem::Shared(encoded.clone()))
@@ -215,10 +219,11 @@ impl Reader {
         if self.pause_ends > Instant::now() {
             sleep_until(self.pause_ends).await;
         }
-        self.mark.notify.notified().await;
+        self.signal.notify.notified().await;
 
         // The next call pauses first, so that events accumulate and are sent in one write.
-        let fan_out = u32::try_from(self.mark.fan_out.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+        let fan_out =
+            u32::try_from(self.signal.fan_out.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
         let pause = PAUSE_PER_READER.saturating_mul(fan_out).clamp(PAUSE_MIN, PAUSE_MAX);
         self.pause_ends = Instant::now() + pause;
     }
@@ -227,8 +232,8 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         let mut readers = self.feed.readers();
-        readers.update_lists(&self.filter, |marks| {
-            marks.retain(|other| !Arc::ptr_eq(other, &self.mark));
+        readers.update_lists(&self.filter, |signals| {
+            signals.retain(|other| !Arc::ptr_eq(other, &self.signal));
         });
     }
 }

@@ -20,7 +20,7 @@ pub fn is_due(last: u64, durable: u64) -> bool {
 }
 
 /// Returns the new mark for the given last timestamp.
-pub fn ahead(last: u64) -> u64 {
+pub fn mark_for(last: u64) -> u64 {
     last.saturating_add(HybridClock::time_of(AHEAD_MS))
 }
 
@@ -92,18 +92,16 @@ impl ClockMark {
             }
 
             start = stored.restart_time(wall_ms);
-            durable = durable.max(stored.ahead);
+            durable = durable.max(stored.value);
         }
 
         // `ap` starts even on a full disk, and retries the write later.
         let clock = HybridClock::above(start);
         let mut mark = Self { path: path.clone(), node, incarnation, durable };
-        if let Err(error) = mark.raise(disk, clock.last(), wall_ms)
-            && !is_disk_full(&error)
-        {
-            return Err(io_error(error));
+        match mark.raise(disk, clock.last(), wall_ms) {
+            Err(error) if !is_disk_full(&error) => Err(io_error(error)),
+            Ok(()) | Err(_) => Ok((mark, clock)),
         }
-        Ok((mark, clock))
     }
 
     /// Returns the highest timestamp that may be issued.
@@ -114,14 +112,14 @@ impl ClockMark {
     /// Advances the mark past both `last` and its previous value. The mark is durable when this
     /// returns.
     pub fn raise(&mut self, disk: &dyn Disk, last: u64, wall_ms: u64) -> io::Result<()> {
-        let ahead = ahead(last).max(self.durable.saturating_add(HybridClock::time_of(1)));
+        let value = mark_for(last).max(self.durable.saturating_add(HybridClock::time_of(1)));
         let text = format!(
-            "quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n",
+            "quorate-clock 2 {:x} {:x} {value:x} {wall_ms:x}\n",
             self.node, self.incarnation
         );
 
         disk.replace(&self.path, text.as_bytes())?;
-        self.durable = ahead;
+        self.durable = value;
         Ok(())
     }
 }
@@ -131,7 +129,7 @@ struct StoredMark {
     node: NodeId,
     incarnation: u64,
     /// The value of the mark, a timestamp of the hybrid clock.
-    ahead: u64,
+    value: u64,
     /// The wall clock when the mark was set.
     wall_ms: u64,
 }
@@ -154,11 +152,11 @@ impl StoredMark {
     /// Parses the line that [`ClockMark::raise`] writes: a header, and four hexadecimal numbers.
     fn parse(text: &str) -> Option<Self> {
         let numbers = text.strip_prefix("quorate-clock 2 ")?.strip_suffix('\n')?;
-        let mut numbers = numbers.split(' ').map(|number| u64::from_str_radix(number, 16).ok());
+        let numbers = numbers.split(' ').map(|number| u64::from_str_radix(number, 16).ok());
+        let numbers = numbers.collect::<Option<Vec<_>>>()?;
 
-        let mut next = || numbers.next().flatten();
-        let mark = Self { node: next()?, incarnation: next()?, ahead: next()?, wall_ms: next()? };
-        numbers.next().is_none().then_some(mark)
+        let [node, incarnation, value, wall_ms] = numbers[..] else { return None };
+        Some(Self { node, incarnation, value, wall_ms })
     }
 
     /// Returns the timestamp from which the hybrid clock continues after a restart.
@@ -167,13 +165,13 @@ impl StoredMark {
 
         // The wall clock was set back, so only the mark is known to be past all earlier timestamps.
         if wall_ms < self.wall_ms {
-            return wall_time.max(self.ahead);
+            return wall_time.max(self.value);
         }
 
         // The hybrid clock was far ahead of the wall clock. It continues with the same lead, as if
         // it had kept running since the mark was written.
-        if self.ahead > HybridClock::time_of(wall_ms.saturating_add(FAR_AHEAD_MS)) {
-            let time_when_written = self.ahead - HybridClock::time_of(AHEAD_MS);
+        if self.value > HybridClock::time_of(wall_ms.saturating_add(FAR_AHEAD_MS)) {
+            let time_when_written = self.value - HybridClock::time_of(AHEAD_MS);
             let elapsed = HybridClock::time_of(wall_ms - self.wall_ms);
             return time_when_written.saturating_add(elapsed);
         }

@@ -20,9 +20,9 @@ use crate::net::transport::PeerTransport;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The minimum interval between the starts of two dials. During a partition a dial is therefore
 /// always in progress, and succeeds as soon as the partition heals.
-const REDIAL_FIRST: Duration = Duration::from_millis(50);
+const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The interval up to which repeated failures double the pause between dials.
-const REDIAL_LAST: Duration = Duration::from_secs(1);
+const REDIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A connection is reopened if the peer has not responded to a ping for this long.
 const STUCK_AFTER_MS: u64 = 2_000;
 /// The time that a new connection gets for its first pong. That pong arrives over the peer's own
@@ -53,17 +53,17 @@ impl ConnectionTask {
             Channel::Sync => Purpose::Sync,
         };
 
-        let mut pause = REDIAL_FIRST;
+        let mut pause = REDIAL_PAUSE_MIN;
         let mut was_connected = false;
         loop {
             self.has_dialled.mark_unchanged();
-            let began = Instant::now();
+            let dialled_at = Instant::now();
 
             // A peer that accepts the connection is running, so a starting node waits for its state
             // even if the handshake is slow (protocol A13).
             let on_accepted = || {
                 if self.channel == Channel::Operations {
-                    self.runtime.core().start_waiting_for(self.peer);
+                    self.runtime.write_core().start_waiting_for(self.peer);
                 }
             };
             let dialling =
@@ -71,13 +71,13 @@ impl ConnectionTask {
 
             match timeout(DIAL_TIMEOUT, dialling).await {
                 Ok(Ok(connection)) => {
-                    pause = REDIAL_FIRST;
+                    pause = REDIAL_PAUSE_MIN;
                     was_connected = true;
 
                     let runtime = Arc::clone(&self.runtime);
                     let peer = self.peer;
                     tokio::select! {
-                        () = self.serve(connection) => {}
+                        () = self.send_until_broken(connection) => {}
                         () = until_stuck(&runtime, peer) => {
                             tracing::debug!(peer, "a connection is stuck")
                         }
@@ -92,8 +92,8 @@ impl ConnectionTask {
 
             // Back off exponentially, unless the peer shows that it is back by dialling this node.
             tokio::select! {
-                () = sleep_until(began + pause) => pause = REDIAL_LAST.min(pause * 2),
-                Ok(()) = self.has_dialled.changed() => pause = REDIAL_FIRST,
+                () = sleep_until(dialled_at + pause) => pause = REDIAL_PAUSE_MAX.min(pause * 2),
+                Ok(()) = self.has_dialled.changed() => pause = REDIAL_PAUSE_MIN,
             }
         }
     }
@@ -108,18 +108,19 @@ impl ConnectionTask {
         if self.channel != Channel::Operations || !error.is_rejection() {
             return;
         }
-        let mut core = self.runtime.core();
+        let mut core = self.runtime.write_core();
         core.stop_waiting_for(self.peer);
 
         // The first rejection after a connection shows that the peer is gone (protocol A16).
         // Further ones say nothing new, and a firewall may send them forever.
-        if std::mem::take(was_connected) {
+        if *was_connected {
+            *was_connected = false;
             core.refused(self.peer, self.runtime.now());
         }
     }
 
     /// Sends until the connection breaks.
-    async fn serve(&mut self, connection: Connection) {
+    async fn send_until_broken(&mut self, connection: Connection) {
         let Connection { mut reader, mut writer, .. } = connection;
         if connection.version >= NextVersion::NUMBER {
             // If this fails, so does the next write.
@@ -135,7 +136,7 @@ impl ConnectionTask {
                 frame = self.queue.recv() => match frame {
                     Some(frame) => {
                         // The frames count against the queue's limit until they are written.
-                        let frames = self.with_queued(frame);
+                        let frames = self.take_batch(frame);
                         let payloads =
                             frames.iter().map(|frame| frame.bytes.clone()).collect::<Vec<_>>();
                         writer.send_all(&payloads).await
@@ -154,7 +155,7 @@ impl ConnectionTask {
     }
 
     /// Returns `first` and as many queued messages as fit into one write.
-    fn with_queued(&mut self, first: QueuedFrame) -> Vec<QueuedFrame> {
+    fn take_batch(&mut self, first: QueuedFrame) -> Vec<QueuedFrame> {
         let mut bytes = first.bytes.len();
         let mut frames = vec![first];
         while frames.len() < WRITE_LEN_MAX

@@ -101,10 +101,10 @@ pub fn start(
     transport: PeerTransport,
 ) -> BoxFuture<'static, Result<GossipNode, GossipStartError>> {
     // Boxed, so that it is compiled only in this crate, and not again in the tests.
-    Box::pin(start_parts(config, transport))
+    Box::pin(start_node(config, transport))
 }
 
-async fn start_parts(
+async fn start_node(
     config: GossipConfig,
     transport: PeerTransport,
 ) -> Result<GossipNode, GossipStartError> {
@@ -162,13 +162,13 @@ impl GossipNode {
     }
 
     pub fn status(&self) -> ApStatus {
-        self.runtime.view().status(self.runtime.now())
+        self.runtime.read_core().status(self.runtime.now())
     }
 
     /// Returns the bytes of the live entries, of the watchers' history, and of the operations that
     /// are kept for peers.
     pub fn memory_used(&self) -> MemoryUsed {
-        let core = self.runtime.view();
+        let core = self.runtime.read_core();
         let usage = core.map().usage();
         MemoryUsed {
             table: usage.bytes - usage.garbage,
@@ -179,17 +179,17 @@ impl GossipNode {
 
     /// Returns roughly how much memory the conflict records take.
     pub fn conflict_bytes(&self) -> usize {
-        self.runtime.view().map().conflict_bytes()
+        self.runtime.read_core().map().conflict_bytes()
     }
 
     /// Returns the state of each other member, as this node sees it.
     pub fn peer_states(&self) -> BTreeMap<NodeId, PeerState> {
-        self.runtime.view().peer_states()
+        self.runtime.read_core().peer_states()
     }
 
     /// Returns whether a peer reports itself as sure, or `None` if it is not directly reachable.
     pub fn is_peer_sure(&self, node: NodeId) -> Option<bool> {
-        self.runtime.view().contacts().is_peer_sure(node, self.runtime.now())
+        self.runtime.read_core().contacts().is_peer_sure(node, self.runtime.now())
     }
 
     /// Returns conflict records after the one with this id, the oldest first.
@@ -198,12 +198,12 @@ impl GossipNode {
         after: Option<&RecordId>,
         limit: usize,
     ) -> Result<Vec<ConflictRecord>, FailureReason> {
-        let view = self.runtime.view();
+        let core = self.runtime.read_core();
         // Without its peers' state, the node would wrongly report that there are no conflicts.
-        if !view.is_serving() {
+        if !core.is_serving() {
             return Err(FailureReason::Starting);
         }
-        Ok(view.conflicts(after, limit))
+        Ok(core.conflicts(after, limit))
     }
 
     /// Acknowledges a conflict record on all nodes. Returns whether there is such a record.
@@ -254,7 +254,7 @@ impl GossipNode {
 
     /// Returns whether a reachable peer has yet to confirm some of this node's operations.
     fn is_any_peer_behind(&self) -> bool {
-        let core = self.runtime.view();
+        let core = self.runtime.read_core();
         core.contacts().peers_in_reach().into_iter().any(|peer| core.is_behind(peer))
     }
 

@@ -24,7 +24,7 @@ use crate::registry::{
 };
 
 /// The time reserved for sending the response before the deadline.
-const MARGIN: Duration = Duration::from_millis(20);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 /// The retry interval for asking peers what they have applied.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How often a write that holds room checks whether the peers that lack it have stalled.
@@ -53,7 +53,7 @@ struct ExecutedCommand {
     /// The operation that peers have to confirm, if there is one.
     operation: Option<OpId>,
     /// The latest timestamp after the command, which the clock mark has to cover.
-    time: u64,
+    timestamp: u64,
     reply: Reply<Outcome>,
 }
 
@@ -86,39 +86,29 @@ impl Registry for GossipRegistry {
         // The client may have created its lease through another node a moment ago.
         self.await_leases(action.lease_bound_to(), options.deadline).await;
 
-        // Before the id of an expired lease is reused, its old entries are removed (protocol A2).
-        // That is done in slices, so that other requests can take the lock in between.
-        let actions = std::slice::from_ref(&action);
-        while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
-            && self.step_if_room(actions, options, |core, now| {
-                core.clear_lease(lease, credential.as_ref(), now)
-            })?
-        {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            if Instant::now() + MARGIN >= options.deadline {
-                return Err(CommandFailure::NotApplied(FailureReason::Timeout));
-            }
-        }
+        self.clear_reused_lease(&action, options).await?;
 
-        self.await_deleted(actions, options.deadline).await;
+        let actions = std::slice::from_ref(&action);
+        self.catch_up_before_deletes(actions, options.deadline).await;
 
         // A registration may have to ask the name's arbiter first (protocol A16). Any other command
         // takes a single step of the core.
-        let ExecutedCommand { operation, time, mut reply } = match action {
+        let ExecutedCommand { operation, timestamp, mut reply } = match action {
             // Boxed, so that other commands do not pay for the size of this future.
             Action::Register { .. } if options.reserves => {
                 Box::pin(self.register(&action, options)).await?
             }
-            _ => self.step_if_room(actions, options, |core, now| {
+            _ => self.step_if_admitted(actions, options, |core, now| {
                 let executed = core.execute(options.by.as_ref(), &action, now);
-                self.complete(core, now, executed, false)
+                let is_reserved = false;
+                self.build_executed(core, now, executed, is_reserved)
             })?,
         };
 
         // The command has taken effect. Its response waits for the clock mark, and for as many
         // copies as the client has asked for.
-        self.runtime.make_durable(time).await;
-        reply.provenance.acks = self.count_acks(operation, options).await;
+        self.runtime.await_clock_mark(timestamp).await;
+        reply.provenance.acks = self.await_acks(operation, options).await;
         Ok(reply)
     }
 
@@ -127,30 +117,32 @@ impl Registry for GossipRegistry {
         actions: Vec<Action>,
         options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.await_deleted(&actions, options.deadline).await;
+        self.catch_up_before_deletes(&actions, options.deadline).await;
 
         // The whole batch is one step of the core, so no other request sees a part of it here.
-        let (operations, time, mut reply) = self.step_if_room(&actions, options, |core, now| {
-            let executed = actions.iter().map(|action| {
-                let Executed { outcome, operation } =
-                    core.execute(options.by.as_ref(), action, now);
-                (operation, outcome)
-            });
-            let (operations, outcomes): (Vec<_>, Vec<_>) = executed.unzip();
-            (operations, core.last_stamp(), self.reply(core, now, outcomes))
-        })?;
-        self.runtime.make_durable(time).await;
+        let (operations, timestamp, mut reply) =
+            self.step_if_admitted(&actions, options, |core, now| {
+                let mut operations = Vec::with_capacity(actions.len());
+                let mut outcomes = Vec::with_capacity(actions.len());
+                for action in &actions {
+                    let executed = core.execute(options.by.as_ref(), action, now);
+                    operations.push(executed.operation);
+                    outcomes.push(executed.outcome);
+                }
+                (operations, core.last_stamp(), self.reply(core, now, outcomes))
+            })?;
+        self.runtime.await_clock_mark(timestamp).await;
 
         // A batch asks no arbiter, so any name that it grants is unreserved (protocol A16).
         reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
-        reply.provenance.acks = self.count_acks(operations.into_iter().flatten(), options).await;
+        reply.provenance.acks = self.await_acks(operations.into_iter().flatten(), options).await;
         Ok(reply)
     }
 
-    fn release_when_replicated(&self, room: WindowPermit) {
+    fn release_when_replicated(&self, permit: WindowPermit) {
         // Peers apply this node's operations in order, so it is enough to wait for the latest one.
         let last = {
-            let core = self.runtime.view();
+            let core = self.runtime.read_core();
             core.version().get(core.incarnation())
         };
 
@@ -158,17 +150,14 @@ impl Registry for GossipRegistry {
         // check is also repeated periodically.
         let runtime = self.runtime.clone();
         tokio::spawn(async move {
-            let has_arrived = || {
-                let is_in_transit = runtime.view().contacts().is_in_transit(last, runtime.now());
-                (!is_in_transit).then_some(())
-            };
+            let has_arrived = || !runtime.read_core().contacts().is_in_transit(last, runtime.now());
             loop {
-                let next_check = Instant::now() + MARGIN + STALL_CHECK_PERIOD;
-                if wait_for(&runtime.confirmed, next_check, has_arrived).await.is_some() {
+                let next_check = Instant::now() + STALL_CHECK_PERIOD;
+                if wait_until(&runtime.confirmed, next_check, has_arrived).await {
                     break;
                 }
             }
-            drop(room);
+            drop(permit);
         });
     }
 
@@ -180,11 +169,11 @@ impl Registry for GossipRegistry {
         self.await_leases(&keep.leases, options.deadline).await;
 
         // A keep-alive is never rejected for lack of room (protocol M2).
-        let (time, reply) = self.step_if_serving(|core, now| {
+        let (timestamp, reply) = self.step_if_serving(|core, now| {
             let results = core.keep_alive(&keep, now);
             (core.last_stamp(), self.reply(core, now, results))
         })?;
-        self.runtime.make_durable(time).await;
+        self.runtime.await_clock_mark(timestamp).await;
         Ok(reply)
     }
 
@@ -193,7 +182,7 @@ impl Registry for GossipRegistry {
     }
 
     fn read_nodes_max(&self) -> Option<usize> {
-        let core = self.runtime.view();
+        let core = self.runtime.read_core();
         core.is_serving().then(|| core.contacts().cluster_size())
     }
 
@@ -202,7 +191,7 @@ impl Registry for GossipRegistry {
         query: Query,
         options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
-        if !self.runtime.view().is_serving() {
+        if !self.runtime.read_core().is_serving() {
             return Err(QueryFailure(FailureReason::Starting));
         }
 
@@ -217,7 +206,7 @@ impl Registry for GossipRegistry {
             self.catch_up(nodes - 1, options.deadline).await?;
         }
 
-        let core = self.runtime.view();
+        let core = self.runtime.read_core();
         let now = self.runtime.now();
         Ok(self.reply(&core, now, core.query(&query, options.include_hidden, now)))
     }
@@ -238,7 +227,7 @@ impl Registry for GossipRegistry {
         self.runtime.start_events();
 
         // Queries are ahead of the events while the entries of a large lease are being recounted.
-        let core = self.runtime.view();
+        let core = self.runtime.read_core();
         if core.map().has_pending_events() {
             return None;
         }
@@ -257,26 +246,53 @@ impl Registry for GossipRegistry {
     fn has_ended(&self, _: &Holder, token: Token) -> bool {
         let Token::Ap(token) = token else { return true };
         let id = OpId::of(&token);
-        self.runtime.view().map().has_removed(id)
+        self.runtime.read_core().map().has_removed(id)
     }
 
     async fn ready(&self, _deadline: Instant) -> Result<(), FailureReason> {
-        if self.runtime.view().is_serving() { Ok(()) } else { Err(FailureReason::Starting) }
+        if self.runtime.read_core().is_serving() { Ok(()) } else { Err(FailureReason::Starting) }
     }
 }
 
 impl GossipRegistry {
     /// Returns the usage of the map, and its limits.
     pub(crate) fn table_usage(&self) -> (TableUsage, TableLimits) {
-        (self.runtime.view().map().usage(), TableLimits::of_memory(self.budget.table()))
+        (self.runtime.read_core().map().usage(), TableLimits::of_memory(self.budget.table()))
     }
 
     /// Reports the usage to admission control, once this node has recovered its state after
     /// starting.
     pub(crate) fn observe_usage(&self, tenants: usize) {
-        if self.runtime.view().is_serving() {
+        if self.runtime.read_core().is_serving() {
             let (usage, limits) = self.table_usage();
             self.admission.observe(&usage, limits, tenants);
+        }
+    }
+
+    /// Removes the entries of an expired lease if `action` creates a lease with the same id
+    /// (protocol A2). They are removed a few at a time, so that other requests get the lock.
+    async fn clear_reused_lease(
+        &self,
+        action: &Action,
+        options: &CommandOptions,
+    ) -> Result<(), CommandFailure> {
+        let Action::CreateLease { lease: Some(lease), credential, .. } = action else {
+            return Ok(());
+        };
+
+        loop {
+            let has_more =
+                self.step_if_admitted(std::slice::from_ref(action), options, |core, now| {
+                    core.clear_lease(lease, credential.as_ref(), now)
+                })?;
+            if !has_more {
+                return Ok(());
+            }
+
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            if Instant::now() + RESPONSE_MARGIN >= options.deadline {
+                return Err(CommandFailure::NotApplied(FailureReason::Timeout));
+            }
         }
     }
 
@@ -291,22 +307,27 @@ impl GossipRegistry {
         let inquiry = Inquiry::new(id, self.wait_ms(options.deadline), self.runtime.now());
         let mut open = OpenInquiry { runtime: &self.runtime, inquiry };
 
-        // The core decides in each attempt whether to execute the command or to keep waiting.
+        let actions = std::slice::from_ref(action);
+        let by = options.by.as_ref();
         let mut responses = None;
         loop {
-            let attempt =
-                self.step_if_room(std::slice::from_ref(action), options, |core, now| {
-                    match core.attempt(&mut open.inquiry, options.by.as_ref(), action, now) {
-                        Attempt::Executed { executed, is_reserved } => {
-                            ControlFlow::Break(self.complete(core, now, *executed, is_reserved))
-                        }
-                        Attempt::Pending { until_ms } => {
-                            // Listen under the lock, so that the response cannot come first.
-                            responses.get_or_insert_with(|| self.runtime.inquiries.listen(id));
-                            ControlFlow::Continue(Duration::from_millis(until_ms - now.ms))
-                        }
+            // The core either executes the command (`Break`), or says how long to wait for the
+            // arbiter before the next attempt (`Continue`).
+            let attempt = self.step_if_admitted(actions, options, |core, now| {
+                match core.attempt(&mut open.inquiry, by, action, now) {
+                    Attempt::Executed { executed, is_reserved } => {
+                        ControlFlow::Break(self.build_executed(core, now, *executed, is_reserved))
                     }
-                })?;
+                    Attempt::Pending { until_ms } => {
+                        // The question to the arbiter is sent when this step ends. Listening
+                        // starts before that, so that the response cannot be missed.
+                        if responses.is_none() {
+                            responses = Some(self.runtime.inquiries.listen(id));
+                        }
+                        ControlFlow::Continue(Duration::from_millis(until_ms - now.ms))
+                    }
+                }
+            })?;
             let wait = match attempt {
                 ControlFlow::Break(executed) => return Ok(executed),
                 ControlFlow::Continue(wait) => wait,
@@ -323,9 +344,9 @@ impl GossipRegistry {
 
     /// Catches up with the reachable peers if a delete would find nothing, because its entry may be
     /// on the way (protocol A17).
-    async fn await_deleted(&self, actions: &[Action], deadline: Instant) {
+    async fn catch_up_before_deletes(&self, actions: &[Action], deadline: Instant) {
         let peers = {
-            let core = self.runtime.view();
+            let core = self.runtime.read_core();
             if !core.is_serving() || !actions.iter().any(|action| core.finds_nothing(action)) {
                 return;
             }
@@ -340,12 +361,12 @@ impl GossipRegistry {
     /// Returns how long a command may wait for other nodes before it is executed anyway.
     fn wait_ms(&self, deadline: Instant) -> u64 {
         let left = deadline.saturating_duration_since(Instant::now());
-        Inquiry::wait_ms(self.runtime.view().contacts(), left.as_millis() as u64)
+        Inquiry::wait_ms(self.runtime.read_core().contacts(), left.as_millis() as u64)
     }
 
     /// Builds the reply to a command. The core must still be locked, so that the revision and the
     /// timestamp are those right after the command.
-    fn complete(
+    fn build_executed(
         &self,
         core: &Core,
         now: Now,
@@ -354,12 +375,12 @@ impl GossipRegistry {
     ) -> ExecutedCommand {
         let mut reply = self.reply(core, now, outcome);
         reply.provenance.is_reserved = grants_name(&reply.value).then_some(is_reserved);
-        ExecutedCommand { operation, time: core.last_stamp(), reply }
+        ExecutedCommand { operation, timestamp: core.last_stamp(), reply }
     }
 
     /// Runs `work` for these commands, unless the map has no room for them. Operations from peers
     /// are never rejected (protocol M3).
-    fn step_if_room<T>(
+    fn step_if_admitted<T>(
         &self,
         actions: &[Action],
         options: &CommandOptions,
@@ -401,7 +422,7 @@ impl GossipRegistry {
     /// Waits until enough nodes (or all reachable ones) have these operations, or until the
     /// deadline is near. Returns the actual and the requested number of nodes, or `None` if the
     /// client requested only one.
-    async fn count_acks(
+    async fn await_acks(
         &self,
         operations: impl IntoIterator<Item = OpId>,
         options: &CommandOptions,
@@ -415,40 +436,40 @@ impl GossipRegistry {
             .into_iter()
             .map(|operation| (operation.incarnation, operation.number))
             .collect();
-        if wanted.is_empty() {
-            return Some((1, options.acks));
-        }
+        let copies = if wanted.is_empty() { 1 } else { self.await_copies(&wanted, options).await };
+        Some((copies, options.acks))
+    }
 
-        // It is pointless to wait for more nodes than have the operations or are reachable.
-        let enough_holders = || {
-            let (holding, possible) = self.runtime.view().contacts().holders(&wanted);
-            (holding >= options.acks.min(possible)).then_some(holding)
+    /// Waits until `options.acks` nodes have the `wanted` operations, or all reachable nodes if
+    /// those are fewer, or until the deadline is near. Returns how many nodes have them.
+    async fn await_copies(&self, wanted: &VersionVector, options: &CommandOptions) -> usize {
+        let confirmed = &self.runtime.confirmed;
+        let copies_if_enough = || {
+            let (copies, attainable) = self.runtime.read_core().contacts().holders(wanted);
+            (copies >= options.acks.min(attainable)).then_some(copies)
         };
 
-        // Peers confirm this incarnation's operations automatically, but must be polled for other
-        // operations.
-        let incarnation = self.runtime.view().incarnation();
-        while wanted.iter().any(|(origin, _)| origin != incarnation)
-            && Instant::now() + POLL_PERIOD < options.deadline
-        {
+        // Peers confirm this incarnation's operations without being asked. They must be polled for
+        // operations that originated elsewhere.
+        let incarnation = self.runtime.read_core().incarnation();
+        let must_poll = wanted.iter().any(|(origin, _)| origin != incarnation);
+        while must_poll && Instant::now() + POLL_PERIOD < options.deadline {
             self.runtime.step(|core, _, effects| core.contacts().ask_applied(None, effects));
 
-            let poll_at = Instant::now() + POLL_PERIOD;
-            if let Some(holding) = wait_for(&self.runtime.confirmed, poll_at, enough_holders).await
-            {
-                return Some((holding, options.acks));
+            let next_poll = respond_by(Instant::now() + POLL_PERIOD);
+            if let Some(copies) = wait_for(confirmed, next_poll, copies_if_enough).await {
+                return copies;
             }
         }
 
-        if let Some(holding) =
-            wait_for(&self.runtime.confirmed, options.deadline, enough_holders).await
-        {
-            return Some((holding, options.acks));
+        let give_up_at = respond_by(options.deadline);
+        if let Some(copies) = wait_for(confirmed, give_up_at, copies_if_enough).await {
+            return copies;
         }
 
-        // Too few confirmations are no failure. The response reports their number (protocol A8).
-        let (holding, _) = self.runtime.view().contacts().holders(&wanted);
-        Some((holding, options.acks))
+        // Too few copies are no failure. The response reports their number (protocol A8).
+        let (copies, _) = self.runtime.read_core().contacts().holders(wanted);
+        copies
     }
 
     /// Waits until this node has applied a revision. A watch position is meaningful only to the
@@ -460,13 +481,14 @@ impl GossipRegistry {
     ) -> Result<(), QueryFailure> {
         let RevisionParts { applied, position } = RevisionParts::of(revision);
         let has_applied = match applied {
-            Some(wanted) => self.runtime.has_applied(&wanted, respond_by(deadline)).await,
-            None => position
-                .is_some_and(|position| position.incarnation == self.runtime.view().incarnation()),
+            Some(wanted) => self.runtime.await_applied(&wanted, respond_by(deadline)).await,
+            None => position.is_some_and(|position| {
+                position.incarnation == self.runtime.read_core().incarnation()
+            }),
         };
 
         if !has_applied {
-            let applied = self.runtime.view().revision();
+            let applied = self.runtime.read_core().revision();
             return Err(QueryFailure(FailureReason::Behind { applied }));
         }
         Ok(())
@@ -475,15 +497,15 @@ impl GossipRegistry {
     /// Waits until this node has applied everything that `others` peers have currently applied
     /// (protocol A8).
     async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
-        let mut request = self.runtime.quorum_reads.ask();
+        let mut request = self.runtime.quorum_reads.begin();
         let mut applied_by_peers = VersionVector::default();
         let mut responded = BTreeSet::new();
 
         // Collect the peers' version vectors. The request is repeated, because it is lost if a
         // connection breaks, a link is cut, or the peer is starting.
         while responded.len() < others {
-            if self.runtime.view().contacts().peers_in_reach().len() < others
-                || Instant::now() + MARGIN >= deadline
+            if self.runtime.read_core().contacts().peers_in_reach().len() < others
+                || Instant::now() + RESPONSE_MARGIN >= deadline
             {
                 return Err(QueryFailure(FailureReason::NoQuorum));
             }
@@ -496,13 +518,14 @@ impl GossipRegistry {
             while responded.len() < others
                 && let Some((peer, version)) = request.next(retry_at).await
             {
-                if responded.insert(peer) {
+                let is_first_response = responded.insert(peer);
+                if is_first_response {
                     applied_by_peers.merge(&version);
                 }
             }
         }
 
-        if !self.runtime.has_applied(&applied_by_peers, respond_by(deadline)).await {
+        if !self.runtime.await_applied(&applied_by_peers, respond_by(deadline)).await {
             return Err(QueryFailure(FailureReason::NoQuorum));
         }
         Ok(())
@@ -514,7 +537,7 @@ impl GossipRegistry {
         leases: impl IntoIterator<Item = &'a LeaseId>,
         deadline: Instant,
     ) {
-        let is_undecided = |lease: &&LeaseId| !self.runtime.view().is_lease_decided(lease);
+        let is_undecided = |lease: &&LeaseId| !self.runtime.read_core().is_lease_decided(lease);
         let missing = leases.into_iter().filter(is_undecided).collect::<Vec<_>>();
         if missing.is_empty() {
             return;
@@ -527,25 +550,29 @@ impl GossipRegistry {
             }
         });
 
-        let all_decided = || (!missing.iter().any(is_undecided)).then_some(());
-        let give_up_at = deadline.min(Instant::now() + LEASE_TIMEOUT);
-        wait_for(&self.runtime.changed, give_up_at, all_decided).await;
+        let are_all_decided = || !missing.iter().any(is_undecided);
+        let give_up_at = respond_by(deadline.min(Instant::now() + LEASE_TIMEOUT));
+        wait_until(&self.runtime.changed, give_up_at, are_all_decided).await;
     }
 }
 
 /// Returns the latest time that still allows sending a response before the deadline.
 fn respond_by(deadline: Instant) -> Instant {
-    deadline - MARGIN.min(deadline.saturating_duration_since(Instant::now()))
+    deadline - RESPONSE_MARGIN.min(deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Calls `check` now and after each notification, until it returns a value. Returns `None` when the
-/// deadline is near.
+/// Waits until `condition` holds, checking after each notification. Returns false on timeout.
+async fn wait_until(changes: &Notify, timeout: Instant, condition: impl Fn() -> bool) -> bool {
+    wait_for(changes, timeout, move || condition().then_some(())).await.is_some()
+}
+
+/// Calls `check` now and after each notification, until it returns a value. Returns `None` on
+/// timeout.
 async fn wait_for<T>(
     changes: &Notify,
-    deadline: Instant,
+    timeout: Instant,
     check: impl Fn() -> Option<T>,
 ) -> Option<T> {
-    let timeout = respond_by(deadline);
     loop {
         let notified = changes.notified();
         tokio::pin!(notified);
@@ -556,6 +583,8 @@ async fn wait_for<T>(
             return Some(value);
         }
 
-        tokio::time::timeout_at(timeout, notified).await.ok()?;
+        if tokio::time::timeout_at(timeout, notified).await.is_err() {
+            return None;
+        }
     }
 }

@@ -25,6 +25,8 @@ use crate::feed::Feed;
 /// A peer is late if its last acknowledged ping is this old, which means that the next pong is
 /// overdue.
 const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
+/// How long requests wait for one write of the clock mark.
+const MARK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state that the tasks, the registry and the node's handle share.
 ///
@@ -37,7 +39,7 @@ pub struct GossipRuntime {
     core: RwLock<Core>,
     env: Env,
     /// The reading of the boot clock at which the core's time was zero.
-    began_ms: u64,
+    started_ms: u64,
     /// The connections to the peers.
     pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
     /// Notified when operations were applied, or when the set of visible entries has changed.
@@ -60,13 +62,13 @@ pub struct GossipRuntime {
     pub quorum_reads: PeerRequests<(NodeId, VersionVector)>,
     /// The registrations that wait for an arbiter.
     pub inquiries: PeerRequests<ArbiterResponse>,
-    /// Locked only by the single write that `marking_since` tracks.
+    /// Locked only by the single write that `mark_write_started` tracks.
     mark: Mutex<ClockMark>,
     /// The highest timestamp that a response may rely on. The mark on disk is at least this high,
     /// unless its last write has failed.
-    durable: AtomicU64,
+    covered_timestamp: AtomicU64,
     /// When the write of the mark began, if one is in progress.
-    marking_since: Mutex<Option<Instant>>,
+    mark_write_started: Mutex<Option<Instant>>,
 }
 
 /// The connections to a peer. They are closed when this is dropped.
@@ -95,10 +97,10 @@ impl GossipRuntime {
         feed: Feed<ChangeSet>,
         progress_every: Duration,
     ) -> Self {
-        let durable = AtomicU64::new(mark.durable());
+        let covered_timestamp = AtomicU64::new(mark.durable());
         Self {
             core: RwLock::new(core),
-            began_ms: env.clock.boot_ms(),
+            started_ms: env.clock.boot_ms(),
             peers: RwLock::default(),
             changed: Notify::new(),
             unfinished: Notify::new(),
@@ -111,33 +113,33 @@ impl GossipRuntime {
             inquiries: PeerRequests::new(env.random()),
             certainty_changes: watch::Sender::new(()),
             mark: Mutex::new(mark),
-            durable,
-            marking_since: Mutex::default(),
+            covered_timestamp,
+            mark_write_started: Mutex::default(),
             env,
         }
     }
 
     /// Locks the core for writing. A change that has effects or events needs [`Self::step`]
     /// instead.
-    pub fn core(&self) -> RwLockWriteGuard<'_, Core> {
+    pub fn write_core(&self) -> RwLockWriteGuard<'_, Core> {
         self.core.write().expect("no panic while held")
     }
 
     /// Locks the core for reading.
-    pub fn view(&self) -> RwLockReadGuard<'_, Core> {
+    pub fn read_core(&self) -> RwLockReadGuard<'_, Core> {
         self.core.read().expect("no panic while held")
     }
 
     /// Returns the time as the core sees it: since this runtime's start, and on the wall clock.
     pub fn now(&self) -> Now {
-        Now { ms: self.env.clock.boot_ms() - self.began_ms, wall_ms: self.env.clock.wall_ms() }
+        Now { ms: self.env.clock.boot_ms() - self.started_ms, wall_ms: self.env.clock.wall_ms() }
     }
 
     /// Does one step of the core, and carries out its effects.
     pub fn step<T>(self: &Arc<Self>, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
         let mut effects = Effects::new();
         let (result, has_events) = {
-            let mut core = self.core();
+            let mut core = self.write_core();
             let result = core.step(self.now(), &mut effects, work);
 
             let events = core.take_events();
@@ -161,12 +163,12 @@ impl GossipRuntime {
 
     /// Enables events in the core, which produces none before the first watch.
     pub fn start_events(&self) {
-        if self.view().makes_events() {
+        if self.read_core().makes_events() {
             return;
         }
 
         // Check again, because another watch may have taken the write lock first.
-        let mut core = self.core();
+        let mut core = self.write_core();
         if !core.makes_events() {
             core.start_events();
             self.feed.restart(core.position().next);
@@ -180,7 +182,7 @@ impl GossipRuntime {
             Effect::Changed => {
                 self.changed.notify_waiters();
                 if !self.waiters.is_empty() {
-                    self.waiters.wake(self.view().version());
+                    self.waiters.wake(self.read_core().version());
                 }
             }
             Effect::Confirmed => self.confirmed.notify_waiters(),
@@ -230,13 +232,13 @@ impl GossipRuntime {
 
     /// Returns the send time of the last ping that the peer acknowledged directly.
     pub fn responded_ms(&self, peer: NodeId) -> Option<u64> {
-        self.view().contacts().responded_ms(peer)
+        self.read_core().contacts().responded_ms(peer)
     }
 
     /// Returns this incarnation, and what it keeps only while it has work to do.
     #[cfg(feature = "injected-bugs")]
     pub fn leftovers(&self) -> (quorate_gossip::Incarnation, quorate_gossip::insight::Leftovers) {
-        let core = self.view();
+        let core = self.read_core();
         let mut leftovers = quorate_gossip::insight::leftovers(&core);
         if !(self.waiters.is_empty() && self.quorum_reads.is_empty() && self.inquiries.is_empty()) {
             leftovers.local.push("waiting requests");
@@ -245,11 +247,11 @@ impl GossipRuntime {
     }
 
     /// Waits until this node has applied `wanted`. Returns false on timeout.
-    pub async fn has_applied(&self, wanted: &VersionVector, until: Instant) -> bool {
+    pub async fn await_applied(&self, wanted: &VersionVector, until: Instant) -> bool {
         loop {
             let mut waiter = {
                 // Add the waiter under the lock, so that it cannot miss an operation.
-                let core = self.view();
+                let core = self.read_core();
                 let Some(missing) = core.map().first_missing(wanted) else { return true };
                 self.waiters.add(missing)
             };
@@ -260,21 +262,18 @@ impl GossipRuntime {
     }
 }
 
-/// How long requests wait for one write of the clock mark.
-const MARK_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The clock mark on disk.
 impl GossipRuntime {
     /// Waits until the mark on disk covers this timestamp. That is nearly always true already,
     /// because the mark is written ahead. `ap` must stay available, so a hanging disk is treated as
     /// a failed one.
-    pub async fn make_durable(self: &Arc<Self>, time: u64) {
-        while time > self.durable.load(Ordering::Acquire) {
-            self.keep_mark_ahead(time);
+    pub async fn await_clock_mark(self: &Arc<Self>, timestamp: u64) {
+        while timestamp > self.covered_timestamp.load(Ordering::Acquire) {
+            self.keep_mark_ahead(timestamp);
 
             // The timeout counts from the start of the write, so that a hanging disk delays only
             // the first requests.
-            if self.marking_since().is_some_and(|since| since.elapsed() >= MARK_TIMEOUT) {
+            if self.mark_write_started().is_some_and(|started| started.elapsed() >= MARK_TIMEOUT) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -282,49 +281,49 @@ impl GossipRuntime {
     }
 
     /// Advances the mark if that is due. Does not wait for the disk.
-    pub fn keep_mark_ahead(self: &Arc<Self>, time: u64) {
-        if !clock_mark::is_due(time, self.durable.load(Ordering::Acquire)) {
+    pub fn keep_mark_ahead(self: &Arc<Self>, timestamp: u64) {
+        if !clock_mark::is_due(timestamp, self.covered_timestamp.load(Ordering::Acquire)) {
             return;
         }
 
         // Only one write is in progress at a time, so that a hanging disk blocks only one thread.
-        let mut since = self.marking_since();
-        if since.is_some() {
+        let mut started = self.mark_write_started();
+        if started.is_some() {
             return;
         }
-        *since = Some(Instant::now());
+        *started = Some(Instant::now());
 
         let runtime = Arc::clone(self);
         self.env.threads.spawn_blocking(Box::new(move || {
-            runtime.raise_mark(time);
-            *runtime.marking_since() = None;
+            runtime.write_mark(timestamp);
+            *runtime.mark_write_started() = None;
         }));
     }
 
-    fn marking_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.marking_since.lock().expect("no panic while held")
+    fn mark_write_started(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.mark_write_started.lock().expect("no panic while held")
     }
 
     /// Writes a mark that is ahead of this timestamp. Blocks until the disk has responded.
-    fn raise_mark(&self, time: u64) {
+    fn write_mark(&self, timestamp: u64) {
         // Another write may have finished since the caller checked.
         let mut mark = self.mark.lock().expect("no panic while held");
-        let previous = self.durable.load(Ordering::Acquire);
-        if !clock_mark::is_due(time, previous) {
+        let previous = self.covered_timestamp.load(Ordering::Acquire);
+        if !clock_mark::is_due(timestamp, previous) {
             return;
         }
 
         // `ap` stays available if the write fails. Without a mark, a restarted node relies on its
         // wall clock and its peers.
-        let durable = match mark.raise(&*self.env.disk, time, self.now().wall_ms) {
+        let durable = match mark.raise(&*self.env.disk, timestamp, self.now().wall_ms) {
             Ok(()) => mark.durable(),
             Err(error) => {
                 tracing::error!("cannot write the clock mark: {error}");
                 // Retry in half a minute instead of on every write, because the disk may be full.
-                clock_mark::ahead(time)
+                clock_mark::mark_for(timestamp)
             }
         };
         debug_assert!(durable > previous, "the mark moves from {previous} to {durable}");
-        self.durable.store(durable, Ordering::Release);
+        self.covered_timestamp.store(durable, Ordering::Release);
     }
 }

@@ -20,19 +20,19 @@ const PERMIT_BYTES: usize = 1_024;
 #[derive(Clone)]
 pub struct SendQueue {
     sender: mpsc::Sender<QueuedFrame>,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 }
 
 /// An encoded message. Dropping it releases its capacity in the queue.
 pub struct QueuedFrame {
     pub bytes: Bytes,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Returns both halves of an empty queue.
 pub fn send_queue() -> (SendQueue, mpsc::Receiver<QueuedFrame>) {
     let (sender, queue) = mpsc::channel(LEN_MAX);
-    (SendQueue { sender, room: Arc::new(Semaphore::new(BYTES_MAX / PERMIT_BYTES)) }, queue)
+    (SendQueue { sender, capacity: Arc::new(Semaphore::new(BYTES_MAX / PERMIT_BYTES)) }, queue)
 }
 
 impl SendQueue {
@@ -46,8 +46,8 @@ impl SendQueue {
 
         // The semaphore limits the bytes in the queue, and the channel limits the messages.
         let permits = bytes.len().div_ceil(PERMIT_BYTES) as u32;
-        let Ok(room) = self.room.clone().try_acquire_many_owned(permits) else { return };
-        let _ = self.sender.try_send(QueuedFrame { bytes, _room: room });
+        let Ok(permit) = self.capacity.clone().try_acquire_many_owned(permits) else { return };
+        let _ = self.sender.try_send(QueuedFrame { bytes, _permit: permit });
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
         let (sender, mut queue) = send_queue();
         let ping = Message::Ping(Ping { incarnation: 1, sent_ms: 0 }).straight();
         let large_frames = (BYTES_MAX / PERMIT_BYTES - 1) as u32;
-        let _queued_earlier = sender.room.try_acquire_many(large_frames).unwrap();
+        let _queued_earlier = sender.capacity.try_acquire_many(large_frames).unwrap();
 
         // The connection has taken the first frame, but is still writing it.
         sender.send(&ping);

@@ -109,7 +109,8 @@ async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Co
         }
 
         let reader = readers.spawn(contained(read_all(Arc::clone(&runtime), connection)));
-        if let Some(older) = latest.insert(peer, reader) {
+        let replaced = latest.insert(peer, reader);
+        if let Some(older) = replaced {
             older.abort();
         }
 
@@ -152,13 +153,13 @@ async fn tick_forever(runtime: Arc<GossipRuntime>) {
             () = runtime.unfinished.notified() => sleep(Duration::from_millis(1)).await,
         }
 
-        let time = runtime.step(|core, now, effects| {
+        let timestamp = runtime.step(|core, now, effects| {
             core.tick(now, effects);
             core.last_stamp()
         });
 
         // Writing the mark ahead of time means that requests rarely wait for the disk.
-        runtime.keep_mark_ahead(time);
+        runtime.keep_mark_ahead(timestamp);
         runtime.feed.expire(runtime.now().ms);
     }
 }

@@ -19,7 +19,7 @@ type ByIncarnation = BTreeMap<Incarnation, BTreeMap<(u64, u64), oneshot::Sender<
 #[derive(Default)]
 pub struct OperationWaiters {
     waiting: Mutex<ByIncarnation>,
-    last_id: AtomicU64,
+    next_id: AtomicU64,
 }
 
 /// One waiting request. Dropping it unregisters the waiter.
@@ -27,7 +27,7 @@ pub struct OperationWaiter<'a> {
     waiters: &'a OperationWaiters,
     incarnation: Incarnation,
     /// The waiter's key: the operation's number, and a unique id.
-    place: (u64, u64),
+    key: (u64, u64),
     woken: oneshot::Receiver<()>,
 }
 
@@ -39,10 +39,10 @@ impl OperationWaiters {
     /// Registers a waiter for an operation. The caller must hold the lock of the core, because the
     /// operation could otherwise be applied before the waiter exists.
     pub fn add(&self, OpId { incarnation, number }: OpId) -> OperationWaiter<'_> {
-        let place = (number, self.last_id.fetch_add(1, Ordering::Relaxed));
+        let key = (number, self.next_id.fetch_add(1, Ordering::Relaxed));
         let (sender, woken) = oneshot::channel();
-        self.lock().entry(incarnation).or_default().insert(place, sender);
-        OperationWaiter { waiters: self, incarnation, place, woken }
+        self.lock().entry(incarnation).or_default().insert(key, sender);
+        OperationWaiter { waiters: self, incarnation, key, woken }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -51,11 +51,11 @@ impl OperationWaiters {
 
     /// Wakes the waiters whose operations this version vector covers.
     pub fn wake(&self, version: &VersionVector) {
-        self.lock().retain(|incarnation, of_incarnation| {
+        self.lock().retain(|incarnation, waiters| {
             // The waiters before the split are dropped, which closes their channels and wakes them.
             let first_missing = version.get(*incarnation).saturating_add(1);
-            *of_incarnation = of_incarnation.split_off(&(first_missing, 0));
-            !of_incarnation.is_empty()
+            *waiters = waiters.split_off(&(first_missing, 0));
+            !waiters.is_empty()
         });
     }
 }
@@ -70,9 +70,9 @@ impl OperationWaiter<'_> {
 impl Drop for OperationWaiter<'_> {
     fn drop(&mut self) {
         let mut waiting = self.waiters.lock();
-        if let Some(of_incarnation) = waiting.get_mut(&self.incarnation) {
-            of_incarnation.remove(&self.place);
-            if of_incarnation.is_empty() {
+        if let Some(waiters) = waiting.get_mut(&self.incarnation) {
+            waiters.remove(&self.key);
+            if waiters.is_empty() {
                 waiting.remove(&self.incarnation);
             }
         }
@@ -84,7 +84,7 @@ impl Drop for OperationWaiter<'_> {
 /// Each request has an id of its own, so that a late response cannot be taken for the response to a
 /// newer request.
 pub struct PeerRequests<T> {
-    last_id: AtomicU64,
+    next_id: AtomicU64,
     open: Mutex<BTreeMap<u64, mpsc::UnboundedSender<T>>>,
 }
 
@@ -99,7 +99,7 @@ impl<T> PeerRequests<T> {
     /// Returns an empty set of requests. `first_id` must be random, so that a response to a
     /// previous incarnation cannot match a new request.
     pub fn new(first_id: u64) -> Self {
-        Self { last_id: AtomicU64::new(first_id), open: Mutex::default() }
+        Self { next_id: AtomicU64::new(first_id), open: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::UnboundedSender<T>>> {
@@ -112,13 +112,13 @@ impl<T> PeerRequests<T> {
     }
 
     /// Begins to collect the responses to a new request. The caller sends the request itself.
-    pub fn ask(&self) -> PendingPeerRequest<'_, T> {
+    pub fn begin(&self) -> PendingPeerRequest<'_, T> {
         self.listen(self.next_id())
     }
 
     /// Allocates an id, for a request that may turn out not to need a response.
     pub fn next_id(&self) -> u64 {
-        self.last_id.fetch_add(1, Ordering::Relaxed)
+        self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Begins to collect the responses to a request whose id came from [`Self::next_id`].

@@ -37,12 +37,12 @@ pub struct GossipWatch {
     stage: Stage,
     /// Messages to send next.
     pending: VecDeque<WatchItem>,
-    events: Reader,
+    reader: Reader,
     /// The scan for the initial state. It is kept while there are unread events that the scan may
     /// already reflect.
     scan: Option<EntryScan>,
     /// The certainty of the node that was last reported to the watcher.
-    is_sure: Option<bool>,
+    reported_sure: Option<bool>,
     certainty_changes: watch::Receiver<()>,
     is_stopped: watch::Receiver<bool>,
     progress_due: Instant,
@@ -56,7 +56,7 @@ enum Stage {
     /// The watcher gets the events.
     Following,
     /// The watcher was too slow, and the stream ends after `overflow`.
-    Over,
+    Overflowed,
 }
 
 /// Begins a watch. Fails if the node is still starting, or if the watch must begin after a position
@@ -65,14 +65,14 @@ pub fn begin(
     runtime: &Arc<GossipRuntime>,
     request: WatchRequest,
 ) -> Result<GossipWatch, WatchFailure> {
-    if !runtime.view().is_serving() {
+    if !runtime.read_core().is_serving() {
         return Err(WatchFailure::Failed(FailureReason::Starting));
     }
     runtime.start_events();
 
     // Find the event with which the watch resumes, if it asks for that and the history allows it.
     let (present, resume_at) = {
-        let core = runtime.view();
+        let core = runtime.read_core();
         let resume_at = match &request.from {
             WatchFrom::Now => None,
             WatchFrom::After(from) | WatchFrom::Resume(from) => {
@@ -87,13 +87,13 @@ pub fn begin(
         return Err(WatchFailure::Compacted { oldest: present.revision() });
     }
     let mut watch = GossipWatch::new(runtime, present.incarnation, request.filter);
-    watch.events.seek(resume_at.unwrap_or(present.next));
+    watch.reader.seek(resume_at.unwrap_or(present.next));
     if matches!(request.from, WatchFrom::Resume(_)) && resume_at.is_none() {
-        watch.push(WatchEvent::Resync, Some(present.next));
+        watch.queue(WatchEvent::Resync, Some(present.next));
     }
 
     // The watcher learns whether the node is sure before it gets any entry (protocol A15).
-    watch.report_certainty(watch.events.next());
+    watch.report_certainty(watch.reader.next());
 
     match request.from {
         WatchFrom::Now if request.initial => {
@@ -101,7 +101,7 @@ pub fn begin(
             watch.scan = Some(EntryScan::new(&watch.filter));
         }
         // Send a position immediately, because a watcher cannot resume without one.
-        WatchFrom::Now => watch.push(WatchEvent::Progress { quorum: None }, Some(present.next)),
+        WatchFrom::Now => watch.queue(WatchEvent::Progress { quorum: None }, Some(present.next)),
         WatchFrom::After(_) | WatchFrom::Resume(_) => {}
     }
     Ok(watch)
@@ -135,12 +135,12 @@ impl GossipWatch {
         Self {
             runtime: Arc::clone(runtime),
             incarnation,
-            events: runtime.feed.reader(&filter),
+            reader: runtime.feed.reader(&filter),
             filter,
             stage: Stage::Following,
             pending: VecDeque::new(),
             scan: None,
-            is_sure: None,
+            reported_sure: None,
             certainty_changes: runtime.certainty_changes.subscribe(),
             is_stopped: runtime.is_stopped.subscribe(),
             progress_due: Instant::now() + runtime.progress_every,
@@ -148,8 +148,8 @@ impl GossipWatch {
     }
 
     /// Queues a message. `next` is the number of the event at which the watcher can resume then.
-    fn push(&mut self, event: WatchEvent, next: Option<u64>) {
-        let position = next.map(|next| self.position(next));
+    fn queue(&mut self, event: WatchEvent, resume_at: Option<u64>) {
+        let position = resume_at.map(|next| self.position(next));
         self.pending.push_back(WatchItem::Own(WatchMessage { event, position }));
     }
 
@@ -160,91 +160,94 @@ impl GossipWatch {
     /// Queues whether the node has been sure since the event `next`, if that differs from the last
     /// report. This is called between reading and sending events, so that `Unsure` is never late.
     fn report_certainty(&mut self, next: u64) {
-        let is_sure = self.runtime.view().is_sure_since(next, self.runtime.now());
-        if self.is_sure.replace(is_sure) != Some(is_sure) {
-            self.push(if is_sure { WatchEvent::Sure } else { WatchEvent::Unsure }, None);
+        let is_sure = self.runtime.read_core().is_sure_since(next, self.runtime.now());
+        if self.reported_sure != Some(is_sure) {
+            self.reported_sure = Some(is_sure);
+            self.queue(if is_sure { WatchEvent::Sure } else { WatchEvent::Unsure }, None);
         }
     }
 
-    fn overflow(&mut self) {
-        self.stage = Stage::Over;
-        self.push(WatchEvent::Overflow, None);
+    fn end_with_overflow(&mut self) {
+        self.stage = Stage::Overflowed;
+        self.queue(WatchEvent::Overflow, None);
     }
 
     /// Queues the next page of the initial state, or `synced` after the last one.
-    fn push_page(&mut self) {
-        debug_assert!(self.scan.is_some(), "no scan at event {}", self.events.next());
+    fn queue_page(&mut self) {
+        debug_assert!(self.scan.is_some(), "no scan at event {}", self.reader.next());
 
         // If the changes after this state have been dropped, its remaining pages would only delay
         // the other watchers, until their changes are dropped too (protocol M4).
-        if let Err(Gone { replaced: false, .. }) = self.events.read(0) {
-            return self.overflow();
+        if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
+            return self.end_with_overflow();
         }
 
         let page = {
-            let core = self.runtime.view();
+            let core = self.runtime.read_core();
             self.scan.as_mut().and_then(|scan| scan.page(core.map(), core.position().next))
         };
-        self.report_certainty(self.events.next());
+        self.report_certainty(self.reader.next());
 
         match page {
             Some(page) if page.is_empty() => {}
-            Some(page) => self.push(WatchEvent::State(page), None),
+            Some(page) => self.queue(WatchEvent::State(page), None),
             None => {
                 self.stage = Stage::Following;
-                self.push(WatchEvent::Synced, Some(self.events.next()));
+                self.queue(WatchEvent::Synced, Some(self.reader.next()));
             }
         }
     }
 
     /// Reads the next events, and queues their messages. Returns true if there were none.
-    fn follow(&mut self) -> bool {
-        let first = self.events.next();
-        let events = match self.events.follow(READ_LEN_MAX) {
+    fn queue_next_events(&mut self) -> bool {
+        let first = self.reader.next();
+        let events = match self.reader.follow(READ_LEN_MAX) {
             Ok(events) => events,
             Err(FollowError::Resync) => {
-                self.events.seek_to_end();
-                self.push(WatchEvent::Resync, Some(self.events.next()));
+                self.reader.seek_to_end();
+                self.queue(WatchEvent::Resync, Some(self.reader.next()));
                 return false;
             }
             Err(FollowError::Overflow) => {
-                self.overflow();
+                self.end_with_overflow();
                 return false;
             }
         };
-        let next = self.events.next();
+        let next = self.reader.next();
 
         self.report_certainty(first);
         for event in &events {
-            self.push_event(event);
+            self.queue_changes(event);
         }
 
         // A progress event advances the position of a watcher whose filter matches nothing.
         if Instant::now() >= self.progress_due {
             self.progress_due = Instant::now() + self.runtime.progress_every;
-            self.push(WatchEvent::Progress { quorum: None }, Some(next));
+            self.queue(WatchEvent::Progress { quorum: None }, Some(next));
         }
         next == first
     }
 
     /// Queues the changes of an event that the watcher wants and does not have yet.
-    fn push_event(&mut self, event: &Arc<FeedEvent<ChangeSet>>) {
+    fn queue_changes(&mut self, event: &Arc<FeedEvent<ChangeSet>>) {
         // No page of the initial state reflects an event from the end of the scan on.
-        self.scan.take_if(|scan| event.number >= scan.end());
+        if self.scan.as_ref().is_some_and(|scan| event.number >= scan.end()) {
+            self.scan = None;
+        }
 
         // The pages were read at different times, so they may already show some of these changes.
         if let Some(scan) = &self.scan
-            && let Some(unseen) = scan.rest(event.number, &event.content)
+            && let Some(remaining) = scan.rest(event.number, &event.content)
         {
-            if let Some(wanted) = self.filter.apply(&Arc::new(unseen))
+            if let Some(wanted) = self.filter.apply(&Arc::new(remaining))
                 && !wanted.changes.is_empty()
             {
-                self.push(WatchEvent::Change(wanted), Some(event.number + 1));
+                self.queue(WatchEvent::Change(wanted), Some(event.number + 1));
             }
             return;
         }
 
-        let wanted = self.events.select(event, || self.position(event.number + 1));
+        let wanted = self.reader.select(event, || self.position(event.number + 1));
         self.pending.extend(wanted);
     }
 }
@@ -252,7 +255,7 @@ impl GossipWatch {
 #[async_trait]
 impl WatchStream for GossipWatch {
     fn lag(&self) -> WatchLag {
-        self.events.lag()
+        self.reader.lag()
     }
 
     async fn next_item(&mut self) -> Option<WatchItem> {
@@ -267,7 +270,7 @@ impl WatchStream for GossipWatch {
 
             match self.stage {
                 Stage::Scanning => {
-                    self.push_page();
+                    self.queue_page();
                     // Yield only after an empty page, because a page has to be encoded in the same
                     // turn in which it was read (protocol M6).
                     if self.pending.is_empty() {
@@ -275,16 +278,17 @@ impl WatchStream for GossipWatch {
                     }
                 }
                 Stage::Following => {
-                    if self.follow() && self.pending.is_empty() {
+                    let is_caught_up = self.queue_next_events();
+                    if is_caught_up && self.pending.is_empty() {
                         tokio::select! {
-                            () = self.events.changed() => {}
+                            () = self.reader.changed() => {}
                             _ = self.certainty_changes.changed() => {}
                             _ = self.is_stopped.changed() => {}
                             () = sleep_until(self.progress_due) => {}
                         }
                     }
                 }
-                Stage::Over => return None,
+                Stage::Overflowed => return None,
             }
         }
     }

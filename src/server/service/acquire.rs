@@ -19,7 +19,7 @@ use crate::limits::WindowPermit;
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
 /// The failure of a request that ran out of time, and has left no entry behind.
-const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);
+const TIMED_OUT: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);
 /// Maximum age of a local copy that is trusted to show a free name. With an older copy, each poll
 /// at a lagging node would cause writes.
 const STALENESS_MS_MAX: u64 = 1_600;
@@ -39,7 +39,7 @@ impl Service {
         mut action: Action,
         ttl_ms: u64,
         options: WriteOptions,
-        room: Option<WindowPermit>,
+        permit: Option<WindowPermit>,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         caller.check_action(&action)?;
 
@@ -52,7 +52,7 @@ impl Service {
         let chosen_id = self.registry(mode).new_lease_id();
         let create = Action::CreateLease { lease: chosen_id.clone(), ttl_ms, credential: None };
         let create_options = WriteOptions { acks: 1, ..options };
-        let began = Instant::now();
+        let started = Instant::now();
         let lease = match self.execute(caller, mode, create, create_options).await? {
             Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
 
@@ -65,7 +65,7 @@ impl Service {
             // Even if the lease may exist, the entry has certainly not been written.
             Err(failure) => {
                 if let (CommandFailure::Unknown(_), Some(lease)) = (&failure, chosen_id) {
-                    self.discard_lease(mode, lease, options.deadline, room).await;
+                    self.discard_lease(mode, lease, options.deadline, permit).await;
                 }
                 return Ok(Err(CommandFailure::NotApplied(failure.into())));
             }
@@ -73,18 +73,18 @@ impl Service {
 
         // Writing the entry takes about as long as creating the lease did. If that much time is not
         // left, give up while the outcome is still certain.
-        if Instant::now() + began.elapsed() >= options.deadline {
-            self.discard_lease(mode, lease, options.deadline, room).await;
-            return Ok(Err(TOO_LATE));
+        if Instant::now() + started.elapsed() >= options.deadline {
+            self.discard_lease(mode, lease, options.deadline, permit).await;
+            return Ok(Err(TIMED_OUT));
         }
 
         // Write the entry under the new lease.
-        let (Action::Register { lease: bound, .. } | Action::Join { lease: bound, .. }) =
+        let (Action::Register { lease: field, .. } | Action::Join { lease: field, .. }) =
             &mut action
         else {
             unreachable!("only names and memberships are bound to leases");
         };
-        *bound = Some(lease.clone());
+        *field = Some(lease.clone());
         let result = self.execute(caller, mode, action, options).await?;
 
         match result.as_ref().map(|reply| &reply.value) {
@@ -92,12 +92,12 @@ impl Service {
 
             // Writing the entry took longer than the TTL. A new request can succeed.
             Ok(Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseUnknown)) => {
-                return Ok(Err(TOO_LATE));
+                return Ok(Err(TIMED_OUT));
             }
 
             // The client will never learn of the lease. After an unknown outcome, revoking it also
             // frees a name that the client may hold without knowing it.
-            Ok(_) | Err(_) => self.discard_lease(mode, lease, options.deadline, room).await,
+            Ok(_) | Err(_) => self.discard_lease(mode, lease, options.deadline, permit).await,
         }
         Ok(result)
     }
@@ -173,7 +173,7 @@ impl Service {
         mode: Mode,
         lease: LeaseId,
         deadline: Instant,
-        room: Option<WindowPermit>,
+        permit: Option<WindowPermit>,
     ) {
         let revoke = Action::RevokeLease { lease, by: None };
         let registry = self.shared_registry(mode).clone();
@@ -183,7 +183,7 @@ impl Service {
         // request's room in the window until it ends (protocol M7).
         let revoking = tokio::spawn(async move {
             let _ = timeout_at(options.deadline, registry.execute(revoke, &options)).await;
-            drop(room);
+            drop(permit);
         });
         let _ = timeout_at(deadline, revoking).await;
     }

@@ -42,16 +42,16 @@ pub struct AuditedRequest<'a> {
 
 impl<'a> AuditedRequest<'a> {
     /// Starts the audit record of an admin request.
-    pub fn of_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
-        Self::notable(caller, call, target.to_string())
+    pub fn begin_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
+        Self::begin_notable(caller, call, target.to_string())
     }
 
-    fn notable(caller: &'a Principal, call: &'static str, target: String) -> Self {
+    fn begin_notable(caller: &'a Principal, call: &'static str, target: String) -> Self {
         Self { caller, call, target, is_notable: true, result: "unknown".to_owned() }
     }
 
     /// Starts the audit record for deleting `count` entries under a prefix.
-    pub fn of_deletion(
+    pub fn begin_deletion(
         caller: &'a Principal,
         mode: Mode,
         request: &DeletePrefixBody,
@@ -62,7 +62,7 @@ impl<'a> AuditedRequest<'a> {
             PrefixTarget::Members => "members of groups",
         };
         let target = format!("{count} {mode} {entries} with prefix {}", request.prefix);
-        Self::notable(caller, "delete prefix", target)
+        Self::begin_notable(caller, "delete prefix", target)
     }
 
     /// Completes the record of a deletion with the number of deleted entries.
@@ -70,12 +70,12 @@ impl<'a> AuditedRequest<'a> {
         self.is_notable = !matches!(result, Ok(0) | Err(CommandFailure::NotApplied(_)));
         match result {
             Ok(count) => self.end(format_args!("deleted {count}")),
-            Err(failure) => self.end(result_of(failure)),
+            Err(failure) => self.end(describe_failure(failure)),
         }
     }
 
     /// Starts the audit record of a command. Returns `None` if the command would not be logged.
-    pub fn of_command(caller: &'a Principal, mode: Mode, action: &Action) -> Option<Self> {
+    pub fn begin_command(caller: &'a Principal, mode: Mode, action: &Action) -> Option<Self> {
         let (call, is_notable) = match action {
             Action::Register { condition: Condition::Takeover | Condition::Present, .. } => {
                 ("takeover", true)
@@ -118,23 +118,26 @@ impl<'a> AuditedRequest<'a> {
     /// Completes the record with a command's outcome, and logs it.
     pub fn end_command(mut self, result: Result<&Outcome, &CommandFailure>) {
         // Commands that have changed nothing would be a cheap way to flood the log.
-        self.is_notable &= !matches!(
+        let is_without_effect = matches!(
             result,
             Ok(Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before))
                 | Err(CommandFailure::NotApplied(_))
         );
+        if is_without_effect {
+            self.is_notable = false;
+        }
 
         self.end(match result {
             Ok(Outcome::Rejected(_)) => "refused",
             Ok(Outcome::Ended(DeleteOutcome::Before)) => "ended before",
             Ok(_) => "done",
-            Err(failure) => result_of(failure),
+            Err(failure) => describe_failure(failure),
         });
     }
 }
 
 /// Returns the logged result of a failed request.
-pub fn result_of(failure: &CommandFailure) -> &'static str {
+pub fn describe_failure(failure: &CommandFailure) -> &'static str {
     match failure {
         CommandFailure::NotApplied(_) => "not applied",
         CommandFailure::Unknown(_) => "unknown",

@@ -7,6 +7,9 @@ use super::Service;
 use super::principal::{Forbidden, Principal};
 use crate::registry::{QueryFailure, QueryOptions};
 
+/// The bytes of the SHA-256 hash that a digest of permissions keeps.
+const DIGEST_LEN: usize = 8;
+
 impl Service {
     /// Checks whether any selected name that the client may read has changed after a position.
     pub async fn changed(
@@ -38,7 +41,7 @@ impl Service {
         let value = ChangedBody {
             changed: !is_unchanged,
             position: history.map(|history| history.position.to_string()),
-            scope: scope(caller),
+            scope: permissions_digest(caller),
         };
         Ok(Ok(Reply { value, revision, provenance }))
     }
@@ -46,11 +49,11 @@ impl Service {
 
 /// Returns a digest of what a client may read, which is the same on every node. New permissions can
 /// change the result of a read although no name has changed, so the client compares this too.
-fn scope(caller: &Principal) -> String {
+fn permissions_digest(caller: &Principal) -> String {
     let mut digest = Context::new(&SHA256);
 
     // An admin reads everything, as if it had the empty prefix.
-    for prefix in caller.readable().chain(caller.is_admin().then_some("")) {
+    for prefix in caller.readable_prefixes().chain(caller.is_admin().then_some("")) {
         digest.update(prefix.as_bytes());
         digest.update(b"\n");
     }
@@ -61,5 +64,5 @@ fn scope(caller: &Principal) -> String {
         digest.update(b"\0");
     }
 
-    digest.finish().as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+    digest.finish().as_ref()[..DIGEST_LEN].iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -9,7 +9,7 @@ use quorate_api::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::audit::{AuditedRequest, result_of};
+use super::audit::{AuditedRequest, describe_failure};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
@@ -108,12 +108,12 @@ impl Service {
             response
         });
 
-        // The three layers are the client's deadline, the task, and the time by which the member is
-        // due.
-        match timeout_at(deadline, relaying).await {
-            Ok(Ok(Ok(response))) => Ok(response),
-            _ => Ok(Err(FailureReason::Timeout)),
-        }
+        // The client's deadline may pass, the task may fail, or the member may be overdue.
+        let timed_out = Ok(Err(FailureReason::Timeout));
+        let Ok(joined) = timeout_at(deadline, relaying).await else { return timed_out };
+        let Ok(relayed) = joined else { return timed_out };
+        let Ok(response) = relayed else { return timed_out };
+        Ok(response)
     }
 
     /// Changes the members, the leader or the cluster version.
@@ -134,26 +134,26 @@ impl Service {
             MembershipChange::Upgrade => ("upgrade", None),
         };
         let target = match node {
-            Some(id) => self.describe(id),
+            Some(id) => self.describe_node(id),
             None => "cluster".to_owned(),
         };
-        let audited = AuditedRequest::of_admin(caller, call, target);
+        let audited = AuditedRequest::begin_admin(caller, call, target);
 
         let options = CommandOptions::new(deadline);
-        let late = CommandFailure::Unknown(FailureReason::Timeout);
+        let on_timeout = CommandFailure::Unknown(FailureReason::Timeout);
         let changing = self.backends.cluster.change(change, &options);
-        let result = by_deadline(deadline, late, changing).await;
+        let result = by_deadline(deadline, on_timeout, changing).await;
 
         audited.end(match &result {
             Ok(Ok(_)) => "done",
             Ok(Err(_)) => "refused",
-            Err(failure) => result_of(failure),
+            Err(failure) => describe_failure(failure),
         });
         Ok(result)
     }
 
     /// Returns a node's id, with its name if it is a member.
-    fn describe(&self, id: NodeId) -> String {
+    fn describe_node(&self, id: NodeId) -> String {
         let nodes = self.backends.cluster.status().nodes;
         match nodes.into_iter().find(|node| node.id == id) {
             Some(node) => format!("node {id} ({})", node.name),
@@ -169,7 +169,7 @@ impl Service {
     ) -> Result<Result<u64, FailureReason>, Forbidden> {
         caller.check_admin()?;
 
-        let audited = AuditedRequest::of_admin(caller, "snapshot", "this node");
+        let audited = AuditedRequest::begin_admin(caller, "snapshot", "this node");
         let writing = self.backends.cluster.take_snapshot(deadline);
         let result = by_deadline(deadline, FailureReason::Timeout, writing).await;
         audited.end(if result.is_ok() { "done" } else { "unknown" });
@@ -184,7 +184,7 @@ impl Service {
     ) -> Result<Result<Backup, FailureReason>, Forbidden> {
         caller.check_admin()?;
 
-        let audited = AuditedRequest::of_admin(caller, "backup", "cp");
+        let audited = AuditedRequest::begin_admin(caller, "backup", "cp");
         let beginning = self.backends.cluster.backup(deadline);
         let result = by_deadline(deadline, FailureReason::Timeout, beginning).await;
         audited.end(if result.is_ok() { "begun" } else { "not applied" });
@@ -260,7 +260,7 @@ impl Service {
     pub fn set_faults(&self, caller: &Principal, faults: Faults) -> Result<bool, Forbidden> {
         caller.check_admin()?;
 
-        let audited = AuditedRequest::of_admin(caller, "set faults", "this node");
+        let audited = AuditedRequest::begin_admin(caller, "set faults", "this node");
         let is_set = self.backends.cluster.set_faults(faults);
         audited.end(if is_set { "done" } else { "refused" });
         Ok(is_set)

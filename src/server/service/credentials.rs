@@ -53,7 +53,7 @@ impl Revocation {
     /// Waits until the client's access token is removed, or its permissions change.
     pub async fn wait(&self) {
         let Some(credentials) = &self.credentials else { return pending().await };
-        credentials.withdrawn(|current| current.has(&self.caller)).await;
+        credentials.withdrawn(|current| current.still_accepts(&self.caller)).await;
     }
 }
 
@@ -145,8 +145,9 @@ impl Credentials {
             if text.is_empty() || text.starts_with('#') {
                 continue;
             }
-            if let Err(error) = parser.add_line(index + 1, text) {
-                first_error.get_or_insert(error);
+            let added = parser.add_line(index + 1, text);
+            if first_error.is_none() {
+                first_error = added.err();
             }
         }
 
@@ -154,7 +155,7 @@ impl Credentials {
         let Parser { mut entries, by_name } = parser;
         if by_name.len() == 1 {
             for (_, principal) in &mut entries {
-                *principal = principal.without_competitors();
+                *principal = principal.without_usage();
             }
         }
 
@@ -170,7 +171,7 @@ impl Credentials {
     }
 
     /// Returns whether a client's access token is here, with the same permissions.
-    pub(super) fn has(&self, caller: &Principal) -> bool {
+    pub(super) fn still_accepts(&self, caller: &Principal) -> bool {
         self.entries
             .iter()
             .any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
@@ -228,7 +229,7 @@ impl Parser {
             return Err(CredentialsError::OtherRights { line, name: rights.name });
         }
 
-        self.entries.push((hash, principal.holding(hash)));
+        self.entries.push((hash, principal.with_token(hash)));
         Ok(())
     }
 }

@@ -46,8 +46,8 @@ impl Service {
                 PrefixTarget::Members => list_members(self.registry(mode), request, &read).await,
             }
         };
-        let late = QueryFailure(FailureReason::Timeout);
-        let listed = match by_deadline(options.deadline, late, listing).await {
+        let on_timeout = QueryFailure(FailureReason::Timeout);
+        let listed = match by_deadline(options.deadline, on_timeout, listing).await {
             Ok(listed) => listed,
             // No command has been proposed yet, so even a timeout leaves no doubt.
             Err(QueryFailure(reason)) => return Ok(Err(CommandFailure::NotApplied(reason))),
@@ -55,13 +55,15 @@ impl Service {
 
         // A dry run lists the same page as a real one, and stops before deleting it.
         let Reply { value: Listed { entries, next }, revision, provenance } = listed;
-        let (actions, leased): (Vec<_>, Vec<_>) =
-            entries.into_iter().map(|entry| (delete(&entry), entry.lease.is_some())).unzip();
+        let (actions, leased): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .map(|entry| (delete_command(&entry), entry.lease.is_some()))
+            .unzip();
         if request.dry_run || actions.is_empty() {
-            return Ok(Ok(Reply { value: count(leased, next), revision, provenance }));
+            return Ok(Ok(Reply { value: count_entries(leased, next), revision, provenance }));
         }
 
-        let audited = AuditedRequest::of_deletion(caller, mode, request, actions.len());
+        let audited = AuditedRequest::begin_deletion(caller, mode, request, actions.len());
         let result = self.batch(caller, mode, actions, options).await?.map(|reply| {
             let value = count_deleted(&reply.value, leased, next);
             Reply { value, revision: reply.revision, provenance: reply.provenance }
@@ -72,7 +74,7 @@ impl Service {
 }
 
 /// Returns the command that deletes an entry only if it still has the listed fencing token.
-fn delete(entry: &Entry) -> Action {
+fn delete_command(entry: &Entry) -> Action {
     let token = Some(entry.token);
     match entry.holder.clone() {
         Holder::Owner(name, _) => Action::Unregister { name, token },
@@ -81,11 +83,13 @@ fn delete(entry: &Entry) -> Action {
 }
 
 /// Counts entries, given for each whether it has a lease.
-fn count(leased: impl IntoIterator<Item = bool>, next: Option<String>) -> DeletedPageBody {
+fn count_entries(leased: impl IntoIterator<Item = bool>, next: Option<String>) -> DeletedPageBody {
     let mut page = DeletedPageBody { next, ..DeletedPageBody::default() };
     for is_leased in leased {
         page.count += 1;
-        page.leased += u64::from(is_leased);
+        if is_leased {
+            page.leased += 1;
+        }
     }
     page
 }
@@ -97,7 +101,7 @@ fn count_deleted(outcomes: &[Outcome], leased: Vec<bool>, next: Option<String>) 
         .iter()
         .zip(leased)
         .filter(|(outcome, _)| **outcome == Outcome::Ended(DeleteOutcome::Now));
-    count(deleted.map(|(_, is_leased)| is_leased), next)
+    count_entries(deleted.map(|(_, is_leased)| is_leased), next)
 }
 
 /// Lists one page of the names under the prefix. A cursor is the last name that was listed.

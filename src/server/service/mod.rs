@@ -103,7 +103,9 @@ impl Service {
 
     /// Returns whether the client's access token has been revoked, or its permissions have changed.
     pub fn is_revoked(&self, caller: &Principal) -> bool {
-        self.credentials.as_ref().is_some_and(|credentials| !credentials.load().has(caller))
+        self.credentials
+            .as_ref()
+            .is_some_and(|credentials| !credentials.load().still_accepts(caller))
     }
 
     /// Returns a handle for waiting until [`Service::is_revoked`] is true.
@@ -154,17 +156,17 @@ impl WaitingService {
     }
 }
 
-/// Returns the future's result, or the error `late` if it has not finished shortly after the
+/// Returns the future's result, or the error `on_timeout` if it has not finished shortly after the
 /// deadline.
 async fn by_deadline<T, E>(
     deadline: Instant,
-    late: E,
+    on_timeout: E,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     tokio::select! {
         biased;
         result = request => result,
         // `timeout_at` would always create a timer, although most lookups finish on the first poll.
-        () = async { sleep_until(deadline + DEADLINE_MARGIN).await } => Err(late),
+        () = async { sleep_until(deadline + DEADLINE_MARGIN).await } => Err(on_timeout),
     }
 }

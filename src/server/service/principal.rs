@@ -58,11 +58,11 @@ pub struct Principal {
 #[derive(Clone, Debug)]
 enum Identity {
     /// The server has no credentials.
-    Anybody,
+    Unrestricted,
     /// The client has presented no valid credential.
-    Unknown,
+    Unauthenticated,
     /// The client has a valid credential.
-    Known(Arc<Account>),
+    Authenticated(Arc<Account>),
 }
 
 /// An access token's permissions, and the resources that all requests of its credential have taken.
@@ -86,33 +86,37 @@ pub struct Forbidden(String);
 impl Principal {
     /// Returns the principal for a server without credentials, which may do everything.
     pub(super) fn anybody() -> Self {
-        Self { identity: Identity::Anybody, address: None }
+        Self { identity: Identity::Unrestricted, address: None }
     }
 
     /// Returns the principal for an unauthenticated client, which may do nothing.
     pub fn unknown() -> Self {
-        Self { identity: Identity::Unknown, address: None }
+        Self { identity: Identity::Unauthenticated, address: None }
     }
 
     /// Returns a principal with these permissions.
     pub fn with(rights: Rights) -> Self {
-        Self::known(Account { rights, usage: Some(Arc::default()), token: None })
+        Self::authenticated(Account { rights, usage: Some(Arc::default()), token: None })
     }
 
-    fn known(account: Account) -> Self {
-        Self { identity: Identity::Known(Arc::new(account)), address: None }
+    fn authenticated(account: Account) -> Self {
+        Self { identity: Identity::Authenticated(Arc::new(account)), address: None }
     }
 
     /// Returns a copy that is tied to an access token. The copy shares this principal's usage.
-    pub(super) fn holding(&self, token: TokenHash) -> Self {
+    pub(super) fn with_token(&self, token: TokenHash) -> Self {
         let Some(Account { rights, usage, .. }) = self.account() else { return self.clone() };
-        Self::known(Account { rights: rights.clone(), usage: usage.clone(), token: Some(token) })
+        Self::authenticated(Account {
+            rights: rights.clone(),
+            usage: usage.clone(),
+            token: Some(token),
+        })
     }
 
     /// Returns a copy without usage tracking, for a server's only credential.
-    pub(super) fn without_competitors(&self) -> Self {
+    pub(super) fn without_usage(&self) -> Self {
         let Some(Account { rights, token, .. }) = self.account() else { return self.clone() };
-        Self::known(Account { rights: rights.clone(), usage: None, token: *token })
+        Self::authenticated(Account { rights: rights.clone(), usage: None, token: *token })
     }
 
     /// Sets the source address.
@@ -131,7 +135,7 @@ impl Principal {
 
     /// Returns whether the client may do everything, as all may on a server without credentials.
     pub fn is_admin(&self) -> bool {
-        matches!(self.identity, Identity::Anybody)
+        matches!(self.identity, Identity::Unrestricted)
             || self.rights().is_some_and(|rights| rights.admin)
     }
 
@@ -154,8 +158,8 @@ impl Principal {
 
     fn account(&self) -> Option<&Account> {
         match &self.identity {
-            Identity::Known(account) => Some(account),
-            Identity::Anybody | Identity::Unknown => None,
+            Identity::Authenticated(account) => Some(account),
+            Identity::Unrestricted | Identity::Unauthenticated => None,
         }
     }
 
@@ -172,7 +176,7 @@ impl Principal {
     }
 
     /// Returns the prefixes that a non-admin client may read, which include its writable prefixes.
-    pub(super) fn readable(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn readable_prefixes(&self) -> impl Iterator<Item = &str> {
         self.rights()
             .into_iter()
             .flat_map(|rights| rights.read.iter().chain(&rights.write))
@@ -180,7 +184,7 @@ impl Principal {
     }
 
     /// Returns the further prefixes under which the client may read groups, but not names.
-    pub(super) fn readable_groups(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn readable_group_prefixes(&self) -> impl Iterator<Item = &str> {
         self.rights().into_iter().flat_map(|rights| &rights.read_groups).map(String::as_str)
     }
 
@@ -205,13 +209,13 @@ impl Principal {
         // The empty prefix covers everything, and so describes an admin.
         let (read, write) = match self.rights() {
             Some(rights) if !admin => {
-                (self.readable().map(str::to_owned).collect(), rights.write.clone())
+                (self.readable_prefixes().map(str::to_owned).collect(), rights.write.clone())
             }
             Some(_) | None => (vec![String::new()], vec![String::new()]),
         };
         let read_exact = self.readable_exact().map(str::to_owned).collect();
         let write_exact = self.writable_exact().map(str::to_owned).collect();
-        let read_groups = self.readable_groups().map(str::to_owned).collect();
+        let read_groups = self.readable_group_prefixes().map(str::to_owned).collect();
 
         Ok(CredentialBody { name, admin, read, write, read_exact, write_exact, read_groups })
     }
@@ -220,17 +224,18 @@ impl Principal {
     /// messages.
     pub(super) fn may_read(&self, key: &str) -> bool {
         self.is_admin()
-            || self.readable().any(|prefix| key.starts_with(prefix))
+            || self.readable_prefixes().any(|prefix| key.starts_with(prefix))
             || self.readable_exact().any(|exact| exact == key)
     }
 
     pub(super) fn may_read_group(&self, group: &str) -> bool {
-        self.may_read(group) || self.readable_groups().any(|prefix| group.starts_with(prefix))
+        self.may_read(group)
+            || self.readable_group_prefixes().any(|prefix| group.starts_with(prefix))
     }
 
     /// Rejects a client without a valid credential, if the server has credentials.
     pub(super) fn check_known(&self) -> Result<(), Forbidden> {
-        check(!matches!(self.identity, Identity::Unknown), "use", "this server")
+        check(!matches!(self.identity, Identity::Unauthenticated), "use", "this server")
     }
 
     /// Rejects a client that is not an admin. Only admins may change the cluster or inject faults.

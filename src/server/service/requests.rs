@@ -57,7 +57,7 @@ impl Service {
 
         // The audit record exists before the command starts, so that it is logged even if the
         // client disconnects and this future is dropped.
-        let audited = AuditedRequest::of_command(caller, mode, &action);
+        let audited = AuditedRequest::begin_command(caller, mode, &action);
 
         let executing = self.registry(mode).execute(action, &options);
         let executing = by_deadline(options.deadline, NO_RESPONSE, executing);
@@ -90,7 +90,7 @@ impl Service {
         // Only some commands are logged, so each record needs the index of its outcome.
         let mut audited = Vec::new();
         for (index, action) in actions.iter().enumerate() {
-            if let Some(record) = AuditedRequest::of_command(caller, mode, action) {
+            if let Some(record) = AuditedRequest::begin_command(caller, mode, action) {
                 audited.push((index, record));
             }
         }
@@ -121,8 +121,8 @@ impl Service {
     }
 
     /// Releases the room of a finished request once its commands have been replicated.
-    pub fn release_when_replicated(&self, mode: Mode, room: WindowPermit) {
-        self.registry(mode).release_when_replicated(room);
+    pub fn release_when_replicated(&self, mode: Mode, permit: WindowPermit) {
+        self.registry(mode).release_when_replicated(permit);
     }
 
     /// Renews leases. `by` is replaced by the client's credential, and the registry rejects each
@@ -163,8 +163,8 @@ impl Service {
         } else {
             Box::pin(visibility::query(self.registry(mode), query, options, caller))
         };
-        let late = QueryFailure(FailureReason::Timeout);
-        let querying = by_deadline(options.deadline, late, querying);
+        let on_timeout = QueryFailure(FailureReason::Timeout);
+        let querying = by_deadline(options.deadline, on_timeout, querying);
         Ok(self.meter().queries.of(mode).time(querying).await)
     }
 
@@ -185,8 +185,9 @@ impl Service {
             caller.check_read_group(group.as_str())?;
         }
 
-        let late = WatchFailure::Failed(FailureReason::Timeout);
-        let opened = by_deadline(deadline, late, self.registry(mode).watch(watch, deadline)).await;
+        let on_timeout = WatchFailure::Failed(FailureReason::Timeout);
+        let opened =
+            by_deadline(deadline, on_timeout, self.registry(mode).watch(watch, deadline)).await;
         Ok(opened.map(|messages| VisibleWatch::new(messages, caller.clone())))
     }
 

@@ -7,7 +7,7 @@ use quorate_api::{
 };
 use tokio::time::Instant;
 
-use super::audit::{AuditedRequest, result_of};
+use super::audit::{AuditedRequest, describe_failure};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions, Registry};
@@ -49,16 +49,16 @@ impl Service {
         caller.check_admin_for("revoke all leases of a credential")?;
 
         let target = format!("{mode} leases of {credential}");
-        let audited = AuditedRequest::of_admin(caller, "revoke all", target);
+        let audited = AuditedRequest::begin_admin(caller, "revoke all", target);
 
         let page = Page { after, limit: REVOKE_LEN_MAX, ..Page::default() };
         let revoking = revoke_page(self.registry(mode), credential, page, deadline);
-        let late = CommandFailure::Unknown(FailureReason::Timeout);
-        let result = by_deadline(deadline, late, revoking).await;
+        let on_timeout = CommandFailure::Unknown(FailureReason::Timeout);
+        let result = by_deadline(deadline, on_timeout, revoking).await;
 
         match &result {
             Ok(reply) => audited.end(format!("{} revoked", reply.value.revoked)),
-            Err(failure) => audited.end(result_of(failure)),
+            Err(failure) => audited.end(describe_failure(failure)),
         }
         Ok(result)
     }
@@ -96,7 +96,9 @@ async fn revoke_page(
     for result in join_all(leases.into_iter().map(|info| revoke(info.lease))).await {
         // Other leases of the page may have been revoked, so no failure is "not applied".
         let reply = result.map_err(|_| CommandFailure::Unknown(FailureReason::Timeout))?;
-        revoked += u64::from(reply.value == Outcome::Ended(DeleteOutcome::Now));
+        if reply.value == Outcome::Ended(DeleteOutcome::Now) {
+            revoked += 1;
+        }
         revision = reply.revision;
     }
     Ok(Reply { value: RevokedLeasesBody { revoked, next }, revision, provenance })

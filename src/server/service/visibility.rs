@@ -18,12 +18,12 @@ pub struct VisibleWatch {
     messages: Box<dyn WatchStream>,
     caller: Principal,
     /// The position of the changes that were left out since the last message.
-    skipped: Option<Position>,
+    skipped_position: Option<Position>,
 }
 
 impl VisibleWatch {
     pub(super) fn new(messages: Box<dyn WatchStream>, caller: Principal) -> Self {
-        Self { messages, caller, skipped: None }
+        Self { messages, caller, skipped_position: None }
     }
 
     pub fn lag(&self) -> WatchLag {
@@ -38,7 +38,7 @@ impl VisibleWatch {
     pub async fn next(&mut self) -> Option<WatchItem> {
         loop {
             let item = self.messages.next_item().await?;
-            let skipped = self.skipped.take();
+            let skipped_position = self.skipped_position.take();
 
             // If nothing has to be removed, keep the encoding that all watchers share.
             if let WatchItem::Shared(shared) = &item
@@ -51,14 +51,14 @@ impl VisibleWatch {
             // have been filtered out.
             let mut message = item.into_message();
             if let WatchEvent::Change(_) = message.event {
-                message.position = message.position.or(skipped);
+                message.position = message.position.or(skipped_position);
             }
 
             let is_state = matches!(message.event, WatchEvent::State(_));
             if let Some(event) = visible_event(message.event, &self.caller) {
                 return Some(WatchItem::Own(WatchMessage { event, position: message.position }));
             }
-            self.skipped = message.position;
+            self.skipped_position = message.position;
 
             // A client that may read nothing would hold this thread for a scan of the whole table.
             if is_state {
@@ -77,11 +77,11 @@ pub(super) async fn query(
 ) -> Result<Reply<QueryResult>, QueryFailure> {
     // A list of names or groups is assembled from the readable prefixes. Any other query goes to
     // the registry unchanged.
-    let mut prefixes = Vec::from_iter(caller.readable());
+    let mut prefixes = Vec::from_iter(caller.readable_prefixes());
     let (page, to_query): (&Page, fn(Page) -> Query) = match &query {
         Query::Names { page } => (page, |page| Query::Names { page }),
         Query::Groups { page } => {
-            prefixes.extend(caller.readable_groups());
+            prefixes.extend(caller.readable_group_prefixes());
             (page, |page| Query::Groups { page })
         }
         Query::Whereis { .. }
@@ -90,7 +90,7 @@ pub(super) async fn query(
         | Query::Lease { .. }
         | Query::Leases { .. } => {
             let mut reply = registry.query(query, options).await?;
-            hide_foreign_lease(&mut reply.value, caller);
+            filter_lease_status(&mut reply.value, caller);
             return Ok(reply);
         }
     };
@@ -101,10 +101,10 @@ pub(super) async fn query(
 
 /// Rejects the status of another credential's lease, and removes the unreadable entries from the
 /// status of the client's own lease.
-fn hide_foreign_lease(result: &mut QueryResult, caller: &Principal) {
+fn filter_lease_status(result: &mut QueryResult, caller: &Principal) {
     match result {
         QueryResult::Lease(status) if status.info.credential == caller.name() => {
-            status.entries.retain(|entry| may_read(caller, entry));
+            status.entries.retain(|entry| may_see_entry(caller, entry));
         }
         QueryResult::Lease(_) => *result = QueryResult::Rejected(Rejection::LeaseForeign),
         // The client may read what it has asked for, or the query would have been rejected.
@@ -136,7 +136,7 @@ fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent
     }
 
     match &mut event {
-        WatchEvent::State(entries) => entries.retain(|entry| may_read(caller, entry)),
+        WatchEvent::State(entries) => entries.retain(|entry| may_see_entry(caller, entry)),
         WatchEvent::Change(set) => *set = visible_changes(set, caller)?,
         WatchEvent::Synced
         | WatchEvent::Progress { .. }
@@ -149,7 +149,7 @@ fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent
     Some(event)
 }
 
-fn may_read(caller: &Principal, entry: &Entry) -> bool {
+fn may_see_entry(caller: &Principal, entry: &Entry) -> bool {
     may_see(caller, Subject::of(&entry.holder))
 }
 
@@ -198,9 +198,9 @@ async fn list_readable(
     // The parts are disjoint and sorted, so appending them keeps the keys in order.
     let mut reply = read_part(registry, first, whole.limit, to_query, options).await?;
     for part in parts {
-        let limit = room(&reply.value, whole.limit);
+        let limit = remaining_capacity(&reply.value, whole.limit);
         if limit == 0 {
-            set_next(&mut reply.value);
+            set_cursor_to_last(&mut reply.value);
             break;
         }
 
@@ -287,7 +287,7 @@ fn readable_pages(page: &Page, mut prefixes: Vec<&str>) -> Vec<Page> {
 }
 
 /// Returns how many more items fit on a page. None do if the response has a next page.
-fn room(result: &QueryResult, limit: usize) -> usize {
+fn remaining_capacity(result: &QueryResult, limit: usize) -> usize {
     match result {
         QueryResult::Entries { entries, next: None }
             if entries.iter().map(|entry| entry.meta.size()).sum::<usize>() < PAGE_BYTES_MAX =>
@@ -304,7 +304,7 @@ fn room(result: &QueryResult, limit: usize) -> usize {
 }
 
 /// Lets a full page continue after its last item, since further prefixes may follow.
-fn set_next(result: &mut QueryResult) {
+fn set_cursor_to_last(result: &mut QueryResult) {
     match result {
         QueryResult::Entries { entries, next } if next.is_none() => {
             *next = entries.last().map(|last| key(Subject::of(&last.holder)).to_owned());

@@ -12,30 +12,33 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use quorate_api::{ChangeSet, Filter, Subject};
 use tokio::sync::Notify;
 
-/// The value of [`Mark::first`] if no new event is wanted.
-pub(super) const NONE: u64 = u64::MAX;
+/// The value of [`ReaderSignal::first`] if no new event is wanted.
+pub(super) const NO_EVENT: u64 = u64::MAX;
+/// The fan-out for a wakeup whose readers were not counted. It causes the shortest pause.
+pub(super) const SOLE_READER: usize = 1;
 
 /// A flag by which writers notify a reader of an event that it wants.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct ReaderSignal {
     /// The first wanted event since the reader last checked.
-    pub(super) first: AtomicU64,
+    pub(super) first_wanted: AtomicU64,
     /// How many readers wanted that event.
     pub(super) fan_out: AtomicUsize,
     pub(super) notify: Notify,
 }
 
-impl Mark {
+impl ReaderSignal {
     /// Records that the reader wants an event, which `fan_out` readers want in all.
-    pub(super) fn set(&self, number: u64, fan_out: usize) {
+    pub(super) fn raise(&self, number: u64, fan_out: usize) {
         // Under load, most marks are already set, and an atomic load is cheaper than an update. The
-        // lock on `Readers` orders all accesses.
-        if self.first.load(Ordering::Relaxed) <= number {
+        // lock on `ReaderIndex` orders all accesses.
+        if self.first_wanted.load(Ordering::Relaxed) <= number {
             return;
         }
 
         // Only the first event since the reader last checked has to wake it.
-        if self.first.fetch_min(number, Ordering::AcqRel) == NONE {
+        let previous = self.first_wanted.fetch_min(number, Ordering::AcqRel);
+        if previous == NO_EVENT {
             self.fan_out.store(fan_out, Ordering::Relaxed);
             self.notify.notify_one();
         }
@@ -48,24 +51,24 @@ impl Mark {
 ///   for each key and prefix of its filter.
 /// - The indexes contain no empty list, so that closed watches leave nothing behind.
 #[derive(Debug)]
-pub(super) struct Readers {
+pub(super) struct ReaderIndex {
     /// The number of the next event to publish.
     pub(super) published: u64,
-    of_all: Vec<Arc<Mark>>,
-    of_names: KeyIndex,
-    of_groups: KeyIndex,
+    unfiltered: Vec<Arc<ReaderSignal>>,
+    by_name: KeyIndex,
+    by_group: KeyIndex,
 }
 
 /// The marks of the readers of names or of groups, by the exact key or the prefix that they want.
 #[derive(Debug, Default)]
 struct KeyIndex {
-    keys: HashMap<String, Vec<Arc<Mark>>>,
-    prefixes: HashMap<String, Vec<Arc<Mark>>>,
+    keys: HashMap<String, Vec<Arc<ReaderSignal>>>,
+    prefixes: HashMap<String, Vec<Arc<ReaderSignal>>>,
 }
 
 impl KeyIndex {
     /// Returns the lists of the readers that want a key.
-    fn lists<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Vec<Arc<Mark>>> {
+    fn lists<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Vec<Arc<ReaderSignal>>> {
         // Look up each prefix of the key, so that the cost is independent of the number of readers.
         let prefix_ends =
             (0..=key.len()).filter(|end| !self.prefixes.is_empty() && key.is_char_boundary(*end));
@@ -78,72 +81,78 @@ impl KeyIndex {
     }
 }
 
-impl Readers {
+impl ReaderIndex {
     pub fn new(published: u64) -> Self {
         Self {
             published,
-            of_all: Vec::new(),
-            of_names: KeyIndex::default(),
-            of_groups: KeyIndex::default(),
+            unfiltered: Vec::new(),
+            by_name: KeyIndex::default(),
+            by_group: KeyIndex::default(),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.of_all.is_empty() && self.of_names.is_empty() && self.of_groups.is_empty()
+        self.unfiltered.is_empty() && self.by_name.is_empty() && self.by_group.is_empty()
     }
 
     /// Applies `change` to every list that a reader with this filter belongs to.
-    pub(super) fn update_lists(&mut self, filter: &Filter, change: impl Fn(&mut Vec<Arc<Mark>>)) {
+    pub(super) fn update_lists(
+        &mut self,
+        filter: &Filter,
+        change: impl Fn(&mut Vec<Arc<ReaderSignal>>),
+    ) {
         if filter.is_everything() {
-            return change(&mut self.of_all);
+            return change(&mut self.unfiltered);
         }
 
         for name in &filter.names {
-            update_list(&mut self.of_names.keys, name.as_str(), &change);
+            update_list(&mut self.by_name.keys, name.as_str(), &change);
         }
         for prefix in &filter.name_prefixes {
-            update_list(&mut self.of_names.prefixes, prefix, &change);
+            update_list(&mut self.by_name.prefixes, prefix, &change);
         }
         for group in &filter.groups {
-            update_list(&mut self.of_groups.keys, group.as_str(), &change);
+            update_list(&mut self.by_group.keys, group.as_str(), &change);
         }
         for prefix in &filter.group_prefixes {
-            update_list(&mut self.of_groups.prefixes, prefix, &change);
+            update_list(&mut self.by_group.prefixes, prefix, &change);
         }
     }
 
     /// Wakes every reader to read from this event on.
-    pub fn mark_all(&self, number: u64) {
-        let indexes = [&self.of_names, &self.of_groups].into_iter();
+    pub fn wake_all(&self, number: u64) {
+        let indexes = [&self.by_name, &self.by_group].into_iter();
         let lists = indexes.flat_map(|index| index.keys.values().chain(index.prefixes.values()));
-        for mark in lists.flatten().chain(&self.of_all) {
-            mark.set(number, 1);
+        for signal in lists.flatten().chain(&self.unfiltered) {
+            signal.raise(number, SOLE_READER);
         }
     }
 
     /// Wakes the readers that want any change of this event.
-    pub(super) fn mark(&self, number: u64, event: &ChangeSet) {
+    pub(super) fn wake(&self, number: u64, event: &ChangeSet) {
         let subjects = event.changes.iter().filter_map(|change| change.subject());
         let lists = subjects.flat_map(|subject| match subject {
-            Subject::Name(name) => self.of_names.lists(name.as_str()),
-            Subject::Group(group) => self.of_groups.lists(group.as_str()),
+            Subject::Name(name) => self.by_name.lists(name.as_str()),
+            Subject::Group(group) => self.by_group.lists(group.as_str()),
         });
         let mut lists =
-            lists.chain([&self.of_all]).filter(|list| !list.is_empty()).collect::<Vec<_>>();
+            lists.chain([&self.unfiltered]).filter(|list| !list.is_empty()).collect::<Vec<_>>();
 
         // Consecutive changes often belong to the same group, whose readers should count only once.
         lists.dedup_by_key(|list| list.as_ptr());
 
         let fan_out = lists.iter().map(|list| list.len()).sum();
-        lists.into_iter().flatten().for_each(|mark| mark.set(number, fan_out));
+        for signal in lists.into_iter().flatten() {
+            signal.raise(number, fan_out);
+        }
     }
 }
 
 /// Applies `change` to the list of one key or prefix, and removes the list if that leaves it empty.
 fn update_list(
-    lists: &mut HashMap<String, Vec<Arc<Mark>>>,
+    lists: &mut HashMap<String, Vec<Arc<ReaderSignal>>>,
     key: &str,
-    change: impl Fn(&mut Vec<Arc<Mark>>),
+    change: impl Fn(&mut Vec<Arc<ReaderSignal>>),
 ) {
     let list = lists.entry(key.to_owned()).or_default();
     change(list);
