@@ -1,15 +1,25 @@
-//! A bounded history of events and its readers, for both modes.
+//! The *feed*: a bounded history of a registry's events, which all watches of that registry share.
 //!
-//! Events are stored in one ring buffer, and numbered consecutively. A [`Reader`] holds only the
-//! number of its next event, so a slow reader delays nobody. A writer wakes only the readers that
-//! want the event. The more readers an event wakes, the longer each of them pauses before it reads
-//! its next batch of events (protocol M4).
+//! A queue for each watch would let slow clients use up the memory. Instead, events are numbered
+//! consecutively and stored once, in a ring buffer. A [`Reader`] holds only the number of its next
+//! event, so a slow reader delays nobody (protocol M4):
 //!
-//! The first reader that sends an event encodes it, and all others copy those bytes.
+//! ```text
+//!   dropped |  5   6   7   8  |  9  10  | 11 is the next number
+//!           |  published      | appended, but not yet visible to readers
+//! ```
 //!
-//! This file has the ring buffer. Read the others in this order:
+//! A reader at 7 gets events 7 and 8. A reader at 3 gets [`Gone`]. A writer first *appends* its
+//! events, and *publishes* them once queries show the same changes.
 //!
-//! - [`marks`]: how a writer finds and wakes the readers that want an event
+//! The oldest events are dropped when the ring exceeds its length or its *weight*, which for a
+//! registry is its size in bytes, or when they are too old. A *restart* empties the ring when the
+//! events no longer lead to the state, for example after a snapshot has replaced it.
+//!
+//! This file has the ring, and the [`StatePin`]s that estimate what old copies of the state cost.
+//! Read the others in this order:
+//!
+//! - [`reader_index`]: how a writer finds and wakes the readers that want an event
 //! - [`reader`]: a reader's position, its pauses, and its lag
 
 mod reader;
@@ -58,10 +68,10 @@ struct RingSlot<E> {
 ///
 /// - The events are numbered consecutively from `first`, so a number is enough to find an event,
 ///   and a reader notices if it has missed one.
-/// - `weight` is the sum of the slots' `charged`.
+/// - `weight` is the sum of the slots' weights.
 /// - Every change leaves the ring within `len_max` and `weight_max` (protocol M1). The exception is
 ///   a single event that is too heavy, which readers could otherwise never get.
-/// - `appended` never decreases, even in a restart, so that it can be compared with older `pins`.
+/// - `appended_weight` never decreases, even in a restart, so that it can be compared with `pins`.
 #[derive(Debug)]
 struct Ring<E> {
     events: VecDeque<RingSlot<E>>,
@@ -74,10 +84,12 @@ struct Ring<E> {
     weight_max: usize,
     /// Returns the weight of an event, which for a registry is its size in bytes.
     weigh: fn(&E) -> usize,
+    /// Tracks which events are too old to keep.
     age: HistoryAge,
     /// The total weight of all events that were ever appended.
     appended_weight: u64,
-    /// The value of `appended` at the creation of each [`StatePin`], by its id. Ids grow with time.
+    /// The value of `appended_weight` at the creation of each [`StatePin`], by the pin's id. A
+    /// younger pin has a higher id.
     pins: BTreeMap<u64, u64>,
 }
 
@@ -128,8 +140,8 @@ impl Feed<ChangeSet> {
         Self::with_weight_limit(1, len_max, bytes_max, event_size)
     }
 
-    /// Makes appended events visible and wakes the readers that want them. A writer calls this
-    /// after it has published the state that the events led to.
+    /// Makes appended events visible, and wakes the readers that want them. A writer calls this
+    /// once queries show the state that the events led to.
     pub fn publish(&self) {
         let mut readers = self.readers();
         let (first, next) = self.bounds();
@@ -152,7 +164,7 @@ impl Feed<ChangeSet> {
     }
 
     /// Returns whether the history has all events with these numbers, and none of them changes a
-    /// wanted name.
+    /// name for which `wants` is true.
     pub fn is_unchanged(&self, mut numbers: Range<u64>, wants: &dyn Fn(&Name) -> bool) -> bool {
         let is_wanted =
             |change: &Change| matches!(change.subject(), Some(Subject::Name(name)) if wants(name));
@@ -351,16 +363,19 @@ impl<E> Feed<E> {
     }
 }
 
-/// A reader's copy of the state. It costs nothing at first, but it keeps entries in memory that
-/// later events replace.
+/// A record that a watch holds a copy of the state, from which it sends the initial entries.
+///
+/// The copy shares its entries with the live state, so it costs nothing at first. But each entry
+/// that a later event replaces stays in memory for the copy's sake. The weight of the events since
+/// the pin's creation is an estimate of that cost.
 pub struct StatePin<E> {
     feed: Feed<E>,
     id: u64,
 }
 
 impl<E> StatePin<E> {
-    /// Returns the weight of the events between this copy and the next younger one. Copies share
-    /// the rest, so the sum over all of them counts each replaced entry once.
+    /// Returns the weight of the events between this pin and the next younger one, or the present.
+    /// Later events count for the younger pin, so that a sum over all pins counts each event once.
     pub fn replaced_weight(&self) -> usize {
         let ring = self.feed.ring();
         let until = match ring.pins.range(self.id + 1..).next() {

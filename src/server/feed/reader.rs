@@ -1,4 +1,14 @@
-//! A reader of the history: its position, its pauses between wakeups, and its lag (protocol M4).
+//! One watch's cursor into the feed, the history of events that all watches share (protocol M4).
+//!
+//! A reader has four jobs:
+//!
+//! - It skips events that its filter does not want. Writers record the first wanted event in the
+//!   reader's [`ReaderSignal`]. If the reader is at 10, events up to 19 are published, and the
+//!   signal says 17, then the reader jumps to 17, and reads 17 to 19.
+//! - It pauses between wakeups, so that events accumulate and are sent in one write. The pause is 5
+//!   ms for a lone reader, and grows to 50 ms if hundreds of readers want the same events.
+//! - It shares the encoding of an event with the other readers that want all of its changes.
+//! - It measures the watch's *lag*, the age of the oldest event that has yet to be sent.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,8 +23,8 @@ use super::reader_index::{NO_EVENT, ReaderSignal, SOLE_READER};
 use super::{ENCODED_BYTES, Feed, FeedEvent, Gone};
 use crate::registry::{EncodedMessage, WatchItem, WatchLag};
 
-/// The pause between two wakeups of a reader, for each reader that was woken with it. Each wakeup
-/// takes time from the writers.
+/// The pause after a wakeup, for each reader that the same event has woken. Wakeups take CPU time
+/// from the writers, so many readers must wake less often.
 const PAUSE_PER_READER: Duration = Duration::from_micros(150);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -27,17 +37,17 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 pub enum FollowError {
     /// The watcher has to read the state again, and continues at the end of the history.
     Resync,
-    /// The history was compacted before the watcher had read the state or events that it initially
-    /// requested.
+    /// The history has dropped the next event while the watcher was still reading the initial state
+    /// or the past events that it had requested. The watch ends.
     Overflow,
 }
 
 /// A reader of the events that a filter wants.
 ///
 /// - `next` is never beyond `end`. The reader returns all events between them without skipping,
-///   because its mark records only the first wanted event.
-/// - The mark is in the feed's index for as long as the reader exists, so every wanted event that
-///   is published from `end` on sets it.
+///   because its signal records only the first wanted event.
+/// - The signal is in the feed's index for as long as the reader exists, so every wanted event that
+///   is published from `end` on raises it.
 pub struct Reader {
     feed: Feed<ChangeSet>,
     filter: Filter,
@@ -104,7 +114,7 @@ impl Reader {
         self.next = next;
         self.end = next;
 
-        // The mark says nothing about events that were published earlier, so treat the first of
+        // The signal says nothing about events that were published earlier, so treat the first of
         // them as wanted.
         if next < readers.published {
             self.signal.raise(next, SOLE_READER);
@@ -120,16 +130,17 @@ impl Reader {
             return;
         }
 
-        // Taking the mark under the lock ensures that it accounts for all events before `end`.
+        // Under the lock, the signal accounts for exactly the events before the new `end`.
         let readers = self.feed.readers();
         let first_wanted = self.signal.first_wanted.swap(NO_EVENT, Ordering::AcqRel);
         self.end = self.next.max(readers.published);
 
-        // If no event is wanted, the mark is `NO_EVENT`, and the reader skips to the end.
+        // If no event is wanted, `first_wanted` is `u64::MAX`, and the reader skips to the end.
         self.next = self.next.max(first_wanted.min(self.end));
     }
 
-    /// Returns up to `max` published events. Not all of them are wanted.
+    /// Returns up to `max` published events. The caller still has to filter them with
+    /// [`select`](Self::select).
     pub fn read(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, Gone> {
         self.skip();
         if self.next == self.end {
@@ -144,8 +155,9 @@ impl Reader {
         Ok(events)
     }
 
-    /// Returns events as [`read`](Self::read) does, after the watcher has sent the previous ones.
-    /// However late the watcher is, this fails only if the history lacks its next event.
+    /// Returns events as [`read`](Self::read) does, and measures the lag from the first of them.
+    /// Call this once the previous events have been sent. However late the watcher is, this fails
+    /// only if the history lacks its next event.
     pub fn follow(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
         let events = match self.read(max) {
             Ok(events) => events,

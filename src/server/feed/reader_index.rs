@@ -1,4 +1,12 @@
-//! An index of the readers by their filters, so that an event wakes only the readers that want it.
+//! An index of the feed's readers by their filters, so that an event wakes only those that want it.
+//!
+//! With thousands of watches, a writer cannot test every filter against every event. Each reader
+//! therefore has a [`ReaderSignal`], which is listed under every key and prefix of its filter. For
+//! a change of the name `a/b`, the writer looks up the key `a/b` and the prefixes "", `a`, `a/` and
+//! `a/b`, and raises the signals that it finds there.
+//!
+//! A signal stores only the number of the first wanted event. The reader skips ahead to that event,
+//! resets the signal, and filters the following events itself.
 
 #![allow(
     clippy::disallowed_types,
@@ -12,17 +20,17 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use quorate_api::{ChangeSet, Filter, Subject};
 use tokio::sync::Notify;
 
-/// The value of [`ReaderSignal::first`] if no new event is wanted.
+/// The value of [`ReaderSignal::first_wanted`] while the signal is not raised.
 pub(super) const NO_EVENT: u64 = u64::MAX;
 /// The fan-out for a wakeup whose readers were not counted. It causes the shortest pause.
 pub(super) const SOLE_READER: usize = 1;
 
-/// A flag by which writers notify a reader of an event that it wants.
+/// The signal by which writers notify one reader of an event that it wants.
 #[derive(Debug)]
 pub(super) struct ReaderSignal {
-    /// The first wanted event since the reader last checked.
+    /// The number of the first wanted event since the reader last checked, or [`NO_EVENT`].
     pub(super) first_wanted: AtomicU64,
-    /// How many readers wanted that event.
+    /// How many readers that event has woken. The more there are, the longer each of them pauses.
     pub(super) fan_out: AtomicUsize,
     pub(super) notify: Notify,
 }
@@ -30,8 +38,8 @@ pub(super) struct ReaderSignal {
 impl ReaderSignal {
     /// Records that the reader wants an event, which `fan_out` readers want in all.
     pub(super) fn raise(&self, number: u64, fan_out: usize) {
-        // Under load, most marks are already set, and an atomic load is cheaper than an update. The
-        // lock on `ReaderIndex` orders all accesses.
+        // Under load, most signals are already raised, and an atomic load is cheaper than an
+        // update. The lock on the `ReaderIndex` orders all accesses.
         if self.first_wanted.load(Ordering::Relaxed) <= number {
             return;
         }
@@ -47,8 +55,8 @@ impl ReaderSignal {
 
 /// All readers, indexed by their filters.
 ///
-/// - A reader whose filter wants everything is only in `of_all`. Any other reader is in one list
-///   for each key and prefix of its filter.
+/// - A reader whose filter wants everything is only in `unfiltered`. Any other reader is in one
+///   list for each key and prefix of its filter.
 /// - The indexes contain no empty list, so that closed watches leave nothing behind.
 #[derive(Debug)]
 pub(super) struct ReaderIndex {
@@ -59,7 +67,7 @@ pub(super) struct ReaderIndex {
     by_group: KeyIndex,
 }
 
-/// The marks of the readers of names or of groups, by the exact key or the prefix that they want.
+/// The signals of the readers of names or of groups, by the exact key or the prefix that they want.
 #[derive(Debug, Default)]
 struct KeyIndex {
     keys: HashMap<String, Vec<Arc<ReaderSignal>>>,

@@ -1,4 +1,27 @@
-//! The file that keeps a node's hybrid logical clock from going back across a restart.
+//! The *clock mark*, a file that keeps a node's clock from going back across a restart.
+//!
+//! `ap` orders writes by the timestamps of a hybrid logical clock, which follows the wall clock but
+//! never decreases. The clock lives in memory. If the wall clock is set back while the node is
+//! down, new writes could get lower timestamps than old ones.
+//!
+//! Saving every timestamp would be too slow. The node instead saves a mark that is 60 s ahead of
+//! its clock, and saves the next one when 30 s are left. The file `clock` has one line, with the
+//! numbers in hexadecimal:
+//!
+//! ```text
+//! quorate-clock 2 <node> <incarnation> <mark> <wall clock at the write, in ms>
+//! ```
+//!
+//! Suppose that the mark was written at 12:00:00 by the wall clock. A restart has three cases:
+//!
+//! | mark     | wall clock | the clock continues at | because                                   |
+//! |----------|------------|------------------------|-------------------------------------------|
+//! | 12:01:00 | 12:00:10   | 12:00:10               | the wall clock is past the old timestamps |
+//! | 12:01:00 | 11:45:00   | 12:01:00               | the wall clock was set back               |
+//! | 13:01:00 | 12:00:10   | 13:00:10               | the clock was an hour ahead, and stays so |
+//!
+//! Always starting from the mark would be simpler. But peers adopt the highest timestamp that they
+//! see, so each restart could move the whole cluster's clocks another minute ahead.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +37,8 @@ const AHEAD_MS: u64 = 60_000;
 /// A mark that is this far ahead of the wall clock shows that the hybrid clock was ahead too.
 const FAR_AHEAD_MS: u64 = 2 * AHEAD_MS;
 
-/// Returns whether the mark must be advanced, because half of its headroom is used up.
+/// Returns whether the clock's `last` timestamp has come within half of [`AHEAD_MS`] of the
+/// `durable` mark, so that a new mark must be written.
 pub fn is_due(last: u64, durable: u64) -> bool {
     last.saturating_add(HybridClock::time_of(AHEAD_MS / 2)) > durable
 }
@@ -43,17 +67,7 @@ pub enum ClockMarkError {
     IncarnationReused { incarnation: u64 },
 }
 
-/// A high-water mark on disk that is always ahead of the issued timestamps. The file also records
-/// the wall-clock time at which the mark was written.
-///
-/// A restarted node normally starts from the wall clock, which is past its earlier timestamps. It
-/// starts from the mark only if the wall clock was set back to before the mark was written. The
-/// mark is a minute ahead, so during that minute timestamps do not show which of two grants is
-/// older.
-///
-/// If the mark is far ahead of the wall clock, so are the clocks of the peers. The node then
-/// continues as if its clock had kept running. To start from the mark itself would move the whole
-/// cluster another minute ahead with each restart.
+/// The open clock mark of one incarnation, that is, one run of the node's process.
 #[derive(Debug)]
 pub struct ClockMark {
     path: PathBuf,
@@ -104,7 +118,7 @@ impl ClockMark {
         }
     }
 
-    /// Returns the highest timestamp that may be issued.
+    /// Returns the value of the mark, a timestamp of the hybrid clock.
     pub fn durable(&self) -> u64 {
         self.durable
     }
@@ -112,6 +126,7 @@ impl ClockMark {
     /// Advances the mark past both `last` and its previous value. The mark is durable when this
     /// returns.
     pub fn raise(&mut self, disk: &dyn Disk, last: u64, wall_ms: u64) -> io::Result<()> {
+        // The new mark is at least 1 ms above the old one, even if the clock is far below that.
         let value = mark_for(last).max(self.durable.saturating_add(HybridClock::time_of(1)));
         let text = format!(
             "quorate-clock 2 {:x} {:x} {value:x} {wall_ms:x}\n",
@@ -164,6 +179,8 @@ impl StoredMark {
         let wall_time = HybridClock::time_of(wall_ms);
 
         // The wall clock was set back, so only the mark is known to be past all earlier timestamps.
+        // The price is that the clock runs ahead, and for that time timestamps do not show which of
+        // two grants is older.
         if wall_ms < self.wall_ms {
             return wall_time.max(self.value);
         }

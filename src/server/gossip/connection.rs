@@ -1,4 +1,15 @@
-//! Keeps one connection to one peer: dials, sends what is queued, and dials again.
+//! Keeps one outgoing connection to one peer open, and sends the queued messages over it.
+//!
+//! The task dials, sends until the connection fails, and dials again. Failed dials back off from 50
+//! ms to 1 s. Messages that are still queued after a failure are dropped, because the protocol
+//! repeats whatever is still needed.
+//!
+//! TCP alone recovers too slowly from a partition, because its retransmissions back off ever
+//! further. A connection is therefore considered *stuck*, and is replaced, once the peer has not
+//! responded to pings for 2 s.
+//!
+//! A node has two such connections to each peer. The one for [`Channel::Operations`] also informs
+//! the protocol's core when the peer accepts or rejects a dial.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +29,8 @@ use crate::net::transport::PeerTransport;
 /// The time limit of a dial, which allows for four slow round trips. A lost first packet costs much
 /// less, because the transport starts a new attempt four times a second.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
-/// The minimum interval between the starts of two dials. During a partition a dial is therefore
-/// always in progress, and succeeds as soon as the partition heals.
+/// The initial interval between the starts of two dials. It counts from the start, so a dial that
+/// has timed out in a partition is followed by the next one immediately.
 const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The interval up to which repeated failures double the pause between dials.
 const REDIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -29,8 +40,9 @@ const STUCK_AFTER_MS: u64 = 2_000;
 /// connection, which may open much later. With a shorter timeout, two nodes on a slow network could
 /// keep closing their connections in turn.
 const FIRST_RESPONSE_TIMEOUT_MS: u64 = 10_000;
-/// Maximum number of messages and bytes in one write.
+/// Maximum number of messages in one write.
 const WRITE_LEN_MAX: usize = 64;
+/// The size at which no further message is added to a write.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
 /// The task that owns one outgoing connection to a peer, and writes that connection's queue to it.
@@ -119,9 +131,10 @@ impl ConnectionTask {
         }
     }
 
-    /// Sends until the connection breaks.
+    /// Announces the new connection, and then writes the queued messages to it until it breaks.
     async fn send_until_broken(&mut self, connection: Connection) {
         let Connection { mut reader, mut writer, .. } = connection;
+        // The next protocol version exists only in tests of upgrades, and has this extra message.
         if connection.version >= NextVersion::NUMBER {
             // If this fails, so does the next write.
             let _ = writer.send(&Message::GreetingOfNextVersion.straight().encode()).await;
@@ -169,12 +182,11 @@ impl ConnectionTask {
     }
 }
 
-/// Returns once the peer has not responded to pings for too long. Without this check, the
-/// connection would wait for TCP's next retransmission, long after the network has healed.
+/// Returns once the connection that was just opened is stuck: the peer's pongs are overdue.
 async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {
-        // A pong for a ping from before the connection was opened says nothing about it.
+        // A pong for a ping from before the connection was opened does not show that it works.
         let due_ms = match runtime.responded_ms(peer) {
             Some(responded_ms) if responded_ms >= opened_ms => responded_ms + STUCK_AFTER_MS,
             Some(_) | None => opened_ms + FIRST_RESPONSE_TIMEOUT_MS,

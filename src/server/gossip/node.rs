@@ -1,4 +1,14 @@
-//! Starts and stops the `ap` registry of one node.
+//! Starts and stops the `ap` registry of one node, and lets the rest of the server manage it.
+//!
+//! `ap` keeps no entries on disk, so a node always starts empty. Its life cycle is:
+//!
+//! - [`start`] reads the clock mark (an upper bound on the node's earlier timestamps), creates the
+//!   protocol's core, and spawns the tasks that talk to the peers.
+//! - The core fetches the entries from its peers. Until then, requests fail with `Starting`.
+//! - The node serves clients through [`GossipNode::registry`]. The server uses the other methods of
+//!   [`GossipNode`] to pass on membership changes, and to read the status and the conflicts.
+//! - [`GossipNode::stop`] gives the peers half a second to confirm this node's last operations,
+//!   which would otherwise be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,7 +31,7 @@ use crate::feed::Feed;
 use crate::limits::{Budget, MemoryUsed};
 use crate::net::transport::PeerTransport;
 
-/// The default interval between progress events.
+/// The default of [`GossipConfig::watch_progress`].
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
 /// How long a stopping node waits for its peers to confirm its operations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,6 +53,7 @@ pub struct GossipConfig {
     /// The random seed for choosing anti-entropy peers and relays.
     pub seed: u64,
     pub env: Env,
+    /// The memory limits for entries, events and kept operations.
     pub budget: Budget,
     /// Maximum number of operations kept for lagging peers, in addition to the memory limit. A peer
     /// that lags further gets a state transfer.
@@ -51,8 +62,10 @@ pub struct GossipConfig {
     pub page_bytes: usize,
     /// Maximum number of events kept for watchers, in addition to the memory limit.
     pub watch_history: usize,
-    /// The interval between progress events.
+    /// The interval between `progress` events, which give a watcher a recent position to resume
+    /// from.
     pub watch_progress: Duration,
+    /// The bugs that a test has switched on deliberately.
     pub bugs: InjectedBugs,
 }
 
@@ -84,6 +97,7 @@ pub enum GossipStartError {
     #[error(transparent)]
     ClockMark(#[from] ClockMarkError),
     #[error("{0}")]
+    /// The policy that ranks conflicting grants could not be parsed.
     Policy(String),
 }
 
@@ -156,7 +170,8 @@ async fn start_node(
 }
 
 impl GossipNode {
-    /// Notes that clients reach this node from now on. Until then it is unsure (protocol A15).
+    /// Records that clients can reach this node from now on. Until then the node reports itself as
+    /// *unsure*, which means that it may be missing live entries (protocol A15).
     pub fn open_to_clients(&self) {
         self.runtime.step(|core, _, _| core.open_to_clients());
     }
@@ -192,7 +207,8 @@ impl GossipNode {
         self.runtime.read_core().contacts().is_peer_sure(node, self.runtime.now())
     }
 
-    /// Returns conflict records after the one with this id, the oldest first.
+    /// Returns the conflict records after the one with this id, the oldest first. A conflict record
+    /// shows that a name was granted twice, and which grant has lost.
     pub fn conflicts(
         &self,
         after: Option<&RecordId>,
@@ -228,13 +244,13 @@ impl GossipNode {
         tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
     }
 
-    /// Sets the members without a vote, and those among them that are waiting for one.
+    /// Sets the members that have no vote in Raft. `joining` are those that wait to be promoted.
     pub fn set_learners(&self, learners: BTreeSet<NodeId>, joining: BTreeSet<NodeId>) {
         self.runtime.step(|core, _, _| core.set_learners(learners, joining));
     }
 
-    /// Waits until the reachable peers have this node's operations, and stops. Peers treat its
-    /// lease timers like those of a crashed node.
+    /// Waits briefly until the reachable peers have this node's operations, and stops. The peers
+    /// then treat the leases that were renewed here as they would after a crash.
     pub async fn stop(&self) {
         let confirmed = async {
             loop {
@@ -260,7 +276,7 @@ impl GossipNode {
 
     /// Ends all watches, closes the connections, and aborts the tasks. This is idempotent.
     fn abort(&self) {
-        // The flag is set first, so that no connection is opened after the map has been cleared.
+        // The flag is set first, so that no connection is opened after `peers` has been cleared.
         self.runtime.is_stopped.send_replace(true);
         self.runtime.peers.write().expect("no panic while held").clear();
         for task in &self.tasks {

@@ -1,5 +1,24 @@
-//! The `ap` registry. Every command is executed against this node's local state, in some cases
-//! after a short wait for other nodes.
+//! The `ap` registry, which executes the commands, queries and watches of this node's clients.
+//!
+//! Each node has its own copy of all entries, and replicates its changes (*operations*) in the
+//! background. A request is executed against the local copy, so it works during a partition.
+//!
+//! The local copy may lag behind the peers. Before a command is executed, it therefore waits a
+//! limited time in these cases, and then goes ahead even if no peer has responded:
+//!
+//! - It uses an unknown lease, which the client may just have created through another node.
+//! - It is a delete that finds nothing, because the entry may still be on its way (protocol A17).
+//! - It registers a free name. The node asks the name's *arbiter*, a node chosen by hashing the
+//!   name, for a *reservation*, so that two nodes do not grant the name together (protocol A16).
+//!
+//! After the execution, the response waits for two more things:
+//!
+//! - The *clock mark*, an upper bound on this node's timestamps that is kept on disk, must cover
+//!   the command's timestamp. The clock then cannot go back across a restart.
+//! - With `w=3`, for example, two peers should confirm the operation. If only one does so in time,
+//!   the command still succeeds, and reports 2 of 3 copies (protocol A8).
+//!
+//! A query waits for peers only if it asks for a minimum revision or for a quorum.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -25,11 +44,12 @@ use crate::registry::{
 
 /// The time reserved for sending the response before the deadline.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
-/// The retry interval for asking peers what they have applied.
+/// Maximum interval at which a waiting request asks the peers again what they have applied.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// How often a write that holds room checks whether the peers that lack it have stalled.
+/// How often a write that is still being replicated checks whether the peers have stalled.
 const STALL_CHECK_PERIOD: Duration = Duration::from_millis(50);
-/// How long to wait for a lease that was just created on another node to be replicated here.
+/// The time limit for a lease that was created on another node to arrive here. It includes the
+/// [`RESPONSE_MARGIN`].
 const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// No command adds more bytes to the map than this.
 const COMMAND_GROWTH_MAX: usize = 2 * META_LEN_MAX;
@@ -38,13 +58,14 @@ const COMMAND_GROWTH_MAX: usize = 2 * META_LEN_MAX;
 ///
 /// - Commands, queries and watches fail with `Starting` while the node fetches its peers' state, so
 ///   that a restarted node does not present an empty registry (protocol A13).
-/// - A command is admitted and executed under one lock, so concurrent commands cannot be admitted
-///   to the same free space.
-/// - Once a command has been executed, the registry reports no failure for it. It only waits for
-///   the clock mark and for acknowledgements.
+/// - The memory limit is checked under the same lock as the command is executed, so that two
+///   commands cannot both take the last free bytes.
+/// - Once a command has been executed, the registry reports no failure for it.
 pub struct GossipRegistry {
     pub runtime: Arc<GossipRuntime>,
+    /// The node's memory limits, one of which applies to the map of entries.
     pub budget: Budget,
+    /// Rejects commands that would exceed the map's limit, or a tenant's share of it.
     pub(super) admission: TableAdmission,
 }
 
@@ -57,7 +78,8 @@ struct ExecutedCommand {
     reply: Reply<Outcome>,
 }
 
-/// An inquiry that is abandoned if its request fails or is cancelled.
+/// A guard for an *inquiry*, the core's state of one registration that asks an arbiter. It abandons
+/// the inquiry if the request fails or is cancelled.
 struct OpenInquiry<'a> {
     runtime: &'a Arc<GossipRuntime>,
     inquiry: Inquiry,
@@ -105,8 +127,7 @@ impl Registry for GossipRegistry {
             })?,
         };
 
-        // The command has taken effect. Its response waits for the clock mark, and for as many
-        // copies as the client has asked for.
+        // The command has taken effect, so nothing below can fail it.
         self.runtime.await_clock_mark(timestamp).await;
         reply.provenance.acks = self.await_acks(operation, options).await;
         Ok(reply)
@@ -140,14 +161,16 @@ impl Registry for GossipRegistry {
     }
 
     fn release_when_replicated(&self, permit: WindowPermit) {
-        // Peers apply this node's operations in order, so it is enough to wait for the latest one.
+        // The permit limits how many bytes of large writes a tenant has on the way to the peers
+        // (protocol M7). They apply this node's operations in order, so it is enough to wait for
+        // the latest one.
         let last = {
             let core = self.runtime.read_core();
             core.version().get(core.incarnation())
         };
 
-        // A peer that stalls no longer counts (protocol M7). Nothing announces a stall, so the
-        // check is also repeated periodically.
+        // A peer that stops confirming must not hold up the permit. Nothing announces such a stall,
+        // so the check is also repeated periodically.
         let runtime = self.runtime.clone();
         tokio::spawn(async move {
             let has_arrived = || !runtime.read_core().contacts().is_in_transit(last, runtime.now());
@@ -168,7 +191,7 @@ impl Registry for GossipRegistry {
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         self.await_leases(&keep.leases, options.deadline).await;
 
-        // A keep-alive is never rejected for lack of room (protocol M2).
+        // The memory limit does not apply to keep-alives (protocol M2).
         let (timestamp, reply) = self.step_if_serving(|core, now| {
             let results = core.keep_alive(&keep, now);
             (core.last_stamp(), self.reply(core, now, results))
@@ -200,8 +223,7 @@ impl Registry for GossipRegistry {
             self.await_revision(&position.revision, options.deadline).await?;
         }
 
-        // This node counts as one of the quorum. The consistency levels of `cp` have already been
-        // rejected.
+        // A quorum includes this node, so one peer fewer is asked.
         if let Consistency::Quorum(nodes @ 2..) = options.consistency {
             self.catch_up(nodes - 1, options.deadline).await?;
         }
@@ -226,7 +248,8 @@ impl Registry for GossipRegistry {
     ) -> Option<HistoryCheck> {
         self.runtime.start_events();
 
-        // Queries are ahead of the events while the entries of a large lease are being recounted.
+        // When a lease with many entries changes its state, queries show the change immediately,
+        // but its events are produced gradually. Until then the history is incomplete.
         let core = self.runtime.read_core();
         if core.map().has_pending_events() {
             return None;
@@ -319,8 +342,8 @@ impl GossipRegistry {
                         ControlFlow::Break(self.build_executed(core, now, *executed, is_reserved))
                     }
                     Attempt::Pending { until_ms } => {
-                        // The question to the arbiter is sent when this step ends. Listening
-                        // starts before that, so that the response cannot be missed.
+                        // Start listening while the core is locked, so that the arbiter's response
+                        // cannot arrive first.
                         if responses.is_none() {
                             responses = Some(self.runtime.inquiries.listen(id));
                         }
@@ -364,8 +387,9 @@ impl GossipRegistry {
         Inquiry::wait_ms(self.runtime.read_core().contacts(), left.as_millis() as u64)
     }
 
-    /// Builds the reply to a command. The core must still be locked, so that the revision and the
-    /// timestamp are those right after the command.
+    /// Builds the result of a command. The core must still be locked, so that the revision and the
+    /// timestamp are those right after the command. `is_reserved` tells whether an arbiter has
+    /// reserved the name, and is reported only if a name was granted.
     fn build_executed(
         &self,
         core: &Core,
@@ -378,8 +402,8 @@ impl GossipRegistry {
         ExecutedCommand { operation, timestamp: core.last_stamp(), reply }
     }
 
-    /// Runs `work` for these commands, unless the map has no room for them. Operations from peers
-    /// are never rejected (protocol M3).
+    /// Runs `work` as one step of the core, unless the node is still starting, or `actions` would
+    /// exceed the memory limit. Operations from peers have no such check (protocol M3).
     fn step_if_admitted<T>(
         &self,
         actions: &[Action],
@@ -388,11 +412,13 @@ impl GossipRegistry {
     ) -> Result<T, CommandFailure> {
         let limits = TableLimits::of_memory(self.budget.table());
         self.step_if_serving(|core, now| {
-            // The exact growth is computed only if the commands could reach the reserve (protocol
-            // M2).
+            // The last part of the map's memory is set aside, and admission control decides who may
+            // use it (protocol M2). Commands that cannot reach that part skip the exact
+            // calculation.
             let map = core.map();
             if map.bytes() + actions.len() * COMMAND_GROWTH_MAX >= limits.unreserved() {
-                // The reservation need not be kept, because the work is done under the same lock.
+                // `reserve` returns a guard for the admitted bytes. It can be dropped, because
+                // `work` adds them to the map under this same lock.
                 let growth = Growth::of(actions, options.by.as_ref(), map);
                 self.admission
                     .reserve(growth, limits, || map.usage())
@@ -419,9 +445,8 @@ impl GossipRegistry {
         Reply { value, revision: core.revision(), provenance: core.provenance(now) }
     }
 
-    /// Waits until enough nodes (or all reachable ones) have these operations, or until the
-    /// deadline is near. Returns the actual and the requested number of nodes, or `None` if the
-    /// client requested only one.
+    /// Waits for as many copies of these operations as the client has requested. Returns the actual
+    /// and the requested number of copies, or `None` if this node's copy is all that was requested.
     async fn await_acks(
         &self,
         operations: impl IntoIterator<Item = OpId>,
@@ -472,8 +497,8 @@ impl GossipRegistry {
         copies
     }
 
-    /// Waits until this node has applied a revision. A watch position is meaningful only to the
-    /// incarnation that issued it.
+    /// Waits until this node has applied a revision. A revision that is only a watch position
+    /// cannot be waited for: it is accepted if this incarnation has issued it, and fails otherwise.
     async fn await_revision(
         &self,
         revision: &Revision,

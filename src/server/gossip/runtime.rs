@@ -1,6 +1,19 @@
-//! Runs the core: hands it commands, messages and the time, and carries out its effects.
+//! Runs the protocol's core, and keeps the clock mark on disk ahead of the core's clock.
 //!
-//! The core is behind one read-write lock, which is never held across an await.
+//! The [`Core`] is a state machine without I/O. It changes in *steps*, each of which handles a
+//! command, a peer's message or a timer tick. A step returns *events* for watchers, and *effects*
+//! such as "send this message", which [`GossipRuntime::step`] carries out:
+//!
+//! ```text
+//! lock the core -> run the step -> append its events to the feed
+//! unlock        -> wake the watchers -> send messages, and wake the waiting requests
+//! ```
+//!
+//! The lock is never held across an await.
+//!
+//! The *clock mark* is an upper bound on the timestamps that this node has issued, from which the
+//! clock can continue after a restart. [`clock_mark`] has the file, and this module writes it in
+//! the background, normally half a minute before the clock would reach it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,19 +35,20 @@ use super::waiters::{OperationWaiters, PeerRequests};
 use crate::env::Env;
 use crate::feed::Feed;
 
-/// A peer is late if its last acknowledged ping is this old, which means that the next pong is
-/// overdue.
+/// A peer is late if the last ping that it has acknowledged is this old. The next pong is then
+/// overdue by 150 ms.
 const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
 /// How long requests wait for one write of the clock mark.
 const MARK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state that the tasks, the registry and the node's handle share.
 ///
-/// - Events are appended to `feed` under the lock of `core`, so both agree on the event numbers.
+/// - Events are appended to `feed` under the lock of `core`, so that the feed and the core agree on
+///   the event numbers.
 /// - Effects are carried out after that lock is released, because some of them read the core.
-/// - `durable` only grows, and a response waits until it covers the command's timestamp. A node
-///   that restarts from the mark is therefore past every write that it has acknowledged, unless the
-///   disk had failed or hung.
+/// - `covered_timestamp` only grows, and a response waits until it has reached the command's
+///   timestamp. A node that restarts from the clock mark is therefore past every write that it has
+///   acknowledged, unless the disk had failed or hung.
 pub struct GossipRuntime {
     core: RwLock<Core>,
     env: Env,
@@ -56,16 +70,17 @@ pub struct GossipRuntime {
     pub progress_every: Duration,
     /// True once the node has stopped, which ends all watches and prevents new connections.
     pub is_stopped: watch::Sender<bool>,
-    /// Notified when this node has become sure or unsure.
+    /// Notified when this node has become sure or unsure. An *unsure* node may be missing live
+    /// entries, for example because it cannot reach a majority (protocol A15).
     pub certainty_changes: watch::Sender<()>,
     /// The reads that wait to learn what peers have applied.
     pub quorum_reads: PeerRequests<(NodeId, VersionVector)>,
-    /// The registrations that wait for an arbiter.
+    /// The registrations that wait for the arbiter, the node that reserves a name (protocol A16).
     pub inquiries: PeerRequests<ArbiterResponse>,
-    /// Locked only by the single write that `mark_write_started` tracks.
+    /// The file of the clock mark. Only the thread that writes the file takes this lock.
     mark: Mutex<ClockMark>,
-    /// The highest timestamp that a response may rely on. The mark on disk is at least this high,
-    /// unless its last write has failed.
+    /// The timestamp up to which responses need not wait for the disk. It equals the clock mark, or
+    /// is higher if the last write of the mark has failed.
     covered_timestamp: AtomicU64,
     /// When the write of the mark began, if one is in progress.
     mark_write_started: Mutex<Option<Instant>>,
@@ -202,9 +217,10 @@ impl GossipRuntime {
     fn send(&self, to: NodeId, envelope: &Envelope) {
         self.send_over(envelope.message.channel(), to, envelope);
 
-        // On a lossy network, one connection often stalls for over a second, but two rarely stall
-        // together, so a late peer gets heartbeats over both (protocol A1). A stall in either
-        // direction makes each node consider the other late.
+        // On a lossy network, one TCP connection often stalls for over a second, but two rarely
+        // stall together. A late peer therefore gets each heartbeat over the second connection too
+        // (protocol A1). A stall delays either pings or pongs for each of the two nodes, so both of
+        // them do this.
         let is_heartbeat = matches!(envelope.message, Message::Ping(_) | Message::Pong { .. });
         if is_heartbeat && self.is_late(to) {
             self.send_over(Channel::Sync, to, envelope);
@@ -235,7 +251,8 @@ impl GossipRuntime {
         self.read_core().contacts().responded_ms(peer)
     }
 
-    /// Returns this incarnation, and what it keeps only while it has work to do.
+    /// Returns this incarnation, and the temporary state that it still holds. Tests check that an
+    /// idle node has none.
     #[cfg(feature = "injected-bugs")]
     pub fn leftovers(&self) -> (quorate_gossip::Incarnation, quorate_gossip::insight::Leftovers) {
         let core = self.read_core();
@@ -264,9 +281,8 @@ impl GossipRuntime {
 
 /// The clock mark on disk.
 impl GossipRuntime {
-    /// Waits until the mark on disk covers this timestamp. That is nearly always true already,
-    /// because the mark is written ahead. `ap` must stay available, so a hanging disk is treated as
-    /// a failed one.
+    /// Waits until the clock mark covers this timestamp, which it nearly always does already. Gives
+    /// up if the disk fails or hangs, because `ap` must stay available.
     pub async fn await_clock_mark(self: &Arc<Self>, timestamp: u64) {
         while timestamp > self.covered_timestamp.load(Ordering::Acquire) {
             self.keep_mark_ahead(timestamp);
@@ -280,7 +296,8 @@ impl GossipRuntime {
         }
     }
 
-    /// Advances the mark if that is due. Does not wait for the disk.
+    /// Starts writing a higher mark if `timestamp` is close to the current one. Does not wait for
+    /// the disk.
     pub fn keep_mark_ahead(self: &Arc<Self>, timestamp: u64) {
         if !clock_mark::is_due(timestamp, self.covered_timestamp.load(Ordering::Acquire)) {
             return;

@@ -1,5 +1,10 @@
-//! The queue of outgoing messages for one peer. It is bounded by bytes, so that a peer that does
-//! not read cannot exhaust this node's memory.
+//! The queue of outgoing messages for one connection to a peer.
+//!
+//! The sender must never wait, and a peer that does not read must not exhaust this node's memory.
+//! The queue therefore drops messages when it is full, and the protocol repeats what is needed.
+//!
+//! A channel can limit only the number of messages, so a semaphore limits their bytes. A message
+//! takes one permit for each started KiB, and keeps its permits until it has been written.
 
 use std::sync::Arc;
 
@@ -20,6 +25,7 @@ const PERMIT_BYTES: usize = 1_024;
 #[derive(Clone)]
 pub struct SendQueue {
     sender: mpsc::Sender<QueuedFrame>,
+    /// The free bytes of the queue, in units of [`PERMIT_BYTES`].
     capacity: Arc<Semaphore>,
 }
 
@@ -37,14 +43,13 @@ pub fn send_queue() -> (SendQueue, mpsc::Receiver<QueuedFrame>) {
 
 impl SendQueue {
     /// Queues a message without waiting. The message is dropped if it is too large for a frame, or
-    /// if the queue is full, in which case the requester will retry.
+    /// if the queue is full.
     pub fn send(&self, envelope: &Envelope) {
         let bytes = Bytes::from(envelope.encode());
         if bytes.len() > FRAME_LEN_MAX {
             return;
         }
 
-        // The semaphore limits the bytes in the queue, and the channel limits the messages.
         let permits = bytes.len().div_ceil(PERMIT_BYTES) as u32;
         let Ok(permit) = self.capacity.clone().try_acquire_many_owned(permits) else { return };
         let _ = self.sender.try_send(QueuedFrame { bytes, _permit: permit });

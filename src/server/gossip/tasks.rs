@@ -1,4 +1,12 @@
 //! The background tasks of `ap`, which dial peers, receive their messages, and tick the core.
+//!
+//! A connection carries messages in one direction only, from the node that dialled it. Each node
+//! opens two connections to each peer, one for each [`Channel`], so that a large state transfer
+//! does not delay heartbeats and new operations. A node therefore runs:
+//!
+//! - for each peer, two [`ConnectionTask`]s that dial and send
+//! - for each channel, a task that accepts connections, and starts a reader for each of them
+//! - one task that ticks the core
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +69,8 @@ pub fn connect(
     }
 }
 
-/// Closes the connections to removed nodes, once their last pushes had time to be confirmed.
+/// Closes the connections to removed nodes after a delay, in which operations that are still on
+/// their way can be confirmed.
 pub async fn disconnect(runtime: Arc<GossipRuntime>, removed: BTreeSet<NodeId>) {
     sleep(LEAVE_TIMEOUT).await;
     runtime.peers.write().expect("no panic while held").retain(|node, _| !removed.contains(node));
@@ -96,7 +105,8 @@ fn open_connections(
     PeerConnections { addr: addr.to_owned(), operations, sync, has_dialled, tasks }
 }
 
-/// Reads from each peer's latest connection, because the peer no longer uses older ones.
+/// Starts a reader for each accepted connection. A peer's new connection replaces its older one,
+/// which the peer no longer uses.
 async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Connection>) {
     let mut readers = JoinSet::new();
     let mut latest = BTreeMap::<NodeId, AbortHandle>::new();
@@ -158,7 +168,8 @@ async fn tick_forever(runtime: Arc<GossipRuntime>) {
             core.last_stamp()
         });
 
-        // Writing the mark ahead of time means that requests rarely wait for the disk.
+        // The clock mark is an upper bound on the timestamps that is kept on disk. Raising it ahead
+        // of time means that requests rarely wait for the disk.
         runtime.keep_mark_ahead(timestamp);
         runtime.feed.expire(runtime.now().ms);
     }

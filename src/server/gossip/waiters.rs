@@ -1,4 +1,14 @@
-//! Requests that wait for operations to be applied locally, or for responses from peers.
+//! Two tables in which a client's request waits until a message from a peer lets it continue.
+//!
+//! - [`OperationWaiters`] is for reads that need an operation which this node has not applied yet.
+//!   An operation is identified by its incarnation (one run of a node's process) and a sequence
+//!   number. For example, a read that needs operation 7 of incarnation A sleeps until the node's
+//!   version vector has reached 7 for A.
+//! - [`PeerRequests`] is for questions to peers. A question carries an id, and each response with
+//!   that id is delivered to the request that has asked.
+//!
+//! Both tables return a guard that removes the entry when it is dropped, so a request that times
+//! out or is cancelled leaves nothing behind.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,8 +36,9 @@ pub struct OperationWaiters {
 pub struct OperationWaiter<'a> {
     waiters: &'a OperationWaiters,
     incarnation: Incarnation,
-    /// The waiter's key: the operation's number, and a unique id.
+    /// The operation's number, and an id that distinguishes the waiters for the same operation.
     key: (u64, u64),
+    /// Never receives a value. The waiter is woken when the sender is dropped.
     woken: oneshot::Receiver<()>,
 }
 
@@ -52,7 +63,7 @@ impl OperationWaiters {
     /// Wakes the waiters whose operations this version vector covers.
     pub fn wake(&self, version: &VersionVector) {
         self.lock().retain(|incarnation, waiters| {
-            // The waiters before the split are dropped, which closes their channels and wakes them.
+            // Keep only the waiters for missing operations. Dropping the others wakes them.
             let first_missing = version.get(*incarnation).saturating_add(1);
             *waiters = waiters.split_off(&(first_missing, 0));
             !waiters.is_empty()
@@ -85,6 +96,7 @@ impl Drop for OperationWaiter<'_> {
 /// newer request.
 pub struct PeerRequests<T> {
     next_id: AtomicU64,
+    /// The channel for the responses of each pending request, by the request's id.
     open: Mutex<BTreeMap<u64, mpsc::UnboundedSender<T>>>,
 }
 

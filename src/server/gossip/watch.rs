@@ -1,7 +1,21 @@
-//! Watches (protocol A10): each watcher reads at its own pace, and nobody waits for it.
+//! A watch in `ap`: the stream of changes that one client receives from one node (protocol A10).
 //!
-//! A watch begins with the current entries, or at a position of this process. Then it follows this
-//! node's events, in the order in which they were made.
+//! The node numbers its events, and keeps the recent ones in a history that all watches share. Each
+//! watch reads that history at its own pace, so writers never wait for it. A watch that asks for
+//! the initial state yields, for example:
+//!
+//! ```text
+//! sure, state (page 1), state (page 2), synced, change, change, progress, change, ...
+//! ```
+//!
+//! - `sure` and `unsure` report the node's *certainty*. An unsure node may be missing live entries,
+//!   for example because it cannot reach a majority (protocol A15).
+//! - The pages of the state come from a *scan* of the live map, which keeps changing. The watch
+//!   then replays the events since the scan began, without the changes that a page already shows.
+//! - A *position* is the node's incarnation (one run of its process) and the number of the next
+//!   event. A client can resume from it, but only on the same incarnation.
+//! - If the history has dropped the next event, the watch sends `resync`, and the client reads the
+//!   state again. If the client has not even caught up once, the watch ends with `overflow`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,8 +40,8 @@ const READ_LEN_MAX: usize = 256;
 ///
 /// - `pending` is refilled only when it is empty, so a slow watcher holds at most one page or one
 ///   read of events (protocol M4).
-/// - `events` passes no wanted event until the scan is complete, so that no change between two
-///   pages is lost.
+/// - `reader` does not move past a wanted event until the scan is complete, so that no change
+///   between two pages is lost.
 /// - `Unsure` is queued before any entry or event that the node produced while it was unsure
 ///   (protocol A15).
 pub struct GossipWatch {
@@ -45,6 +59,7 @@ pub struct GossipWatch {
     reported_sure: Option<bool>,
     certainty_changes: watch::Receiver<()>,
     is_stopped: watch::Receiver<bool>,
+    /// When to send the next `progress` event.
     progress_due: Instant,
 }
 
@@ -147,7 +162,8 @@ impl GossipWatch {
         }
     }
 
-    /// Queues a message. `next` is the number of the event at which the watcher can resume then.
+    /// Queues a message. `resume_at` is the number of the event with which a client would continue
+    /// after this message, or `None` if the message has no position.
     fn queue(&mut self, event: WatchEvent, resume_at: Option<u64>) {
         let position = resume_at.map(|next| self.position(next));
         self.pending.push_back(WatchItem::Own(WatchMessage { event, position }));
@@ -157,8 +173,9 @@ impl GossipWatch {
         Position::from(EventPosition { incarnation: self.incarnation, next }.revision())
     }
 
-    /// Queues whether the node has been sure since the event `next`, if that differs from the last
-    /// report. This is called between reading and sending events, so that `Unsure` is never late.
+    /// Queues `Sure` if the node has been sure ever since the event numbered `next`, and `Unsure`
+    /// otherwise, unless that repeats the last report. Call this after reading entries or events
+    /// and before queueing them, so that `Unsure` precedes them.
     fn report_certainty(&mut self, next: u64) {
         let is_sure = self.runtime.read_core().is_sure_since(next, self.runtime.now());
         if self.reported_sure != Some(is_sure) {
@@ -176,8 +193,9 @@ impl GossipWatch {
     fn queue_page(&mut self) {
         debug_assert!(self.scan.is_some(), "no scan at event {}", self.reader.next());
 
-        // If the changes after this state have been dropped, its remaining pages would only delay
-        // the other watchers, until their changes are dropped too (protocol M4).
+        // Reading zero events checks that the history still has the changes since the scan began.
+        // If not, the watch is bound to overflow, and sending its remaining pages would only take
+        // time from other watches (protocol M4).
         if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
             return self.end_with_overflow();
         }
@@ -198,7 +216,8 @@ impl GossipWatch {
         }
     }
 
-    /// Reads the next events, and queues their messages. Returns true if there were none.
+    /// Reads the next events, and queues their messages. Returns true if the watch has caught up,
+    /// so that the caller should wait for new events.
     fn queue_next_events(&mut self) -> bool {
         let first = self.reader.next();
         let events = match self.reader.follow(READ_LEN_MAX) {
@@ -230,7 +249,7 @@ impl GossipWatch {
 
     /// Queues the changes of an event that the watcher wants and does not have yet.
     fn queue_changes(&mut self, event: &Arc<FeedEvent<ChangeSet>>) {
-        // No page of the initial state reflects an event from the end of the scan on.
+        // This event is newer than every page, and so are all later events.
         if self.scan.as_ref().is_some_and(|scan| event.number >= scan.end()) {
             self.scan = None;
         }
@@ -271,8 +290,9 @@ impl WatchStream for GossipWatch {
             match self.stage {
                 Stage::Scanning => {
                     self.queue_page();
-                    // Yield only after an empty page, because a page has to be encoded in the same
-                    // turn in which it was read (protocol M6).
+                    // A long series of empty pages must not block the thread. A page with entries
+                    // is returned without yielding, so that reading and encoding it count as one
+                    // share of CPU time (protocol M6).
                     if self.pending.is_empty() {
                         tokio::task::yield_now().await;
                     }

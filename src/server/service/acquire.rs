@@ -1,8 +1,15 @@
-//! Registers a name, or joins a group, together with a new lease.
+//! Registers a name, or joins a group, together with a new lease, in a single request.
 //!
-//! The request is made of two ordinary commands, so it needs nothing new from the registries. They
-//! need not be atomic: the client learns the lease's id only from a successful response, and a
-//! lease that nobody keeps alive expires. The outcome of the request is that of the entry alone.
+//! This saves a client that takes a lock a round trip. The request is made of ordinary commands:
+//!
+//! - If the name has to be free, read it first. Clients that poll a taken lock then cause no
+//!   writes.
+//! - Create the lease.
+//! - Write the entry under that lease.
+//! - If the entry was not granted, revoke the lease again.
+//!
+//! The steps need not be atomic: the client learns the lease's id only from a successful response,
+//! and a lease that nobody keeps alive expires. The outcome of the request is that of the entry.
 
 use std::time::Duration;
 
@@ -29,9 +36,11 @@ const LOCAL_POLL_PERIOD: Duration = Duration::from_millis(20);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
-    /// Creates a lease, and applies a registration or a join under it. All steps share one
-    /// deadline, and the `room` in the window. The request is not idempotent, because a retry gets
-    /// another lease.
+    /// Creates a lease, and applies `action`, a registration or a join, under it. The request is
+    /// not idempotent, because a retry gets another lease.
+    ///
+    /// All steps share one deadline, and one `permit`, which counts the request against its
+    /// tenant's limit of writes in progress (protocol M7).
     pub async fn acquire(
         &self,
         caller: &Principal,
@@ -56,7 +65,8 @@ impl Service {
         let lease = match self.execute(caller, mode, create, create_options).await? {
             Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
 
-            // The id is taken. Two clients that share a lease could both be granted the name.
+            // A lease with this id already exists. Using it would be unsafe, because two clients
+            // that share a lease could both be granted the name.
             Ok(_) => {
                 let reason = "the generated lease id is in use; send the request again".to_owned();
                 return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(reason))));
@@ -102,8 +112,8 @@ impl Service {
         Ok(result)
     }
 
-    /// Reads a name that has to be free, so that candidates who poll cause no writes. Returns the
-    /// result of the whole request if the name is taken, or if the read fails.
+    /// Reads the name if `action` requires it to be free. Returns the result of the whole request
+    /// if the name is taken or the read fails, and `None` if the request should go on.
     async fn reject_if_taken(
         &self,
         caller: &Principal,
@@ -130,7 +140,7 @@ impl Service {
         let query = Query::Whereis { name: name.clone(), token: None };
         let result = tokio::select! {
             biased;
-            // The registration itself decides, so a wrong guess only costs its writes.
+            // If the copy is wrong, the registration is rejected, and only its writes are wasted.
             () = self.wait_until_free_locally(&query, &read), if mode == Mode::Cp => {
                 return Ok(None);
             }
@@ -180,7 +190,7 @@ impl Service {
         let options = CommandOptions::new(Instant::now() + DISCARD_TIMEOUT);
 
         // The revocation runs in a task, so that it outlasts the request's deadline. It keeps the
-        // request's room in the window until it ends (protocol M7).
+        // permit, so that a tenant cannot pile up such tasks (protocol M7).
         let revoking = tokio::spawn(async move {
             let _ = timeout_at(options.deadline, registry.execute(revoke, &options)).await;
             drop(permit);

@@ -1,5 +1,19 @@
-//! The audit log records who changed the cluster or deleted another client's entry, and whose
-//! access tokens were rejected. The node that receives a request logs it.
+//! The audit log, which shows who has changed the cluster, or may have removed another client's
+//! entry, and which clients were rejected. The node that receives a request logs it.
+//!
+//! An [`AuditedRequest`] writes one line for one request, with fields such as:
+//!
+//! ```text
+//! takeover credential="deploy" address=10.0.0.7 on="cp name db/primary" result="done"
+//! ```
+//!
+//! A request is *notable* if it is an admin's operation, or can affect other clients, such as a
+//! takeover or a delete without a fencing token. Notable requests go to the log target [`AUDIT`].
+//! Ordinary writes, and commands that have changed nothing, go to [`AUDIT_WRITES`].
+//!
+//! Anybody can cause a rejection for a missing or insufficient access token, so a line for each
+//! would let an attacker flood the log. [`RejectedClients`] counts them, and logs a summary at most
+//! once a minute.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -33,6 +47,7 @@ pub struct AuditedRequest<'a> {
     caller: &'a Principal,
     /// The kind of request, which is the message of the log line.
     call: &'static str,
+    /// What the request acts on, such as `cp name db/primary`.
     target: String,
     /// False for an ordinary write, which is logged under [`AUDIT_WRITES`].
     is_notable: bool,
@@ -172,6 +187,7 @@ impl Drop for AuditedRequest<'_> {
 #[derive(Clone, Default)]
 pub struct RejectedClients {
     counts: Arc<Mutex<BTreeMap<RejectedClient, u64>>>,
+    /// Wakes [`Self::summarise`] when a rejection has been counted.
     added: Arc<Notify>,
 }
 

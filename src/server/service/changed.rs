@@ -1,4 +1,12 @@
-//! The change check, with which a client confirms a read without repeating it (protocol G3).
+//! The *change check*, with which a client confirms a read without repeating it (protocol G3).
+//!
+//! A client that has listed 10,000 names under `web/` wants to know whether its list is still
+//! current. It sends the prefix, and the position in the event history that its previous check has
+//! returned. The node searches the events since then, and responds with `changed` and a new
+//! position.
+//!
+//! The check errs only towards `changed`, for example if the history has dropped some of those
+//! events. The client then reads the names again.
 
 use quorate_api::{ChangedBody, Mode, Name, NameSelection, Page, Position, Query, Reply};
 use ring::digest::{Context, SHA256};
@@ -20,7 +28,8 @@ impl Service {
         since: Option<&Position>,
         options: &QueryOptions,
     ) -> Result<Result<Reply<ChangedBody>, QueryFailure>, Forbidden> {
-        // A minimal read gives the check the permissions, consistency and failures of a full one.
+        // Read at most one entry, and discard it. The check thereby has the same permission check,
+        // consistency level and failures as the read that it confirms.
         let query = match names {
             NameSelection::One(name) => Query::Whereis { name: name.clone(), token: None },
             NameSelection::Prefix(prefix) => {

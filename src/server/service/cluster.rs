@@ -1,5 +1,16 @@
-//! Requests about the node and the cluster. Any authenticated client may read the status, but only
-//! admins may change the cluster or take a backup.
+//! Requests about this node and the cluster, as opposed to entries and leases.
+//!
+//! The methods pass requests on to the cluster's backend, and differ in who may call them:
+//!
+//! | requests                                       | allowed for                            |
+//! |------------------------------------------------|----------------------------------------|
+//! | the reasons why this node is not ready         | everybody, even without a credential   |
+//! | the status, the injected faults, probes        | any valid credential                   |
+//! | reading or acknowledging a conflict record     | readers or writers of its name         |
+//! | the self-check                                 | clients that may write something       |
+//! | membership, snapshots, backups, setting faults | admins, with a line in the audit log   |
+//!
+//! A *conflict record* shows that `ap` has granted a name twice, for example during a partition.
 
 use std::collections::BTreeMap;
 
@@ -21,14 +32,14 @@ const RECORDS_MAX: usize = 100_000;
 /// Completes "this credential may not" when a self-check is forbidden.
 const SELF_CHECK: &str = "test whether a server can write";
 
-/// A `GET` for another member.
+/// A `GET` that this node passes on to another member for a client.
 pub struct RelayedRequest {
     pub to: NodeId,
     pub path: String,
-    /// The time by which that member responds if it works. An overdue response can close the
-    /// connection that all clients share, so a client must not be able to choose an earlier time.
+    /// The time by which a working member has responded. It is separate from the client's deadline,
+    /// because an overdue response can close the connection that all clients share.
     pub due: Instant,
-    /// The request's room in its tenant's window.
+    /// The permit that counts this request against its tenant's limit of requests in progress.
     pub room: WindowPermit,
 }
 
@@ -69,8 +80,8 @@ impl Service {
         self.backends.cluster.suspension()
     }
 
-    /// Returns the server and the limit that make a registry reject commands, for a client whose
-    /// command it has rejected.
+    /// Returns a message that names the server and the limit because of which a registry is full.
+    /// It is for a client whose command was rejected.
     pub fn explain_full(&self, mode: Mode) -> Option<String> {
         self.backends.cluster.status().explain_full(mode)
     }
@@ -99,8 +110,8 @@ impl Service {
             caller.check_writer(SELF_CHECK)?;
         }
 
-        // The other member keeps working on the request, which therefore keeps its room even if the
-        // client disconnects, or has chosen a short deadline.
+        // The other member keeps working even if the client disconnects or has a short deadline. A
+        // separate task therefore holds the permit until the member has responded or is overdue.
         let cluster = self.backends.cluster.clone();
         let relaying = tokio::spawn(async move {
             let response = timeout_at(due, cluster.relay(to, &path, due)).await;
@@ -116,7 +127,8 @@ impl Service {
         Ok(response)
     }
 
-    /// Changes the members, the leader or the cluster version.
+    /// Changes the members, the leader or the cluster version. From the outside in, the three
+    /// results are those of the permission check, of delivering the request, and of the change.
     pub async fn change_membership(
         &self,
         caller: &Principal,

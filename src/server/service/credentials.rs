@@ -1,8 +1,19 @@
-//! Credentials and their access tokens.
+//! The credentials file: creating its lines, parsing it, and looking up access tokens.
 //!
-//! The credentials file has one JSON object per line, so that it can be edited by hand. Empty lines
-//! and comments (`#`) are skipped. While an access token is being rotated, a name may have two
-//! lines with equal permissions.
+//! A *credential* is a name with permissions. A client proves that it has one by presenting a
+//! random *access token*. The server stores only the token's hash, so the file reveals no secret.
+//! It has one JSON object per line, so that it can be edited by hand:
+//!
+//! ```text
+//! # Comments and empty lines are skipped.
+//! {"name":"team","sha256":"9f86...0a08","read":["shared/"],"write":["team/"]}
+//! {"name":"root","sha256":"6030...c752","admin":true}
+//! ```
+//!
+//! To rotate an access token, an operator adds a second line with the same name and permissions,
+//! and later removes the first. The file may change while the server runs, so an open stream waits
+//! for the [`Revocation`] of its token. Servers compare a [digest](Credentials::digest) of their
+//! credentials, to detect files that differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -32,9 +43,9 @@ pub type CurrentCredentials = Arc<Trusted<Credentials>>;
 
 /// All credentials that a server accepts, by the hashes of their access tokens.
 ///
-/// - No hash appears twice, so an access token has exactly one holder.
-/// - Entries with the same name have the same permissions and share their usage, so that a second
-///   access token does not double a tenant's limits.
+/// - No hash appears twice, so an access token has exactly one principal.
+/// - Entries with the same name have the same permissions, and share the count of the resources
+///   that they use, so that a second access token does not double a credential's limits.
 pub struct Credentials {
     entries: Vec<(TokenHash, Principal)>,
     /// A hash of all entries, regardless of their order. It could confirm a guessed access token,
@@ -128,9 +139,10 @@ impl Credentials {
         }
     }
 
-    /// Returns the valid lines of a file that [`Credentials::parse`] rejects, so that a typo in one
-    /// line does not keep a deleted access token valid. Returns `None` if all lines are invalid,
-    /// because it is then probably the wrong file.
+    /// Returns the valid lines of a file that [`Credentials::parse`] rejects. Suppose that an
+    /// operator deletes a leaked access token, and makes a typo in another line: keeping the old
+    /// credentials would leave that token valid. Returns `None` if all lines are invalid, because
+    /// the file is then probably the wrong one.
     pub fn salvage(text: &str) -> Option<Self> {
         let (credentials, error) = Self::parse_lines(text);
         (error.is_none() || !credentials.entries.is_empty()).then_some(credentials)
@@ -151,7 +163,7 @@ impl Credentials {
             }
         }
 
-        // A server's only credential does not have to leave room for others.
+        // A server's only credential need not share the limits, so its usage is not tracked.
         let Parser { mut entries, by_name } = parser;
         if by_name.len() == 1 {
             for (_, principal) in &mut entries {
@@ -177,13 +189,14 @@ impl Credentials {
             .any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
     }
 
-    /// Returns the number of credentials that may write something. Two access tokens may share one.
+    /// Returns the number of credentials that may write something. A credential with two access
+    /// tokens counts once.
     pub fn writers(&self) -> usize {
         let writers = self.entries.iter().filter(|(_, caller)| caller.is_writer());
         BTreeSet::from_iter(writers.map(|(_, caller)| caller.name())).len()
     }
 
-    /// Returns the holder of an access token.
+    /// Returns the principal of an access token, or `None` if the token is unknown.
     pub fn find(&self, token: &[u8]) -> Option<&Principal> {
         let hash = hash(token);
 

@@ -1,7 +1,16 @@
-//! Deletion by prefix. One request lists a page, and deletes it with an ordinary batch.
+//! Deletes all names, or all members of groups, under a prefix.
 //!
-//! Each command of the batch names the fencing token that was listed. So a batch that is applied
-//! late, after its outcome was reported as unknown, cannot delete a later registration.
+//! The registries have no command for that. Each request lists one page of entries, deletes them
+//! with an ordinary batch, and returns a cursor, with which the client asks for the next page:
+//!
+//! | target  | cursor                     | the next page begins              |
+//! |---------|----------------------------|-----------------------------------|
+//! | names   | `web/b`                    | after the name `web/b`            |
+//! | members | `web/b`                    | after the whole group `web/b`     |
+//! | members | `web/b`, U+001F, `alice`   | in that group, after this member  |
+//!
+//! A batch that has timed out may still be applied later, when a name has a new owner. Each command
+//! therefore carries the fencing token that was listed, and deletes no other grant.
 
 use quorate_api::{
     Action, Consistency, DeleteOutcome, DeletePrefixBody, DeletedPageBody, Entry, FailureReason,
@@ -25,8 +34,8 @@ struct Listed {
 }
 
 impl Service {
-    /// Deletes or counts one page of the entries under a prefix. The client needs the permission to
-    /// write the whole prefix, also for a dry run, which thus predicts the real one.
+    /// Deletes one page of the entries under a prefix, or only counts them in a dry run. A dry run
+    /// also needs the permission to write the whole prefix, so that it fails if the deletion would.
     pub async fn delete_prefix(
         &self,
         caller: &Principal,
@@ -82,7 +91,8 @@ fn delete_command(entry: &Entry) -> Action {
     }
 }
 
-/// Counts entries, given for each whether it has a lease.
+/// Builds the response for a page. `leased` has one item for each entry, which is true if the entry
+/// has a lease.
 fn count_entries(leased: impl IntoIterator<Item = bool>, next: Option<String>) -> DeletedPageBody {
     let mut page = DeletedPageBody { next, ..DeletedPageBody::default() };
     for is_leased in leased {
@@ -94,8 +104,8 @@ fn count_entries(leased: impl IntoIterator<Item = bool>, next: Option<String>) -
     page
 }
 
-/// Counts the entries that a batch has deleted. Others may have been deleted or replaced since they
-/// were listed.
+/// Counts the entries that a batch has deleted. It skips entries that somebody else has deleted or
+/// replaced since they were listed.
 fn count_deleted(outcomes: &[Outcome], leased: Vec<bool>, next: Option<String>) -> DeletedPageBody {
     let deleted = outcomes
         .iter()
@@ -151,7 +161,7 @@ async fn list_members(
     };
     let following = groups.into_iter().map(|listed| (listed.group, None));
 
-    // This node has just caught up, so the following reads need no round trip to a quorum.
+    // The list of groups has brought this node up to date, so the members can be read locally.
     let consistency =
         if registry.mode() == Mode::Cp { Consistency::Stale } else { Consistency::Local };
     let options = QueryOptions { consistency, ..options.clone() };

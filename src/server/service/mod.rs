@@ -1,16 +1,21 @@
 //! The service layer, through which every API reaches the registries and the cluster. It is
 //! independent of HTTP.
 //!
-//! A [`Service`] owns the backends and never exposes them. Each method that reads or writes data
-//! takes a principal, checks its permissions, and returns by its deadline, so a route cannot forget
-//! a permission check. A route may also check early, to reject a request before reading its body.
+//! A [`Service`] owns the backends and never exposes them, so a route cannot forget a permission
+//! check. A route first turns the client's access token into a [`Principal`], the client's identity
+//! and permissions. It passes the principal to a method such as [`Service::execute`], which checks
+//! the permissions, calls the backend, and returns by the request's deadline. The few methods
+//! without a principal serve health checks and error messages.
+//!
+//! This file has the service's state, authentication, and the deadline. Read the others in this
+//! order:
 //!
 //! - [`principal`]: clients and their permissions
 //! - [`credentials`]: credentials and their access tokens
 //! - [`audit`]: the log of who did what
 //! - [`requests`]: commands, queries, keep-alives, watches and messages
 //! - [`acquire`]: a name or membership together with a new lease
-//! - [`changed`]: the change check
+//! - [`changed`]: whether names have changed since an earlier read
 //! - [`deletion`]: deletion by prefix
 //! - [`visibility`]: the part of a list or a stream that a client may read
 //! - [`cluster`]: the cluster's status and members, conflicts, faults
@@ -55,6 +60,7 @@ pub struct Backends {
     pub ap: Arc<dyn Registry>,
     pub messages: Arc<dyn Messaging>,
     pub cluster: Arc<dyn Cluster>,
+    /// The node's metrics.
     pub meter: Meter,
 }
 
@@ -66,7 +72,9 @@ pub struct Service {
     backends: Backends,
     /// `None` if clients need no credential.
     credentials: Option<CurrentCredentials>,
+    /// The requests that were rejected for their access token, counted for the audit log.
     rejected: RejectedClients,
+    /// The open connections of clients.
     connections: Arc<OpenConnections>,
 }
 
@@ -91,12 +99,13 @@ impl Service {
         Self { credentials: Some(credentials), ..self }
     }
 
-    /// Returns the anonymous principal, or `None` if clients need a credential.
+    /// Returns the principal that may do everything, if this server has no credentials. Returns
+    /// `None` if clients have to authenticate.
     pub fn anybody(&self) -> Option<Principal> {
         self.credentials.is_none().then(Principal::anybody)
     }
 
-    /// Returns the holder of an access token.
+    /// Returns the principal of an access token, or `None` if this server does not know the token.
     pub fn authenticate(&self, token: &[u8]) -> Option<Principal> {
         self.credentials.as_ref()?.load().find(token).cloned()
     }
@@ -134,7 +143,7 @@ impl Service {
     }
 }
 
-/// The service of a node that waits for its cluster: it has only metrics.
+/// The stand-in for a [`Service`] while the node waits for its cluster. It serves only metrics.
 #[derive(Default)]
 pub struct WaitingService {
     meter: Meter,

@@ -1,6 +1,22 @@
-//! Principals and their permissions. A client may access the names and groups that its
-//! credential covers, and the leases that it has created. Admins, and all clients of a server
-//! without credentials, may do everything.
+//! Who a client is, and what it may do.
+//!
+//! A client presents an *access token*, which belongs to a *credential*: a name with permissions
+//! ([`Rights`]). A [`Principal`] is the result of that lookup, and accompanies each request.
+//! Permissions apply to *keys*, which are names and groups. For example:
+//!
+//! | permission            | allows                                                   |
+//! |-----------------------|----------------------------------------------------------|
+//! | `read: ["shared/"]`   | reading names and groups that begin with `shared/`       |
+//! | `write: ["team/"]`    | reading and writing those that begin with `team/`        |
+//! | `write_exact: ["db"]` | reading and writing `db`, but not `db2`                  |
+//! | `admin: true`         | everything, including other clients' leases              |
+//!
+//! A client that is no admin may use only the leases of their own credential. On a server without
+//! credentials, every client is an admin.
+//!
+//! The `may_*` methods return a bool, for filtering. The `check_*` methods return the [`Forbidden`]
+//! error that the client gets. A principal also identifies the *tenant*, the unit to which the
+//! server's limits apply.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,9 +73,9 @@ pub struct Principal {
 /// The result of authenticating a client.
 #[derive(Clone, Debug)]
 enum Identity {
-    /// The server has no credentials.
+    /// The server has no credentials, so the client may do everything.
     Unrestricted,
-    /// The client has presented no valid credential.
+    /// The client has presented no valid access token, and may do nothing.
     Unauthenticated,
     /// The client has a valid credential.
     Authenticated(Arc<Account>),
@@ -69,7 +85,7 @@ enum Identity {
 #[derive(Debug)]
 struct Account {
     rights: Rights,
-    /// `None` for a server's only credential, which does not have to leave room for others.
+    /// `None` for a server's only credential, which need not share the limits with others.
     usage: Option<Arc<Usage>>,
     /// `None` for a principal that was created in-process.
     token: Option<TokenHash>,
@@ -94,7 +110,7 @@ impl Principal {
         Self { identity: Identity::Unauthenticated, address: None }
     }
 
-    /// Returns a principal with these permissions.
+    /// Creates a principal with these permissions, no access token, and a usage of its own.
     pub fn with(rights: Rights) -> Self {
         Self::authenticated(Account { rights, usage: Some(Arc::default()), token: None })
     }
@@ -119,7 +135,7 @@ impl Principal {
         Self::authenticated(Account { rights: rights.clone(), usage: None, token: *token })
     }
 
-    /// Sets the source address.
+    /// Returns this principal with the address from which the request came.
     pub fn at(self, address: Option<IpAddr>) -> Self {
         Self { address, ..self }
     }
@@ -163,14 +179,14 @@ impl Principal {
         }
     }
 
-    /// Returns the name that the client's new leases belong to.
+    /// Returns the name of the client's credential, to which its new leases belong.
     pub(super) fn name(&self) -> Option<CredentialName> {
         self.rights().map(|rights| rights.name.clone())
     }
 
     /// Returns the credential whose leases the client may use, or `None` if it may use all leases.
     pub(super) fn lease_scope(&self) -> Result<Option<CredentialName>, Forbidden> {
-        // An unknown client has no name either, and must not be mistaken for an admin.
+        // An unauthenticated client has no name, and must not get the `None` that means all leases.
         self.check_known()?;
         Ok(if self.is_admin() { None } else { self.name() })
     }
@@ -282,7 +298,8 @@ impl Principal {
         !rights.write.is_empty() || !rights.write_exact.is_empty()
     }
 
-    /// Rejects a client that may write nothing, so that it causes no log entry and holds nothing.
+    /// Rejects a client that may write nothing. Such a client must not cause Raft log entries, or
+    /// occupy memory with leases or inboxes. `action` completes "this credential may not".
     pub(super) fn check_writer(&self, action: &str) -> Result<(), Forbidden> {
         if self.is_writer() {
             return Ok(());

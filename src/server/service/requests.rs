@@ -1,4 +1,15 @@
-//! Requests to the registry of a mode, and messages.
+//! The ordinary requests of clients: commands, keep-alives, queries, watches and messages.
+//!
+//! Each method wraps one call to a backend, usually the registry of the requested mode (`cp` or
+//! `ap`). A command, for example, passes through these steps:
+//!
+//! - Check that the client may write the name or group.
+//! - Attach the client's credential. A lease belongs to the credential that has created it, and the
+//!   registry rejects its use by another one, except for an admin.
+//! - Call the registry, and give up shortly after the deadline.
+//! - Record the result in the metrics and the audit log.
+//!
+//! The outer `Result` of a method is the permission check, and the inner one is the backend's.
 
 use std::sync::Arc;
 
@@ -25,13 +36,16 @@ const NO_RESPONSE: CommandFailure = CommandFailure::Unknown(FailureReason::Timeo
 /// A registry's response to a command that has passed the permission check.
 pub(super) type CommandResult<T> = Result<Reply<T>, CommandFailure>;
 
-/// The part of [`CommandOptions`] that a client may choose. Which leases it may use is determined
-/// by its credential instead.
+/// The part of [`CommandOptions`] that a client may choose.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteOptions {
     pub deadline: Instant,
+    /// `cp`: whether a follower forwards the command to the leader.
     pub forward: bool,
+    /// `ap`: how many nodes, including this one, should have the command before the response.
     pub acks: usize,
+    /// `ap`: whether to reserve a free name at its *arbiter*, a node chosen by hashing the name, so
+    /// that two nodes do not grant the name together (protocol A16).
     pub reserves: bool,
 }
 
@@ -120,13 +134,14 @@ impl Service {
         Ok(result)
     }
 
-    /// Releases the room of a finished request once its commands have been replicated.
+    /// Releases a finished request's permit once its commands have been replicated. Until then they
+    /// count against the tenant's limit of writes in progress (protocol M7).
     pub fn release_when_replicated(&self, mode: Mode, permit: WindowPermit) {
         self.registry(mode).release_when_replicated(permit);
     }
 
-    /// Renews leases. `by` is replaced by the client's credential, and the registry rejects each
-    /// lease that belongs to another credential.
+    /// Renews leases. Unless the client is an admin, the registry rejects each lease that belongs
+    /// to another credential. The value of `keep.by` is ignored.
     pub async fn keep_alive(
         &self,
         caller: &Principal,

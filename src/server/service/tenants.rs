@@ -1,4 +1,9 @@
-//! The requests by which an admin finds a tenant that leaks, and revokes its leases.
+//! The requests with which an admin finds a tenant that uses too much, and cleans up after it.
+//!
+//! A *tenant* is the unit to which limits apply, normally a credential. If a program keeps creating
+//! leases, for example, [`Service::usage`] shows whose credential they belong to.
+//! [`Service::revoke_leases_of`] then revokes them, which also deletes their entries. Each request
+//! revokes one page of leases, and returns the cursor for the next request.
 
 use futures_util::future::join_all;
 use quorate_api::{
@@ -94,7 +99,8 @@ async fn revoke_page(
 
     let mut revoked = 0;
     for result in join_all(leases.into_iter().map(|info| revoke(info.lease))).await {
-        // Other leases of the page may have been revoked, so no failure is "not applied".
+        // Other leases of the page may have been revoked, so the outcome of the request is unknown
+        // even if this command was not applied.
         let reply = result.map_err(|_| CommandFailure::Unknown(FailureReason::Timeout))?;
         if reply.value == Outcome::Ended(DeleteOutcome::Now) {
             revoked += 1;

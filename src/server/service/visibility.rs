@@ -1,4 +1,20 @@
 //! Filters lists and watches down to what a client may read.
+//!
+//! A watch is filtered message by message, in [`VisibleWatch`].
+//!
+//! A list cannot be filtered afterwards: its pages could be nearly empty, and its cursor `next`
+//! would reveal a key that the client may not read. The requested page is instead split into
+//! *parts*, one for each readable prefix or exact key, which are queried in order until the page is
+//! full. For a client that may read the prefixes `a/` and `c/` and the exact key `b/x`:
+//!
+//! | requested prefix | parts             |
+//! |------------------|-------------------|
+//! | (empty)          | `a/`, `b/x`, `c/` |
+//! | `a/web/`         | `a/web/`          |
+//! | `d/`             | none              |
+//!
+//! The status of a lease is filtered too: a client sees only its own leases, and only their
+//! readable entries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +33,7 @@ use crate::registry::{
 pub struct VisibleWatch {
     messages: Box<dyn WatchStream>,
     caller: Principal,
-    /// The position of the changes that were left out since the last message.
+    /// The position of the previous message, if that message was filtered out entirely.
     skipped_position: Option<Position>,
 }
 
@@ -47,8 +63,8 @@ impl VisibleWatch {
                 return Some(item);
             }
 
-            // If several changes share a position, only the first carries it, and that change may
-            // have been filtered out.
+            // If several messages share a position, only the first one carries it. If that message
+            // was filtered out, this one inherits the position, so that the client can resume.
             let mut message = item.into_message();
             if let WatchEvent::Change(_) = message.event {
                 message.position = message.position.or(skipped_position);
@@ -174,10 +190,8 @@ struct PagePart {
     is_exact: bool,
 }
 
-/// Combines the pages of several prefixes into one page.
-///
-/// Only readable prefixes are queried, so the page is as full as an admin's, and its `next` reveals
-/// no other key. The page has the revision of the first prefix.
+/// Queries the `parts` of the page `whole`, and combines them into one page with the revision of
+/// the first part. `to_query` makes a query for either names or groups.
 async fn list_readable(
     registry: &dyn Registry,
     whole: &Page,
@@ -227,7 +241,8 @@ fn read_part(
             return registry.query(to_query(Page { limit, ..page }), options).await;
         }
 
-        // A key sorts before all other keys that begin with it, so it is the first if it exists.
+        // An exact key is read as a prefix. It sorts before all longer keys with that prefix, so it
+        // is the first result if it exists.
         let query = to_query(Page { limit: 1, ..page.clone() });
         let mut reply = registry.query(query, options).await?;
         keep_only(&mut reply.value, Some(&page.prefix));
@@ -262,7 +277,8 @@ fn readable_pages(page: &Page, mut prefixes: Vec<&str>) -> Vec<Page> {
 
     let mut pages: Vec<Page> = Vec::new();
     for readable in prefixes {
-        // Two prefixes share keys only if one begins with the other. Then the longer one decides.
+        // Two prefixes share keys only if one begins with the other. The shared keys are
+        // those under the longer prefix.
         let prefix = if readable.starts_with(&page.prefix) {
             readable
         } else if page.prefix.starts_with(readable) {
@@ -303,7 +319,7 @@ fn remaining_capacity(result: &QueryResult, limit: usize) -> usize {
     }
 }
 
-/// Lets a full page continue after its last item, since further prefixes may follow.
+/// Sets the cursor of a full page to its last key, because further parts may have more keys.
 fn set_cursor_to_last(result: &mut QueryResult) {
     match result {
         QueryResult::Entries { entries, next } if next.is_none() => {
