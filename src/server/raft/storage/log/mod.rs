@@ -9,11 +9,13 @@
 //! - [`durable`]: a sled database whose commits survive a power failure
 //! - [`startup`]: reads the log from disk, and verifies it
 //! - [`gap_check`]: detects at startup that the tail of the log is missing
+//! - [`database_copy`]: keeps a copy of sled's file until the log has been verified
 //! - [`sync_times`]: measures how long syncs take
 //! - [`fault`]: makes syncs hang or slows them down, for tests
 
 pub mod cache;
 pub mod chunks;
+pub mod database_copy;
 pub mod durable;
 pub mod fault;
 pub mod gap_check;

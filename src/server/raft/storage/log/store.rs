@@ -15,8 +15,9 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::cache::{LogCache, MARK_BYTES};
+use super::database_copy::DatabaseCopy;
 use super::durable::{Barrier, RaftStartError, SledDatabase};
-use super::gap_check::{DatabaseCopy, GapCheck};
+use super::gap_check::GapCheck;
 use super::startup::{self, LoadedLog};
 use super::sync_times::SyncTimes;
 use super::wal::{self, Wal};
