@@ -12,7 +12,7 @@ use quorate_api::DiskStatus;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::log::cache::MARK_BYTES;
+use super::log::cache::SAMPLE_BYTES;
 use super::log::durable::SLACK_LEN;
 use crate::env::Env;
 use crate::env::disk::{Disk, DiskSpace};
@@ -21,6 +21,9 @@ use crate::limits::{BACKLOG_BYTES_MAX, TableLimits};
 const MIB: u64 = 1 << 20;
 /// With less free space than this, a disk counts as full.
 pub const FREE_MIN: u64 = MIB;
+/// The free space that is assumed if the file system reports no size. It is practically unlimited,
+/// but sums with it do not overflow.
+const FREE_IF_UNKNOWN: u64 = 1 << 60;
 /// The free space that is left for deletes when commands that add data are rejected.
 const FREE_FOR_DELETES: u64 = 8 * MIB;
 /// The log file is at most this many times as large as its entries, plus [`SLACK_LEN`].
@@ -32,9 +35,9 @@ const SNAPSHOT_FACTOR: u64 = 3;
 /// The bytes that sled may use in the snapshot file, regardless of the size of the snapshots.
 const SNAPSHOT_SLACK: u64 = 2 * SLACK_LEN;
 /// The log may use the budget divided by this number.
-const LOG_PARTS: u64 = 3;
-/// The lowest possible log size limit. A log is measured and purged in units of [`MARK_BYTES`].
-pub const LOG_LIMIT_MIN: u64 = 2 * MARK_BYTES;
+const LOG_SHARE_DIVISOR: u64 = 3;
+/// The lowest possible log size limit. A log is measured and purged in units of [`SAMPLE_BYTES`].
+pub const LOG_LIMIT_MIN: u64 = 2 * SAMPLE_BYTES;
 /// The bytes by which the log or the table can exceed its limit before the node notices.
 const OVERSHOOT: u64 = BACKLOG_BYTES_MAX as u64;
 
@@ -109,7 +112,7 @@ impl DiskUsage {
 
     /// Returns the free space. A file system that does not report its size counts as large.
     pub fn free(&self) -> u64 {
-        if self.space.total == 0 { 1 << 60 } else { self.space.free }
+        if self.space.total == 0 { FREE_IF_UNKNOWN } else { self.space.free }
     }
 
     /// Returns whether a new snapshot of this length fits beside the current one.
@@ -128,7 +131,7 @@ impl DiskUsage {
     fn log_share(&self) -> u64 {
         let budget = self.free() + self.log_file + self.snapshot_file;
         let smallest_log_file = LOG_FACTOR * (LOG_LIMIT_MIN + OVERSHOOT) + SLACK_LEN;
-        (budget / LOG_PARTS).max(smallest_log_file)
+        (budget / LOG_SHARE_DIVISOR).max(smallest_log_file)
     }
 
     /// Returns the log size at which the node stops accepting entries until it has purged the log.
@@ -149,7 +152,7 @@ impl DiskUsage {
 
         // Without a snapshot the log cannot be purged, so a long log has to stop growing earlier.
         let is_log_stuck = !fits_snapshot && data.has_long_log;
-        let free_min = if is_log_stuck { self.reserve_of_stuck_log(data) } else { FREE_MIN };
+        let free_min = if is_log_stuck { self.free_min_with_stuck_log(data) } else { FREE_MIN };
         if self.free() < free_min {
             return DiskCapacity::Full;
         }
@@ -169,7 +172,7 @@ impl DiskUsage {
 
     /// Returns the space that a log must leave free while it cannot be purged. The node needs this
     /// space to install a smaller snapshot from the leader.
-    fn reserve_of_stuck_log(&self, data: DataSizes) -> u64 {
+    fn free_min_with_stuck_log(&self, data: DataSizes) -> u64 {
         // A log that has exceeded its share must also leave space for the snapshot file's slack.
         if self.log_file > self.log_share() {
             FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, 0)
@@ -184,7 +187,8 @@ impl DiskUsage {
         let log_growth = self.log_share().saturating_sub(self.log_file);
         let reserved = FREE_FOR_DELETES + log_growth + SNAPSHOT_SLACK;
         let for_snapshots = (self.snapshot_file + self.free()).saturating_sub(reserved);
-        (for_snapshots / (2 * SNAPSHOT_FACTOR)).saturating_sub(OVERSHOOT)
+        let for_one_snapshot = for_snapshots / 2;
+        (for_one_snapshot / SNAPSHOT_FACTOR).saturating_sub(OVERSHOOT)
     }
 }
 

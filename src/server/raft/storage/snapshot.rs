@@ -33,9 +33,9 @@ use crate::raft::types::{SnapshotMeta, TypeConfig};
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// The key of the current snapshot's [`SnapshotRecord`].
-const CURRENT: &[u8] = b"M:current";
+const CURRENT_KEY: &[u8] = b"M:current";
 /// First byte of a piece's key.
-const PIECE: &[u8] = b"S";
+const ROW_PREFIX: &[u8] = b"S";
 /// A piece is stored in small rows, because sled keeps several thousand rows in memory.
 const ROW_LEN: usize = 4 * 1024;
 /// The number of rows in a full piece.
@@ -58,12 +58,12 @@ const PLACEHOLDER_PIECES: u32 = 2;
 ///   therefore distinguish a deleted snapshot from a damaged disk, which stops the node.
 /// - Every draft has a new id, so that it never writes to the rows of another snapshot.
 ///
-/// Locks are taken in the order `disk`, `current`, `garbage`.
+/// Locks are taken in the order `db`, `current`, `garbage`.
 pub struct SnapshotStore {
     env: Env,
     /// This lock is held across syncs, so it must not be a `std` lock (see
     /// [`crate::env::threads`]).
-    disk: tokio::sync::Mutex<SledDatabase>,
+    db: tokio::sync::Mutex<SledDatabase>,
     path: PathBuf,
     /// Cached in memory, because openraft asks for it on the task that applies entries.
     current: Mutex<Option<Arc<SnapshotRecord>>>,
@@ -75,49 +75,13 @@ pub struct SnapshotStore {
     /// The lock behind [`DraftPermit`].
     draft_permit: Arc<tokio::sync::Mutex<()>>,
     /// Dropped after the database, so that the [`CloseSignal`] fires once the database is closed.
-    _open: oneshot::Sender<()>,
+    _close_guard: oneshot::Sender<()>,
     when_closed: Mutex<Option<CloseSignal>>,
 }
 
 /// The exclusive right to write a snapshot. It is held until the snapshot is published or
 /// abandoned.
 pub type DraftPermit = OwnedMutexGuard<()>;
-
-/// A complete snapshot.
-#[derive(Clone)]
-pub enum SnapshotData {
-    /// A snapshot that is or was the current one.
-    Stored(StoredSnapshot),
-    /// A snapshot that was received from the leader.
-    Received(Arc<ReceivedSnapshot>),
-}
-
-/// A complete snapshot that is not the current one yet, and its content as read back from disk.
-pub struct ReceivedSnapshot {
-    draft: SnapshotDraft,
-    content: SnapshotContent,
-}
-
-/// A snapshot that is or was the current one. Its pieces are kept while this value exists, unless
-/// the snapshot has been replaced and yet another snapshot is started.
-#[derive(Clone)]
-pub struct StoredSnapshot {
-    store: Arc<SnapshotStore>,
-    record: Arc<SnapshotRecord>,
-}
-
-/// A snapshot that is being written. If it is dropped before it becomes the current one, its pieces
-/// are deleted.
-pub struct SnapshotDraft {
-    store: Arc<SnapshotStore>,
-    id: u64,
-    /// The number of pieces written so far.
-    pieces: u32,
-    /// The checksum of those pieces.
-    crc: u32,
-    /// True once the snapshot has become the current one.
-    published: AtomicBool,
-}
 
 /// The metadata of the current snapshot, stored beside its pieces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,136 +93,39 @@ pub struct SnapshotRecord {
     crc: u32,
 }
 
-impl SnapshotData {
-    /// Reads one piece on a blocking thread.
-    pub async fn read_piece(&self, at: u32) -> io::Result<Bytes> {
-        let store = match self {
-            SnapshotData::Stored(stored) => &stored.store,
-            SnapshotData::Received(received) => &received.draft.store,
-        };
-        let data = self.clone();
-        store.on_disk(move |_| data.piece(at)).await
-    }
-
-    /// Returns the number of pieces.
-    pub fn pieces(&self) -> u32 {
-        match self {
-            SnapshotData::Stored(stored) => stored.record.pieces,
-            SnapshotData::Received(received) => received.draft.pieces,
-        }
-    }
-
-    /// Reads one piece. Stops the node if a piece that should be there cannot be read, because the
-    /// peer that needs it would wait forever, and the next start would fail too.
-    pub fn piece(&self, at: u32) -> io::Result<Bytes> {
-        match self {
-            SnapshotData::Stored(StoredSnapshot { store, record }) => {
-                let piece = store.piece(record.id, at);
-
-                // Check after the read, because a concurrent deletion may have truncated the piece.
-                if !store.is_intact(record) {
-                    return Err(io::Error::other("the snapshot has been deleted"));
-                }
-                piece.map_err(|error| store.stop_node("read its snapshot", error))
-            }
-            SnapshotData::Received(received) => received.draft.store.piece(received.draft.id, at),
-        }
-    }
-}
-
-impl SnapshotDraft {
-    /// Writes the next piece.
-    pub fn push(&mut self, piece: &[u8]) -> io::Result<()> {
-        if piece.len() > PIECE_LEN_MAX {
-            return Err(io::Error::other(format!(
-                "a snapshot piece of {} bytes is too long",
-                piece.len()
-            )));
-        }
-
-        // Insert the placeholders of a later piece. A short piece is the last one, and needs none.
-        let disk = self.store.disk();
-        if piece.len() == PIECE_LEN_MAX {
-            let ahead = self.pieces + PLACEHOLDER_PIECES;
-            for key in row_keys(self.id, ahead..ahead + 1) {
-                disk.insert(&key, Vec::new())?;
-            }
-        }
-
-        for (row, bytes) in (0..).zip(piece.chunks(ROW_LEN)) {
-            disk.insert(&key(self.id, self.pieces, row), bytes.to_vec())?;
-        }
-
-        self.crc = crc32c::crc32c_append(self.crc, piece);
-        self.pieces += 1;
-        Ok(())
-    }
-
-    /// Removes the placeholders that the last piece has left empty, and those after it.
-    fn remove_placeholders(&self, disk: &SledDatabase) -> io::Result<()> {
-        let last_piece = self.pieces.saturating_sub(1);
-        for key in row_keys(self.id, last_piece..self.pieces + PLACEHOLDER_PIECES) {
-            if disk.get(&key)?.is_some_and(|row| row.is_empty()) {
-                disk.remove(&key)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads all pieces back, and checks the table's invariants, because a peer may have sent any
-    /// content.
-    pub fn finish(self) -> io::Result<SnapshotData> {
-        let content = self.store.load(self.id, self.pieces, self.crc)?;
-        content.table.check().map_err(io::Error::other)?;
-        Ok(SnapshotData::Received(Arc::new(ReceivedSnapshot { draft: self, content })))
-    }
-}
-
-impl Drop for SnapshotDraft {
-    fn drop(&mut self) {
-        if !self.published.load(Ordering::Relaxed) {
-            // Leave the deletion to the next writer, because this thread may not be allowed to
-            // block.
-            let pieces = self.pieces + PLACEHOLDER_PIECES;
-            let abandoned = SnapshotRecord { id: self.id, pieces, ..SnapshotRecord::default() };
-            self.store.garbage().push(Arc::new(abandoned));
-        }
-    }
-}
-
 impl SnapshotStore {
-    /// Opens or creates the store. If `required` is true, the store must already exist.
+    /// Opens or creates the store. If `must_exist` is true, the store must already exist.
     pub fn open(
         env: &Env,
         path: &Path,
-        required: bool,
+        must_exist: bool,
         barrier: Box<dyn Barrier>,
     ) -> Result<Arc<Self>, RaftStartError> {
-        let unreadable = |source| RaftStartError::of_read(path, source);
+        let unreadable = |source| RaftStartError::from_read_error(path, source);
 
         // sled would silently create an empty database in place of a lost one.
-        if required && !env.disk.exists(&path.join("db")).map_err(unreadable)? {
+        if must_exist && !env.disk.exists(&path.join("db")).map_err(unreadable)? {
             return Err(unreadable(io::Error::other("the snapshots are missing")));
         }
 
-        let (open, closed) = CloseSignal::new(env);
-        let disk = SledDatabase::open(&*env.disk, path, barrier)?;
-        let current = read_record(&disk).map_err(unreadable)?;
+        let (close_guard, closed) = CloseSignal::new(env);
+        let db = SledDatabase::open(&*env.disk, path, barrier)?;
+        let current = read_record(&db).map_err(unreadable)?;
 
         // The list of garbage does not survive a restart, so delete the other snapshots now. Ids
         // begin at 1, so 0 keeps none.
         let current_id = current.as_ref().map_or(0, |record| record.id);
-        delete_all_but(&disk, current_id).map_err(unreadable)?;
+        delete_all_but(&db, current_id).map_err(unreadable)?;
 
         Ok(Arc::new(Self {
             env: env.clone(),
-            disk: disk.into(),
+            db: db.into(),
             path: path.to_owned(),
             current: Mutex::new(current.map(Arc::new)),
             next_id: AtomicU64::new(current_id + 1),
             garbage: Mutex::default(),
             draft_permit: Arc::default(),
-            _open: open,
+            _close_guard: close_guard,
             when_closed: Mutex::new(Some(closed)),
         }))
     }
@@ -294,7 +161,7 @@ impl SnapshotStore {
 
     /// Reports a fatal error, and returns an error for the caller to pass on.
     fn stop_node(&self, task: &str, cause: io::Error) -> io::Error {
-        let error = RaftStartError::of_read(&self.path, cause);
+        let error = RaftStartError::from_read_error(&self.path, cause);
         (self.env.fatal)(&format!("this server stops, because it cannot {task}: {error}"));
         io::Error::other(error)
     }
@@ -302,7 +169,7 @@ impl SnapshotStore {
     /// Checks that the log has all entries after the snapshot. openraft would start without the
     /// missing ones (openraft #2222).
     pub fn check_log(&self, log: &LogStore) -> Result<(), RaftStartError> {
-        let last_covered = self.record().and_then(|record| record.meta.last_log_id);
+        let last_covered = self.current_record().and_then(|record| record.meta.last_log_id);
         let next = last_covered.map_or(0, |last| last.index() + 1);
 
         if log.is_purged(next) {
@@ -320,7 +187,7 @@ impl SnapshotStore {
 
     /// Returns the current snapshot.
     pub fn current(self: &Arc<Self>) -> Option<Snapshot> {
-        self.record().map(|record| self.snapshot_of(record))
+        self.current_record().map(|record| self.snapshot_of(record))
     }
 
     fn snapshot_of(self: &Arc<Self>, record: Arc<SnapshotRecord>) -> Snapshot {
@@ -333,12 +200,12 @@ impl SnapshotStore {
     /// Returns whether a snapshot is being read, for example to send it to a peer.
     pub fn is_read(&self) -> bool {
         let is_current_read = self.lock_current().as_ref().is_some_and(has_readers);
-        is_current_read || self.garbage().iter().any(has_readers)
+        is_current_read || self.lock_garbage().iter().any(has_readers)
     }
 
     /// Returns the size of the current snapshot in bytes, rounded up to whole pieces.
     pub fn size(&self) -> u64 {
-        self.record().map_or(0, |record| u64::from(record.pieces) * PIECE_LEN_MAX as u64)
+        self.current_record().map_or(0, |record| u64::from(record.pieces) * PIECE_LEN_MAX as u64)
     }
 
     /// Returns whether the disk has room for a new snapshot of this many bytes.
@@ -372,11 +239,13 @@ impl SnapshotStore {
         may_delete: impl Fn(&Arc<SnapshotRecord>) -> bool,
     ) -> io::Result<()> {
         // Take the records off the list first, so that readers notice the deletion.
-        let deleted = Vec::from_iter(self.garbage().extract_if(.., |record| may_delete(record)));
+        let deleted: Vec<_> =
+            self.lock_garbage().extract_if(.., |record| may_delete(record)).collect();
 
         // The database is locked for one row at a time, so that others can use it meanwhile.
         for record in deleted {
-            row_keys(record.id, 0..record.pieces).try_for_each(|key| self.disk().remove(&key))?;
+            row_keys(record.id, 0..record.pieces)
+                .try_for_each(|key| self.lock_db().remove(&key))?;
         }
         Ok(())
     }
@@ -384,7 +253,7 @@ impl SnapshotStore {
     /// Returns whether a snapshot is still intact, meaning that its deletion has not started.
     fn is_intact(&self, record: &SnapshotRecord) -> bool {
         let current = self.lock_current();
-        current.iter().chain(self.garbage().iter()).any(|kept| kept.id == record.id)
+        current.iter().chain(self.lock_garbage().iter()).any(|kept| kept.id == record.id)
     }
 
     /// Deletes all snapshots but the current one, and begins a new one.
@@ -435,8 +304,11 @@ impl SnapshotStore {
             // The snapshot belongs to another store, so its pieces are copied first.
             SnapshotData::Stored(_) | SnapshotData::Received(_) => {
                 let mut draft = self.draft()?;
-                (0..data.pieces()).try_for_each(|at| draft.push(&data.piece(at)?))?;
-                self.install(meta, &draft.finish()?)
+                for number in 0..data.pieces() {
+                    draft.push(&data.piece(number)?)?;
+                }
+                let copy = draft.finish()?;
+                self.install(meta, &copy)
             }
         }
     }
@@ -451,8 +323,8 @@ impl SnapshotStore {
         debug_assert!(std::ptr::eq(self, &*draft.store), "draft {} is of another store", draft.id);
 
         // This lock is held to the end, so that no other snapshot is published after the check.
-        let mut disk = self.disk();
-        if let Some(current) = self.record()
+        let mut db = self.lock_db();
+        if let Some(current) = self.current_record()
             && current.meta.last_log_id > meta.last_log_id
         {
             return Ok(current);
@@ -460,8 +332,8 @@ impl SnapshotStore {
 
         // The pieces become durable before the record that refers to them. After a crash, either
         // the old or the new snapshot is current, and it is complete.
-        draft.remove_placeholders(&disk)?;
-        disk.commit()?;
+        draft.remove_placeholders(&db)?;
+        db.commit()?;
 
         let record = SnapshotRecord {
             id: draft.id,
@@ -469,8 +341,8 @@ impl SnapshotStore {
             pieces: draft.pieces,
             crc: draft.crc,
         };
-        write_record(&disk, &record)?;
-        disk.commit()?;
+        write_record(&db, &record)?;
+        db.commit()?;
         draft.published.store(true, Ordering::Relaxed);
 
         let record = Arc::new(record);
@@ -483,7 +355,7 @@ impl SnapshotStore {
         // Hold both locks, so that a reader always finds the old snapshot in `current` or
         // `garbage`.
         let mut current = self.lock_current();
-        let mut garbage = self.garbage();
+        let mut garbage = self.lock_garbage();
         let Some(old) = current.replace(record.clone()) else { return };
 
         let old_end = old.meta.last_log_id;
@@ -497,7 +369,7 @@ impl SnapshotStore {
     }
 
     /// Returns the record of the current snapshot. The caller counts as a reader while it holds it.
-    fn record(&self) -> Option<Arc<SnapshotRecord>> {
+    fn current_record(&self) -> Option<Arc<SnapshotRecord>> {
         self.lock_current().clone()
     }
 
@@ -505,25 +377,25 @@ impl SnapshotStore {
         self.current.lock().expect("no panic while held")
     }
 
-    fn garbage(&self) -> MutexGuard<'_, Vec<Arc<SnapshotRecord>>> {
+    fn lock_garbage(&self) -> MutexGuard<'_, Vec<Arc<SnapshotRecord>>> {
         self.garbage.lock().expect("no panic while held")
     }
 
-    fn disk(&self) -> tokio::sync::MutexGuard<'_, SledDatabase> {
-        self.env.block_on(self.disk.lock())
+    fn lock_db(&self) -> tokio::sync::MutexGuard<'_, SledDatabase> {
+        self.env.block_on(self.db.lock())
     }
 
     /// Joins the rows of one piece.
-    fn piece(&self, id: u64, at: u32) -> io::Result<Bytes> {
-        let disk = self.disk();
+    fn join_rows(&self, id: u64, number: u32) -> io::Result<Bytes> {
+        let db = self.lock_db();
         let mut piece = Vec::with_capacity(PIECE_LEN_MAX);
         for row in 0..ROWS_MAX {
-            let Some(bytes) = disk.get(&key(id, at, row))? else { break };
+            let Some(bytes) = db.get(&row_key(id, number, row))? else { break };
             piece.extend(bytes);
         }
 
         if piece.is_empty() {
-            return Err(io::Error::other(format!("piece {at} of snapshot {id} is missing")));
+            return Err(io::Error::other(format!("piece {number} of snapshot {id} is missing")));
         }
         Ok(piece.into())
     }
@@ -531,8 +403,8 @@ impl SnapshotStore {
     /// Decodes a snapshot piece by piece, and verifies its checksum.
     fn load(&self, id: u64, count: u32, expected_crc: u32) -> io::Result<SnapshotContent> {
         let mut crc = 0;
-        let mut pieces = (0..count).map(|at| {
-            let piece = self.piece(id, at)?;
+        let mut pieces = (0..count).map(|number| {
+            let piece = self.join_rows(id, number)?;
             crc = crc32c::crc32c_append(crc, &piece);
             Ok::<_, io::Error>(piece)
         });
@@ -540,11 +412,148 @@ impl SnapshotStore {
 
         // Keep reading after a decoding error, because a checksum mismatch is the more useful
         // report.
-        pieces.try_for_each(|piece| piece.map(drop))?;
+        for piece in pieces {
+            piece?;
+        }
         if crc != expected_crc {
             return Err(io::Error::other(format!("snapshot {id} does not match its checksum")));
         }
         content
+    }
+}
+
+/// A snapshot that is being written. If it is dropped before it becomes the current one, its pieces
+/// are deleted.
+pub struct SnapshotDraft {
+    store: Arc<SnapshotStore>,
+    id: u64,
+    /// The number of pieces written so far.
+    pieces: u32,
+    /// The checksum of those pieces.
+    crc: u32,
+    /// True once the snapshot has become the current one.
+    published: AtomicBool,
+}
+
+impl SnapshotDraft {
+    /// Writes the next piece.
+    pub fn push(&mut self, piece: &[u8]) -> io::Result<()> {
+        if piece.len() > PIECE_LEN_MAX {
+            return Err(io::Error::other(format!(
+                "a snapshot piece of {} bytes is too long",
+                piece.len()
+            )));
+        }
+
+        // Insert the placeholders of a later piece. A short piece is the last one, and needs none.
+        let db = self.store.lock_db();
+        if piece.len() == PIECE_LEN_MAX {
+            let ahead = self.pieces + PLACEHOLDER_PIECES;
+            for key in row_keys(self.id, ahead..ahead + 1) {
+                db.insert(&key, Vec::new())?;
+            }
+        }
+
+        for (row, bytes) in (0..).zip(piece.chunks(ROW_LEN)) {
+            db.insert(&row_key(self.id, self.pieces, row), bytes.to_vec())?;
+        }
+
+        self.crc = crc32c::crc32c_append(self.crc, piece);
+        self.pieces += 1;
+        Ok(())
+    }
+
+    /// Removes the placeholders that the last piece has left empty, and those after it.
+    fn remove_placeholders(&self, db: &SledDatabase) -> io::Result<()> {
+        let last_piece = self.pieces.saturating_sub(1);
+        for key in row_keys(self.id, last_piece..self.pieces + PLACEHOLDER_PIECES) {
+            if db.get(&key)?.is_some_and(|row| row.is_empty()) {
+                db.remove(&key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all pieces back, and checks the table's invariants, because a peer may have sent any
+    /// content.
+    pub fn finish(self) -> io::Result<SnapshotData> {
+        let content = self.store.load(self.id, self.pieces, self.crc)?;
+        content.table.check().map_err(io::Error::other)?;
+        Ok(SnapshotData::Received(Arc::new(ReceivedSnapshot { draft: self, content })))
+    }
+}
+
+impl Drop for SnapshotDraft {
+    fn drop(&mut self) {
+        if !self.published.load(Ordering::Relaxed) {
+            // Leave the deletion to the next writer, because this thread may not be allowed to
+            // block.
+            let pieces = self.pieces + PLACEHOLDER_PIECES;
+            let abandoned = SnapshotRecord { id: self.id, pieces, ..SnapshotRecord::default() };
+            self.store.lock_garbage().push(Arc::new(abandoned));
+        }
+    }
+}
+
+/// A complete snapshot.
+#[derive(Clone)]
+pub enum SnapshotData {
+    /// A snapshot that is or was the current one.
+    Stored(StoredSnapshot),
+    /// A snapshot that was received from the leader.
+    Received(Arc<ReceivedSnapshot>),
+}
+
+/// A complete snapshot that is not the current one yet, and its content as read back from disk.
+pub struct ReceivedSnapshot {
+    draft: SnapshotDraft,
+    content: SnapshotContent,
+}
+
+/// A snapshot that is or was the current one. Its pieces are kept while this value exists, unless
+/// the snapshot has been replaced and yet another snapshot is started.
+#[derive(Clone)]
+pub struct StoredSnapshot {
+    store: Arc<SnapshotStore>,
+    record: Arc<SnapshotRecord>,
+}
+
+impl SnapshotData {
+    /// Reads one piece on a blocking thread.
+    pub async fn read_piece(&self, number: u32) -> io::Result<Bytes> {
+        let store = match self {
+            SnapshotData::Stored(stored) => &stored.store,
+            SnapshotData::Received(received) => &received.draft.store,
+        };
+        let data = self.clone();
+        store.on_disk(move |_| data.piece(number)).await
+    }
+
+    /// Returns the number of pieces.
+    pub fn pieces(&self) -> u32 {
+        match self {
+            SnapshotData::Stored(stored) => stored.record.pieces,
+            SnapshotData::Received(received) => received.draft.pieces,
+        }
+    }
+
+    /// Reads one piece. Stops the node if a piece that should be there cannot be read, because the
+    /// peer that needs it would wait forever, and the next start would fail too.
+    pub fn piece(&self, number: u32) -> io::Result<Bytes> {
+        match self {
+            SnapshotData::Stored(StoredSnapshot { store, record }) => {
+                let piece = store.join_rows(record.id, number);
+
+                // Check after the read, because a concurrent deletion may have truncated the piece.
+                if !store.is_intact(record) {
+                    return Err(io::Error::other("the snapshot has been deleted"));
+                }
+                piece.map_err(|error| store.stop_node("read its snapshot", error))
+            }
+            SnapshotData::Received(received) => {
+                received.draft.store.join_rows(received.draft.id, number)
+            }
+        }
     }
 }
 
@@ -554,8 +563,8 @@ fn has_readers(record: &Arc<SnapshotRecord>) -> bool {
 }
 
 /// Returns the key of one row. Keys sort by snapshot id, then by piece, and then by row.
-fn key(id: u64, piece: u32, row: u8) -> [u8; 14] {
-    let mut key = [PIECE[0]; 14];
+fn row_key(id: u64, piece: u32, row: u8) -> [u8; 14] {
+    let mut key = [ROW_PREFIX[0]; 14];
     key[1..9].copy_from_slice(&id.to_be_bytes());
     key[9..13].copy_from_slice(&piece.to_be_bytes());
     key[13] = row;
@@ -564,20 +573,20 @@ fn key(id: u64, piece: u32, row: u8) -> [u8; 14] {
 
 /// Returns the keys of all rows that these pieces may have.
 fn row_keys(id: u64, pieces: Range<u32>) -> impl Iterator<Item = [u8; 14]> {
-    pieces.flat_map(move |piece| (0..ROWS_MAX).map(move |row| key(id, piece, row)))
+    pieces.flat_map(move |piece| (0..ROWS_MAX).map(move |row| row_key(id, piece, row)))
 }
 
 /// Writes the record of the current snapshot: the version, the record, and a checksum of both.
-fn write_record(disk: &SledDatabase, record: &SnapshotRecord) -> io::Result<()> {
+fn write_record(db: &SledDatabase, record: &SnapshotRecord) -> io::Result<()> {
     let mut bytes =
         postcard::to_extend(record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-    disk.insert(CURRENT, bytes)
+    db.insert(CURRENT_KEY, bytes)
 }
 
 /// Reads what [`write_record`] wrote. Returns `None` if no snapshot has been published yet.
-fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
-    let Some(bytes) = disk.get(CURRENT)? else { return Ok(None) };
+fn read_record(db: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
+    let Some(bytes) = db.get(CURRENT_KEY)? else { return Ok(None) };
 
     let damaged = || io::Error::other("the record of the current snapshot is damaged");
     let (content, crc) = bytes.split_last_chunk::<4>().ok_or_else(damaged)?;
@@ -594,16 +603,16 @@ fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
 }
 
 /// Deletes all snapshots except this one, such as incomplete ones from before a restart.
-fn delete_all_but(disk: &SledDatabase, id: u64) -> io::Result<()> {
-    let kept_prefix = [PIECE, &id.to_be_bytes()].concat();
+fn delete_all_but(db: &SledDatabase, id: u64) -> io::Result<()> {
+    let kept_prefix = [ROW_PREFIX, &id.to_be_bytes()].concat();
 
-    for found in disk.keys(PIECE) {
-        let found = found?;
-        if !found.starts_with(PIECE) {
+    for key in db.keys(ROW_PREFIX) {
+        let key = key?;
+        if !key.starts_with(ROW_PREFIX) {
             break;
         }
-        if !found.starts_with(&kept_prefix) {
-            disk.remove(&found)?;
+        if !key.starts_with(&kept_prefix) {
+            db.remove(&key)?;
         }
     }
     Ok(())

@@ -28,7 +28,7 @@ pub fn encode(
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut sink_error = None;
-    let writer = PieceWriter { sink, failed: &mut sink_error, current: vec![SNAPSHOT_VERSION] };
+    let writer = PieceWriter { sink, sink_error: &mut sink_error, current: vec![SNAPSHOT_VERSION] };
     let result = postcard::serialize_with_flavor(content, writer);
 
     // If the sink has failed, postcard's error is only a stand-in for the real one.
@@ -36,36 +36,37 @@ pub fn encode(
 }
 
 /// Decodes what [`encode`] wrote, regardless of how it is split into pieces.
-pub fn decode<P: AsRef<[u8]>>(
-    pieces: impl Iterator<Item = io::Result<P>>,
+pub fn decode<Piece: AsRef<[u8]>>(
+    pieces: impl Iterator<Item = io::Result<Piece>>,
 ) -> io::Result<SnapshotContent> {
-    let mut reader =
-        PieceReader { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
+    let mut reader = PieceReader::new(pieces);
 
-    match reader.byte() {
+    match reader.take_byte() {
         Ok(SNAPSHOT_VERSION) => {}
         Ok(_) => return Err(io::Error::other("the snapshot has another version")),
-        Err(e) => return Err(reader.failed.unwrap_or_else(|| io::Error::other(e))),
+        Err(e) => return Err(reader.read_error.unwrap_or_else(|| io::Error::other(e))),
     }
 
     let mut deserializer = postcard::Deserializer::from_flavor(reader);
     let content = SnapshotContent::deserialize(&mut deserializer);
+    let input_end = deserializer.finalize().map_err(io::Error::other)?;
 
     // Report a failed read first, because postcard sees it only as truncated content.
-    let remainder = deserializer.finalize().map_err(io::Error::other)?;
-    let has_trailing_bytes = remainder?;
-    let content = content.map_err(io::Error::other)?;
-    if has_trailing_bytes {
-        return Err(io::Error::other("the snapshot has trailing bytes"));
+    match (input_end, content) {
+        (InputEnd::ReadFailed(error), _) => Err(error),
+        (_, Err(error)) => Err(io::Error::other(error)),
+        (InputEnd::TrailingBytes, Ok(_)) => {
+            Err(io::Error::other("the snapshot has trailing bytes"))
+        }
+        (InputEnd::Exhausted, Ok(content)) => Ok(content),
     }
-    Ok(content)
 }
 
 /// An output for postcard that passes each piece to a sink as soon as the piece is full.
 struct PieceWriter<'s> {
     sink: &'s mut dyn FnMut(Bytes) -> io::Result<()>,
     /// The sink's error, which postcard's error cannot hold.
-    failed: &'s mut Option<io::Error>,
+    sink_error: &'s mut Option<io::Error>,
     /// The unfinished piece, which is shorter than [`PIECE_LEN_MAX`] between two calls.
     current: Vec<u8>,
 }
@@ -77,7 +78,7 @@ impl PieceWriter<'_> {
         debug_assert!((1..=PIECE_LEN_MAX).contains(&piece.len()), "{} bytes", piece.len());
 
         if let Err(error) = (self.sink)(piece.into()) {
-            *self.failed = Some(error);
+            *self.sink_error = Some(error);
             return Err(postcard::Error::SerializeBufferFull);
         }
         Ok(())
@@ -93,8 +94,8 @@ impl ser_flavors::Flavor for PieceWriter<'_> {
 
     fn try_extend(&mut self, mut bytes: &[u8]) -> postcard::Result<()> {
         while !bytes.is_empty() {
-            let room = PIECE_LEN_MAX - self.current.len();
-            let (fitting, rest) = bytes.split_at(room.min(bytes.len()));
+            let free_len = PIECE_LEN_MAX - self.current.len();
+            let (fitting, rest) = bytes.split_at(free_len.min(bytes.len()));
             self.current.extend_from_slice(fitting);
             bytes = rest;
 
@@ -111,54 +112,93 @@ impl ser_flavors::Flavor for PieceWriter<'_> {
 }
 
 /// An input for postcard that holds only one piece in memory at a time.
-struct PieceReader<P, I> {
-    pieces: I,
+struct PieceReader<Piece, Pieces> {
+    /// The pieces after `current`.
+    pieces: Pieces,
     /// The error from reading the pieces, which postcard's error cannot hold.
-    failed: Option<io::Error>,
-    current: Option<P>,
-    /// The number of bytes of `current` that have been consumed.
-    at: usize,
+    read_error: Option<io::Error>,
+    /// The piece that is being read. It is `None` before the first piece and after the last one.
+    current: Option<Piece>,
+    /// The number of bytes of `current` that postcard has taken.
+    consumed: usize,
     /// A copy of the last value that spanned several pieces, because postcard needs one slice.
-    gathered: Vec<u8>,
+    joined_value: Vec<u8>,
 }
 
-impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> PieceReader<P, I> {
-    /// Returns the rest of the current piece, or else the next piece. An empty slice means the end
-    /// of the pieces, or an error that is stored in `failed`.
-    fn rest(&mut self) -> &[u8] {
-        while self.current.as_ref().is_none_or(|piece| self.at >= piece.as_ref().len()) {
+/// The state of the input after postcard has stopped reading.
+enum InputEnd {
+    /// Every byte was consumed.
+    Exhausted,
+    TrailingBytes,
+    ReadFailed(io::Error),
+}
+
+impl<Piece: AsRef<[u8]>, Pieces: Iterator<Item = io::Result<Piece>>> PieceReader<Piece, Pieces> {
+    fn new(pieces: Pieces) -> Self {
+        Self { pieces, read_error: None, current: None, consumed: 0, joined_value: Vec::new() }
+    }
+
+    /// Fetches the next piece if the current one is used up, and returns the unread bytes, like
+    /// [`io::BufRead::fill_buf`]. An empty slice means the end of the input, or a `read_error`.
+    fn fill_buf(&mut self) -> &[u8] {
+        while self.unread().is_empty() {
             self.current = None;
-            self.at = 0;
+            self.consumed = 0;
 
             match self.pieces.next() {
                 Some(Ok(piece)) => self.current = Some(piece),
-                Some(Err(e)) => {
-                    self.failed = Some(e);
-                    return &[];
+                Some(Err(error)) => {
+                    self.read_error = Some(error);
+                    break;
                 }
-                None => return &[],
+                None => break,
             }
         }
-
-        self.current.as_ref().map_or(&[], |piece| &piece.as_ref()[self.at..])
+        self.unread()
     }
 
-    fn byte(&mut self) -> postcard::Result<u8> {
-        let byte = *self.rest().first().ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
-        self.at += 1;
+    /// Returns the bytes of the current piece that have not been consumed.
+    fn unread(&self) -> &[u8] {
+        &self.current_piece()[self.consumed..]
+    }
+
+    /// Returns the whole current piece, or no bytes if there is none.
+    fn current_piece(&self) -> &[u8] {
+        self.current.as_ref().map_or(&[], |piece| piece.as_ref())
+    }
+
+    fn take_byte(&mut self) -> postcard::Result<u8> {
+        let byte = *self.fill_buf().first().ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+        self.consumed += 1;
         Ok(byte)
+    }
+
+    /// Takes a value of `len` bytes that continues in later pieces, by copying its parts together.
+    fn take_across_pieces(&mut self, len: usize) -> postcard::Result<&[u8]> {
+        // Grow the buffer only as bytes arrive, because `len` is untrusted.
+        self.joined_value.clear();
+        while self.joined_value.len() < len {
+            let available = self.fill_buf().len();
+            let Some(piece) = &self.current else {
+                return Err(postcard::Error::DeserializeUnexpectedEnd);
+            };
+
+            let part_len = available.min(len - self.joined_value.len());
+            self.joined_value.extend_from_slice(&piece.as_ref()[self.consumed..][..part_len]);
+            self.consumed += part_len;
+        }
+        Ok(&self.joined_value)
     }
 }
 
-impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flavors::Flavor<'de>
-    for PieceReader<P, I>
+impl<'de, Piece: AsRef<[u8]> + 'de, Pieces: Iterator<Item = io::Result<Piece>> + 'de>
+    de_flavors::Flavor<'de> for PieceReader<Piece, Pieces>
 {
-    /// True if bytes are left over, or the error from reading the pieces.
-    type Remainder = io::Result<bool>;
-    type Source = I;
+    type Remainder = InputEnd;
+    type Source = Pieces;
 
     fn pop(&mut self) -> postcard::Result<u8> {
-        self.byte()
+        self.take_byte()
     }
 
     /// Fails, because the content must not borrow from pieces that are dropped after use.
@@ -170,41 +210,27 @@ impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flav
     where
         'de: 'a,
     {
+        let available = self.fill_buf().len();
+        if available < len {
+            return self.take_across_pieces(len);
+        }
+
         // Most values lie within one piece, and need no copy.
-        if self.rest().len() >= len {
-            let from = self.at;
-            self.at += len;
-            return match &self.current {
-                Some(piece) => Ok(&piece.as_ref()[from..from + len]),
-                None => Ok(&[]),
-            };
-        }
-
-        // Grow the buffer only as bytes arrive, because `len` is untrusted.
-        let mut gathered = std::mem::take(&mut self.gathered);
-        gathered.clear();
-        while gathered.len() < len {
-            let rest = self.rest();
-            if rest.is_empty() {
-                return Err(postcard::Error::DeserializeUnexpectedEnd);
-            }
-
-            let taken = rest.len().min(len - gathered.len());
-            gathered.extend_from_slice(&rest[..taken]);
-            self.at += taken;
-        }
-
-        self.gathered = gathered;
-        Ok(&self.gathered)
+        let start = self.consumed;
+        self.consumed += len;
+        Ok(&self.current_piece()[start..start + len])
     }
 
-    fn finalize(mut self) -> postcard::Result<io::Result<bool>> {
+    fn finalize(mut self) -> postcard::Result<InputEnd> {
         // The search for trailing bytes may read another piece, so it can fail too.
-        let has_trailing_bytes = self.failed.is_none() && !self.rest().is_empty();
-        match self.failed {
-            Some(error) => Ok(Err(error)),
-            None => Ok(Ok(has_trailing_bytes)),
+        if self.read_error.is_none() {
+            self.fill_buf();
         }
+
+        if let Some(error) = self.read_error {
+            return Ok(InputEnd::ReadFailed(error));
+        }
+        Ok(if self.unread().is_empty() { InputEnd::Exhausted } else { InputEnd::TrailingBytes })
     }
 }
 
@@ -270,11 +296,10 @@ mod tests {
     #[test]
     fn the_last_piece_is_not_read_again_after_the_end() {
         let pieces = [Ok(b"x")].into_iter();
-        let mut reader =
-            PieceReader { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
-        assert_eq!(reader.byte(), Ok(b'x'));
-        assert!(reader.byte().is_err());
-        assert!(reader.byte().is_err());
+        let mut reader = PieceReader::new(pieces);
+        assert_eq!(reader.take_byte(), Ok(b'x'));
+        assert!(reader.take_byte().is_err());
+        assert!(reader.take_byte().is_err());
     }
 
     #[test]

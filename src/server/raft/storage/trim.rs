@@ -28,68 +28,10 @@ const PURGE_POLL_PERIOD: Duration = Duration::from_millis(20);
 const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// A snapshot is due when the log has grown by this many bytes since the last one. A restart
 /// replays this much in about a second.
-const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
+const SNAPSHOT_DUE_BYTES: u64 = 8 * 1024 * 1024;
 /// A due snapshot is postponed until the log has grown by the last snapshot's size divided by this
 /// number. A higher value shortens the replay after a restart, but increases write amplification.
-const SNAPSHOT_SHARE: u64 = 2;
-
-/// The cutoff that decides which followers get a snapshot instead of log entries.
-///
-/// openraft never purges an entry that it is still sending, regardless of how slow the follower is.
-/// A follower that cannot keep up with the writes would therefore make the log grow without bound.
-#[derive(Default)]
-pub struct SlowFollowers {
-    /// The index of the first entry that is still sent to followers.
-    send_from: watch::Sender<u64>,
-    /// Number of snapshots that followers have received.
-    snapshots: AtomicU64,
-}
-
-impl SlowFollowers {
-    /// Returns whether a follower whose log ends at `last` is too far behind to be sent entries.
-    pub fn includes(&self, last: Option<LogId>) -> bool {
-        next_index(last) < *self.send_from.borrow()
-    }
-
-    /// Waits until a follower whose log ends at `last` is too far behind to be sent entries. The
-    /// caller then cancels its request, which would otherwise block the purge, and with it all
-    /// writes, for as long as the follower's disk hangs.
-    pub async fn give_up_on(&self, last: Option<LogId>) {
-        let mut changes = self.send_from.subscribe();
-        while changes.changed().await.is_ok() && !self.includes(last) {}
-    }
-
-    /// Returns how many snapshots followers have received from this node.
-    pub fn snapshots(&self) -> u64 {
-        self.snapshots.load(Ordering::Relaxed)
-    }
-
-    /// Records that a follower has received a snapshot.
-    pub fn note_snapshot(&self) {
-        self.snapshots.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-/// The time that slow followers get to fetch entries, after a purge of those entries was requested.
-#[derive(Default)]
-struct GracePeriod {
-    /// The purge that began the period. Later requests do not restart the period.
-    purge: Option<PendingPurge>,
-    /// The value of [`SlowFollowers::snapshots`] at the last check.
-    snapshots_received: u64,
-}
-
-/// A purge that was requested because the log is too large, and that has not happened yet.
-#[derive(Clone, Copy)]
-struct PendingPurge {
-    upto: u64,
-    /// The value of [`LogStore::written`] at the request.
-    written: u64,
-    requested_at: Instant,
-}
-
-/// The error that ends the [`Trimmer`].
-struct RaftStopped;
+const SNAPSHOT_TO_LOG_RATIO_MAX: u64 = 2;
 
 /// The task that takes snapshots and purges the log.
 ///
@@ -120,11 +62,11 @@ impl Trimmer {
     }
 
     async fn trim_forever(&self) -> Result<Infallible, RaftStopped> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut ticks = interval(CHECK_PERIOD);
         let mut grace = GracePeriod::default();
-        let mut next_snapshot = began;
-        let mut last_in_snapshot = self.raft.watch_snapshot_progress();
+        let mut next_snapshot_at = started;
+        let mut snapshot_progress = self.raft.watch_snapshot_progress();
 
         loop {
             tokio::select! {
@@ -132,30 +74,30 @@ impl Trimmer {
                 // Also wake on growth, or a fast writer could fill a small disk between two ticks.
                 () = self.log.grown() => {}
                 () = sleep(PURGE_POLL_PERIOD), if self.disk.state().awaits_purge => {}
-                Ok(()) = last_in_snapshot.changed() => {}
+                Ok(()) = snapshot_progress.changed() => {}
             }
 
-            self.view.events().expire(began.elapsed().as_millis() as u64);
+            self.view.events().expire(started.elapsed().as_millis() as u64);
             let log_limit = self.measure_disk().await;
 
             // Routine snapshots limit how much of the log a restart has to replay.
-            if Instant::now() >= next_snapshot && self.is_snapshot_due() {
-                next_snapshot = Instant::now() + SNAPSHOT_PERIOD_MIN;
+            if Instant::now() >= next_snapshot_at && self.is_snapshot_due() {
+                next_snapshot_at = Instant::now() + SNAPSHOT_PERIOD_MIN;
                 self.request_snapshot().await?;
             }
 
             // A routine purge keeps some entries that the snapshot covers, so that a follower that
             // lags only a little does not need the snapshot.
-            let covered = last_in_snapshot.get().map(|last| last.index());
-            if let Some(covered) = covered
-                && let Some(upto) = covered.checked_sub(self.entries_kept)
+            let snapshot_index = snapshot_progress.get().map(|last| last.index());
+            if let Some(snapshot_index) = snapshot_index
+                && let Some(upto) = snapshot_index.checked_sub(self.entries_kept)
                 && !self.log.is_purged(upto)
             {
                 self.request_purge(upto).await?;
             }
 
             self.update_grace_period(&mut grace);
-            self.limit_log_size(log_limit, covered, &mut grace).await?;
+            self.limit_log_size(log_limit, snapshot_index, &mut grace).await?;
         }
     }
 
@@ -178,7 +120,7 @@ impl Trimmer {
     async fn limit_log_size(
         &self,
         log_limit: u64,
-        covered: Option<u64>,
+        snapshot_index: Option<u64>,
         grace: &mut GracePeriod,
     ) -> Result<(), RaftStopped> {
         // The other half of the limit is for the writes that arrive during a snapshot.
@@ -188,7 +130,7 @@ impl Trimmer {
 
         // The entries to purge need a snapshot first. A new snapshot normally waits while the
         // current one is being sent, but writes must not wait for a slow follower.
-        if covered < Some(purge_point) {
+        if snapshot_index < Some(purge_point) {
             if are_writes_blocked {
                 self.view.want_snapshot(true);
             }
@@ -196,8 +138,8 @@ impl Trimmer {
         }
 
         // Meanwhile, purge as much as the current snapshot allows.
-        let Some(covered) = covered else { return Ok(()) };
-        let upto = covered.min(purge_point);
+        let Some(snapshot_index) = snapshot_index else { return Ok(()) };
+        let upto = snapshot_index.min(purge_point);
         self.request_purge(upto).await?;
 
         // The purge may be stuck, because this node has stepped down since the request.
@@ -205,12 +147,13 @@ impl Trimmer {
         let request = PendingPurge { upto, written, requested_at: Instant::now() };
         let pending = *grace.purge.get_or_insert(request);
         if pending.requested_at.elapsed() > CHECK_PERIOD {
-            self.resume_purge(covered).await;
+            self.resume_purge(snapshot_index).await;
         }
 
         // openraft postpones the purge while it sends these entries. Stop sending them when the log
         // has grown by another `bytes_max`, or immediately if writes are waiting.
-        if are_writes_blocked || written.saturating_sub(pending.written) > bytes_max {
+        let is_grace_over = written.saturating_sub(pending.written) > bytes_max;
+        if are_writes_blocked || is_grace_over {
             self.slow_followers.send_from.send_replace(upto + 1);
         }
         Ok(())
@@ -232,11 +175,11 @@ impl Trimmer {
     /// openraft neither resumes that purge nor accepts the same index again, so a full log would
     /// stay full. As a workaround, request an index beyond the snapshot, which openraft accepts and
     /// clamps.
-    async fn resume_purge(&self, covered: u64) {
+    async fn resume_purge(&self, snapshot_index: u64) {
         let is_leader = self.raft.server_metrics().borrow_watched().state.is_leader();
-        if !is_leader && !self.log.is_purged(covered) {
+        if !is_leader && !self.log.is_purged(snapshot_index) {
             // An error means that Raft has stopped, which the caller's next request notices.
-            let _ = self.request_purge(covered + 1).await;
+            let _ = self.request_purge(snapshot_index + 1).await;
         }
     }
 
@@ -272,16 +215,78 @@ impl Trimmer {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
 
-        let first_uncovered = next_index(metrics.snapshot);
-        let entries = next_index(metrics.last_applied).saturating_sub(first_uncovered);
-        let bytes = self.log.bytes_from(first_uncovered).unwrap_or(0);
-        let is_long = entries >= self.snapshot_every || bytes >= UNCOVERED_BYTES;
+        let first_after_snapshot = next_index(metrics.snapshot);
+        let entries = next_index(metrics.last_applied).saturating_sub(first_after_snapshot);
+        let bytes = self.log.bytes_from(first_after_snapshot).unwrap_or(0);
+        let is_long = entries >= self.snapshot_every || bytes >= SNAPSHOT_DUE_BYTES;
 
         // The size counts whole pieces of the snapshot, but the last may be nearly empty.
         let snapshot_bytes = self.snapshots.size().saturating_sub(PIECE_LEN_MAX as u64);
-        is_long && is_worth_it(bytes, snapshot_bytes)
+        is_long && justifies_snapshot(bytes, snapshot_bytes)
     }
 }
+
+/// The cutoff that decides which followers get a snapshot instead of log entries.
+///
+/// openraft never purges an entry that it is still sending, regardless of how slow the follower is.
+/// A follower that cannot keep up with the writes would therefore make the log grow without bound.
+#[derive(Default)]
+pub struct SlowFollowers {
+    /// The index of the first entry that is still sent to followers.
+    send_from: watch::Sender<u64>,
+    /// Number of snapshots that followers have received.
+    snapshots: AtomicU64,
+}
+
+impl SlowFollowers {
+    /// Returns whether a follower whose log ends at `last` is too far behind to be sent entries.
+    pub fn includes(&self, last: Option<LogId>) -> bool {
+        next_index(last) < *self.send_from.borrow()
+    }
+
+    /// Waits until a follower whose log ends at `last` is too far behind to be sent entries. The
+    /// caller then cancels its request, which would otherwise block the purge, and with it all
+    /// writes, for as long as the follower's disk hangs.
+    pub async fn give_up_on(&self, last: Option<LogId>) {
+        let mut changes = self.send_from.subscribe();
+        while changes.changed().await.is_ok() {
+            if self.includes(last) {
+                return;
+            }
+        }
+    }
+
+    /// Returns how many snapshots followers have received from this node.
+    pub fn snapshots(&self) -> u64 {
+        self.snapshots.load(Ordering::Relaxed)
+    }
+
+    /// Records that a follower has received a snapshot.
+    pub fn note_snapshot(&self) {
+        self.snapshots.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The time that slow followers get to fetch entries, after a purge of those entries was requested.
+#[derive(Default)]
+struct GracePeriod {
+    /// The purge that began the period. Later requests do not restart the period.
+    purge: Option<PendingPurge>,
+    /// The value of [`SlowFollowers::snapshots`] at the last check.
+    snapshots_received: u64,
+}
+
+/// A purge that was requested because the log is too large, and that has not happened yet.
+#[derive(Clone, Copy)]
+struct PendingPurge {
+    upto: u64,
+    /// The value of [`LogStore::written`] at the request.
+    written: u64,
+    requested_at: Instant,
+}
+
+/// The error that ends the [`Trimmer`].
+struct RaftStopped;
 
 /// Returns the index that follows this entry, or 0 if there is no entry.
 fn next_index(last: Option<LogId>) -> u64 {
@@ -290,8 +295,8 @@ fn next_index(last: Option<LogId>) -> u64 {
 
 /// Returns whether this much log justifies a snapshot of this length. Each snapshot writes the
 /// whole table, so a fixed interval would make writes more expensive the larger the table is.
-fn is_worth_it(log_bytes: u64, snapshot_bytes: u64) -> bool {
-    log_bytes >= snapshot_bytes / SNAPSHOT_SHARE
+fn justifies_snapshot(log_bytes: u64, snapshot_bytes: u64) -> bool {
+    log_bytes >= snapshot_bytes / SNAPSHOT_TO_LOG_RATIO_MAX
 }
 
 #[cfg(test)]
@@ -303,10 +308,10 @@ mod tests {
         for snapshot_bytes in [0, 1 << 20, 1 << 30, 1 << 40] {
             let log_bytes = (0..64)
                 .map(|bits| 1 << bits)
-                .find(|log| is_worth_it(*log, snapshot_bytes))
+                .find(|log| justifies_snapshot(*log, snapshot_bytes))
                 .unwrap();
             assert!(
-                snapshot_bytes <= SNAPSHOT_SHARE * log_bytes,
+                snapshot_bytes <= SNAPSHOT_TO_LOG_RATIO_MAX * log_bytes,
                 "{snapshot_bytes} after {log_bytes}"
             );
             assert!(

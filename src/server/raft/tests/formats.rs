@@ -39,7 +39,7 @@ use crate::raft::storage::backup::{self, BackupDraft};
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::storage::log::gap_check::{GapCheck, LogEnd};
-use crate::raft::storage::log::layout::{DATA_FORMAT, WAL_FILE};
+use crate::raft::storage::log::layout::{DATA_FORMAT, WAL_GENERATION};
 use crate::raft::storage::log::wal::Wal;
 use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::storage::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
@@ -607,8 +607,8 @@ fn replace_wal(log: &Path, entry: &LogEntry) {
 
     // Recovery reads only the records of the generation that sled names.
     let mut disk = SledDatabase::open(&SystemDisk, log, Box::new(Fdatasync)).unwrap();
-    let generation = disk.get(WAL_FILE).unwrap().unwrap();
-    disk.insert(WAL_FILE, vec![0; generation.len()]).and_then(|()| disk.commit()).unwrap();
+    let generation = disk.get(WAL_GENERATION).unwrap().unwrap();
+    disk.insert(WAL_GENERATION, vec![0; generation.len()]).and_then(|()| disk.commit()).unwrap();
 }
 
 /// Returns a key of sled as a label: its letters, and then its numbers in hexadecimal.

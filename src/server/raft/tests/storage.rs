@@ -445,7 +445,7 @@ fn write_raw(path: &Path, first: u64, bytes: Vec<u8>) {
 fn chunk(range: std::ops::Range<u64>) -> Vec<u8> {
     let mut writer = ChunkWriter::default();
     entries(1, range).iter().for_each(|entry| assert!(writer.push(entry).is_none()));
-    writer.finish().unwrap().1
+    writer.finish().unwrap().bytes
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ use crate::env::disk::DiskFile;
 use crate::env::system_disk::SystemDisk;
 use crate::raft::proposal::Proposal;
 use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};
-use crate::raft::storage::log::layout::{DATA_FORMAT, META, WAL_FILE};
+use crate::raft::storage::log::layout::{DATA_FORMAT, META, WAL_GENERATION};
 use crate::raft::storage::log::store::LogStore;
 use crate::raft::storage::log::wal;
 use crate::raft::types::{LogEntry, LogId, Vote};
@@ -364,7 +364,7 @@ async fn a_log_with_another_format_or_without_a_wal_generation_is_rejected() {
     let other_format: fn(&SledDatabase) -> io::Result<()> =
         |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
     for (change, reason) in
-        [(other_format, "another format"), (|disk| disk.remove(WAL_FILE), "beginning")]
+        [(other_format, "another format"), (|disk| disk.remove(WAL_GENERATION), "beginning")]
     {
         let data = directory();
         close(open(data.path()).unwrap());

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quorate_api::{UnixMillis, committed};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ const PREFIX_LEN: usize = 8;
 /// The highest term that a backup may have. The limit leaves space for later elections.
 const TERM_MAX: u64 = 1 << 62;
 /// Maximum length of a header.
-const HEAD_LEN_MAX: usize = 4 * 1024;
+const HEADER_LEN_MAX: usize = 4 * 1024;
 
 /// The header of a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +40,189 @@ pub struct BackupHead {
     len: u64,
     /// The checksum of the encoded table.
     crc: u32,
+}
+
+/// A backup that is ready to be written. It is encoded while it is streamed, so the whole file is
+/// never in memory.
+pub struct BackupDraft {
+    /// Everything before the table.
+    preamble: Bytes,
+    content: SnapshotContent,
+    /// Length of the file.
+    pub len: u64,
+}
+
+impl BackupDraft {
+    /// Encodes the whole table once to compute its length and checksum. This is slow for a large
+    /// table.
+    pub fn new(
+        release: &str,
+        cluster: &str,
+        table: Table,
+        term: u64,
+        taken_at: UnixMillis,
+    ) -> io::Result<Self> {
+        let revision = table.revision();
+        let content = SnapshotContent { table, ..SnapshotContent::default() };
+
+        // The header comes first in the file, but it needs the length and checksum of the table.
+        let mut len = 0;
+        let mut crc = 0;
+        snapshot_format::encode(&content, &mut |piece| {
+            len += piece.len() as u64;
+            crc = crc32c::crc32c_append(crc, &piece);
+            Ok(())
+        })?;
+
+        let header = BackupHead {
+            layout: SNAPSHOT_VERSION,
+            release: release.to_owned(),
+            cluster: cluster.to_owned(),
+            revision,
+            term,
+            taken_at,
+            len,
+            crc,
+        };
+        let header = postcard::to_stdvec(&header).map_err(io::Error::other)?;
+
+        let mut preamble = MAGIC.to_vec();
+        preamble.extend((header.len() as u32).to_le_bytes());
+        preamble.extend(crc32c::crc32c(&header).to_le_bytes());
+        preamble.extend(header);
+        Ok(Self { len: preamble.len() as u64 + len, preamble: preamble.into(), content })
+    }
+
+    /// Writes the file in pieces.
+    pub fn write(&self, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
+        sink(self.preamble.clone())?;
+        snapshot_format::encode(&self.content, sink)
+    }
+}
+
+/// Reads a backup, and verifies that it is complete and intact.
+pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
+    let file = || path.display().to_string();
+    let bytes = offline_env()
+        .disk
+        .read(path)
+        .map_err(|source| BackupError::Unreadable { file: file(), source })?;
+
+    // Verify the checksums first, so that a damaged header is not mistaken for another layout.
+    let header = verify(&bytes).map_err(|defect| defect.into_error(file()))?;
+    if header.layout != SNAPSHOT_VERSION {
+        return Err(BackupError::OtherLayout { file: file(), release: header.release });
+    }
+
+    let content = &bytes[bytes.len() - header.len as usize..];
+    let table = decode_table(&header, content).map_err(|defect| defect.into_error(file()))?;
+    Ok((header, table))
+}
+
+/// Verifies the lengths and checksums of a whole file, and returns its header.
+fn verify(bytes: &[u8]) -> Result<BackupHead, BackupDefect> {
+    let mut check = BackupCheck::default();
+    check.push(bytes)?;
+    check.end()
+}
+
+/// Decodes the table that follows this header.
+fn decode_table(header: &BackupHead, content: &[u8]) -> Result<Table, BackupDefect> {
+    let SnapshotContent { table, .. } =
+        committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
+            .map_err(|_| BackupDefect::Content)?;
+
+    // Anybody can compute valid checksums, so the content is still untrusted.
+    if table.revision() != header.revision || header.term > TERM_MAX {
+        return Err(BackupDefect::Content);
+    }
+    table.check().map_err(BackupDefect::Inconsistent)?;
+    Ok(table)
+}
+
+/// The verification of a backup's lengths and checksums while the file is streamed. The table is
+/// neither decoded nor kept in memory.
+#[derive(Debug, Default)]
+pub struct BackupCheck {
+    /// The bytes received so far. It is emptied once the header is complete.
+    buffered: Vec<u8>,
+    header: Option<BackupHead>,
+    /// The length of the table so far.
+    table_len: u64,
+    /// The checksum of the table so far.
+    table_crc: u32,
+}
+
+impl BackupCheck {
+    /// Processes the next bytes. After an error the file is invalid, regardless of what follows.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
+        if self.header.is_some() {
+            return self.push_table(bytes);
+        }
+
+        // The header may arrive in any number of parts, and its last part may begin the table.
+        self.buffered.extend_from_slice(bytes);
+        let buffered = std::mem::take(&mut self.buffered);
+        let Some((header, table)) = read_header(&buffered)? else {
+            self.buffered = buffered;
+            return Ok(());
+        };
+
+        self.header = Some(header);
+        self.push_table(table)
+    }
+
+    fn push_table(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
+        self.table_len += bytes.len() as u64;
+        self.table_crc = crc32c::crc32c_append(self.table_crc, bytes);
+
+        if self.header.as_ref().is_some_and(|header| self.table_len > header.len) {
+            return Err(BackupDefect::Long);
+        }
+        Ok(())
+    }
+
+    /// Finishes the check, and returns the header if the backup is complete.
+    pub fn end(self) -> Result<BackupHead, BackupDefect> {
+        let header = match self.header {
+            Some(header) => header,
+            None if self.buffered.starts_with(MAGIC) => return Err(BackupDefect::Short),
+            None => return Err(BackupDefect::NoBackup),
+        };
+
+        if self.table_len < header.len {
+            return Err(BackupDefect::Short);
+        }
+        if self.table_crc != header.crc {
+            return Err(BackupDefect::Checksum);
+        }
+        Ok(header)
+    }
+}
+
+/// Returns the header and the bytes after it, or `None` if the header is incomplete.
+fn read_header(file_start: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> {
+    // Another kind of file is rejected at its first wrong byte, even within the magic number.
+    let (magic, rest) = file_start.split_at(file_start.len().min(MAGIC.len()));
+    if !MAGIC.starts_with(magic) {
+        return Err(BackupDefect::NoBackup);
+    }
+
+    let Some((mut prefix, rest)) = rest.split_at_checked(PREFIX_LEN) else { return Ok(None) };
+    let len = prefix.get_u32_le() as usize;
+    let crc = prefix.get_u32_le();
+
+    // The length has no checksum. If it is damaged, it must not make the caller buffer the file.
+    if len > HEADER_LEN_MAX {
+        return Err(BackupDefect::Checksum);
+    }
+
+    let Some((header, table)) = rest.split_at_checked(len) else { return Ok(None) };
+    if crc32c::crc32c(header) != crc {
+        return Err(BackupDefect::Checksum);
+    }
+    let header = postcard::from_bytes(header).map_err(|_| BackupDefect::Content)?;
+    Ok(Some((header, table)))
 }
 
 /// The reason why a file was not restored. Nothing was changed.
@@ -101,192 +284,6 @@ impl fmt::Display for BackupDefect {
     }
 }
 
-/// The verification of a backup while it is streamed. Only the header is kept in memory.
-#[derive(Debug, Default)]
-pub struct BackupCheck {
-    /// The bytes received so far, until the header is complete.
-    begin: Vec<u8>,
-    head: Option<BackupHead>,
-    /// The length of the table so far.
-    len: u64,
-    /// The checksum of the table so far.
-    crc: u32,
-}
-
-impl BackupCheck {
-    /// Processes the next bytes. After an error the file is invalid, regardless of what follows.
-    pub fn push(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
-        if self.head.is_some() {
-            return self.push_table(bytes);
-        }
-
-        // The header may arrive in any number of parts, and its last part may begin the table.
-        self.begin.extend_from_slice(bytes);
-        let begin = std::mem::take(&mut self.begin);
-        match read_head(&begin)? {
-            Some((head, table)) => {
-                self.head = Some(head);
-                self.push_table(table)
-            }
-            None => {
-                self.begin = begin;
-                Ok(())
-            }
-        }
-    }
-
-    fn push_table(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
-        self.len += bytes.len() as u64;
-        self.crc = crc32c::crc32c_append(self.crc, bytes);
-
-        if self.head.as_ref().is_some_and(|head| self.len > head.len) {
-            return Err(BackupDefect::Long);
-        }
-        Ok(())
-    }
-
-    /// Finishes the check, and returns the header if the backup is complete.
-    pub fn end(self) -> Result<BackupHead, BackupDefect> {
-        let head = match self.head {
-            Some(head) => head,
-            None if self.begin.starts_with(MAGIC) => return Err(BackupDefect::Short),
-            None => return Err(BackupDefect::NoBackup),
-        };
-
-        if self.len < head.len {
-            return Err(BackupDefect::Short);
-        }
-        if self.crc != head.crc {
-            return Err(BackupDefect::Checksum);
-        }
-        Ok(head)
-    }
-}
-
-/// Returns the header and the bytes after it, or `None` if the header is incomplete.
-fn read_head(begin: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> {
-    // Another kind of file is rejected at its first wrong byte, even within the magic number.
-    let (magic, rest) = begin.split_at(begin.len().min(MAGIC.len()));
-    if !MAGIC.starts_with(magic) {
-        return Err(BackupDefect::NoBackup);
-    }
-
-    let Some((prefix, rest)) = rest.split_at_checked(PREFIX_LEN) else { return Ok(None) };
-    let number = |at: usize| u32::from_le_bytes(prefix[at..at + 4].try_into().expect("four bytes"));
-    let len = number(0) as usize;
-    let crc = number(4);
-
-    // The length has no checksum. If it is damaged, it must not make the caller buffer the file.
-    if len > HEAD_LEN_MAX {
-        return Err(BackupDefect::Checksum);
-    }
-
-    let Some((head, table)) = rest.split_at_checked(len) else { return Ok(None) };
-    if crc32c::crc32c(head) != crc {
-        return Err(BackupDefect::Checksum);
-    }
-    let head = postcard::from_bytes(head).map_err(|_| BackupDefect::Content)?;
-    Ok(Some((head, table)))
-}
-
-/// A backup that is ready to be written. It is encoded while it is streamed, so the whole file is
-/// never in memory.
-pub struct BackupDraft {
-    /// Everything before the table.
-    begin: Bytes,
-    content: SnapshotContent,
-    /// Length of the file.
-    pub len: u64,
-}
-
-impl BackupDraft {
-    /// Encodes the whole table once to compute its length and checksum. This is slow for a large
-    /// table.
-    pub fn new(
-        release: &str,
-        cluster: &str,
-        table: Table,
-        term: u64,
-        taken_at: UnixMillis,
-    ) -> io::Result<Self> {
-        let revision = table.revision();
-        let content = SnapshotContent { table, ..SnapshotContent::default() };
-
-        // The header comes first in the file, but it needs the length and checksum of the table.
-        let mut len = 0;
-        let mut crc = 0;
-        snapshot_format::encode(&content, &mut |piece| {
-            len += piece.len() as u64;
-            crc = crc32c::crc32c_append(crc, &piece);
-            Ok(())
-        })?;
-
-        let head = BackupHead {
-            layout: SNAPSHOT_VERSION,
-            release: release.to_owned(),
-            cluster: cluster.to_owned(),
-            revision,
-            term,
-            taken_at,
-            len,
-            crc,
-        };
-        let head = postcard::to_stdvec(&head).map_err(io::Error::other)?;
-
-        let mut begin = MAGIC.to_vec();
-        begin.extend((head.len() as u32).to_le_bytes());
-        begin.extend(crc32c::crc32c(&head).to_le_bytes());
-        begin.extend(head);
-        Ok(Self { len: begin.len() as u64 + len, begin: begin.into(), content })
-    }
-
-    /// Writes the file in pieces.
-    pub fn write(&self, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
-        sink(self.begin.clone())?;
-        snapshot_format::encode(&self.content, sink)
-    }
-}
-
-/// Reads a backup, and verifies that it is complete and intact.
-pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
-    let file = || path.display().to_string();
-    let bytes = offline_env()
-        .disk
-        .read(path)
-        .map_err(|source| BackupError::Unreadable { file: file(), source })?;
-
-    // Verify the checksums first, so that a damaged header is not mistaken for another layout.
-    let head = verify(&bytes).map_err(|defect| defect.into_error(file()))?;
-    if head.layout != SNAPSHOT_VERSION {
-        return Err(BackupError::OtherLayout { file: file(), release: head.release });
-    }
-
-    let content = &bytes[bytes.len() - head.len as usize..];
-    let table = decode_table(&head, content).map_err(|defect| defect.into_error(file()))?;
-    Ok((head, table))
-}
-
-/// Verifies the lengths and checksums of a whole file, and returns its header.
-fn verify(bytes: &[u8]) -> Result<BackupHead, BackupDefect> {
-    let mut check = BackupCheck::default();
-    check.push(bytes)?;
-    check.end()
-}
-
-/// Decodes the table that follows this header.
-fn decode_table(head: &BackupHead, content: &[u8]) -> Result<Table, BackupDefect> {
-    let SnapshotContent { table, .. } =
-        committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
-            .map_err(|_| BackupDefect::Content)?;
-
-    // Anybody can compute valid checksums, so the content is still untrusted.
-    if table.revision() != head.revision || head.term > TERM_MAX {
-        return Err(BackupDefect::Content);
-    }
-    table.check().map_err(BackupDefect::Inconsistent)?;
-    Ok(table)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -324,8 +321,8 @@ mod tests {
         let path = dir.path().join("backup");
         let bytes = written();
         fs::write(&path, &bytes).unwrap();
-        let (head, back) = read(&path).unwrap();
-        assert_eq!((head.cluster.as_str(), head.revision, head.term), ("c", 50, 7));
+        let (header, back) = read(&path).unwrap();
+        assert_eq!((header.cluster.as_str(), header.revision, header.term), ("c", 50, 7));
         assert_eq!(back, table());
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();

@@ -12,7 +12,7 @@ use quorate_api::NodeId;
 use crate::cluster::ClusterMember;
 use crate::env::Env;
 use crate::feed::Feed;
-use crate::raft::state_machine::{StateMachine, StateView};
+use crate::raft::state_machine::StateMachine;
 use crate::raft::storage::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use crate::raft::storage::log::store::{LogLimits, LogStore};
 use crate::raft::storage::snapshot::SnapshotStore;
@@ -22,6 +22,11 @@ use crate::raft::types::{LogId, RaftMembership, SnapshotMeta, StoredMembership, 
 
 /// The time to wait for the log store to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Opens a store that must exist, so that a lost database is not replaced by an empty one.
+const MUST_EXIST: bool = true;
+/// Opens a store, and creates it if it does not exist.
+const MAY_CREATE: bool = false;
 
 /// Returns the [`Env`] for a command that runs without a node. Fatal errors are only logged,
 /// because the failed operation returns an error too.
@@ -39,21 +44,26 @@ pub struct Survivor {
 /// Reads the table of a stopped node. All log entries are applied, even those that are not known to
 /// be committed, because they may have been acknowledged.
 pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
-    let unreadable = |source| RaftStartError::of_read(data, source);
+    let unreadable = |source| RaftStartError::from_read_error(data, source);
     let env = &offline_env();
-    if !owner.check(&*env.disk, data)? {
+
+    let has_databases = owner.check(&*env.disk, data)?;
+    if !has_databases {
         return Err(unreadable(io::Error::other("it has no table")));
     }
 
     // Opening the log locks the directory, so that a running node is not read.
-    let (mut log, closed) =
-        LogStore::open(env, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
-    let snapshots = SnapshotStore::open(env, &data.join("snap"), true, Box::new(Fdatasync))?;
+    let (mut log, closed) = LogStore::open(
+        env,
+        &data.join("raft"),
+        MUST_EXIST,
+        Box::new(Fdatasync),
+        LogLimits::default(),
+    )?;
+    let snapshots = SnapshotStore::open(env, &data.join("snap"), MUST_EXIST, Box::new(Fdatasync))?;
     snapshots.check_log(&log)?;
 
-    let (mut machine, view) =
-        StateMachine::new(snapshots.clone(), None, Feed::new(1, 1), Arc::default());
-    let survivor = replay(&snapshots, &mut log, &mut machine, &view).await.map_err(unreadable);
+    let survivor = replay(&snapshots, &mut log).await.map_err(unreadable);
 
     // The directory stays locked until the writer's thread has closed the log.
     drop(log);
@@ -62,12 +72,15 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
 }
 
 /// Applies the snapshot and all later log entries to a new state machine.
-async fn replay(
-    snapshots: &Arc<SnapshotStore>,
-    log: &mut LogStore,
-    machine: &mut StateMachine,
-    view: &StateView,
-) -> io::Result<Survivor> {
+async fn replay(snapshots: &Arc<SnapshotStore>, log: &mut LogStore) -> io::Result<Survivor> {
+    // Every entry is on disk already, so the machine need not watch the log's durable index. Nobody
+    // reads its events or expires its leases, so it gets the smallest feed and an unused clock.
+    let durable_index = None;
+    let events = Feed::new(1, 1);
+    let lease_clock = Arc::default();
+    let (mut machine, view) =
+        StateMachine::new(snapshots.clone(), durable_index, events, lease_clock);
+
     if let Some(snapshot) = snapshots.current() {
         machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
     }
@@ -98,14 +111,19 @@ pub async fn restore(
     let env = &offline_env();
 
     env.disk.create_directory(data).map_err(unusable)?;
-    let at = LogId::new_term_index(term, 1);
-    write_snapshot(data, owner.node, member, table, at).map_err(unusable)?;
+    let snapshot_end = LogId::new_term_index(term, 1);
+    write_snapshot(data, owner.node, member, table, snapshot_end).map_err(unusable)?;
 
     // Create an empty log that begins after the snapshot, as if the earlier entries had been
     // purged. Nobody waits for a purge, but the sync of the vote makes it durable too.
-    let (mut log, closed) =
-        LogStore::open(env, &data.join("raft"), false, Box::new(Fdatasync), LogLimits::default())?;
-    log.purge(at).await.map_err(unusable)?;
+    let (mut log, closed) = LogStore::open(
+        env,
+        &data.join("raft"),
+        MAY_CREATE,
+        Box::new(Fdatasync),
+        LogLimits::default(),
+    )?;
+    log.purge(snapshot_end).await.map_err(unusable)?;
     log.save_vote(&Vote::new(term, owner.node)).await.map_err(unusable)?;
     drop(log);
     closed.wait(CLOSE_TIMEOUT);
@@ -120,28 +138,30 @@ fn write_snapshot(
     node: NodeId,
     member: &ClusterMember,
     table: Table,
-    at: LogId,
+    snapshot_end: LogId,
 ) -> io::Result<()> {
-    let open = |required| {
-        SnapshotStore::open(&offline_env(), &data.join("snap"), required, Box::new(Fdatasync))
+    let open = |must_exist| {
+        SnapshotStore::open(&offline_env(), &data.join("snap"), must_exist, Box::new(Fdatasync))
     };
 
     let nodes = BTreeMap::from([(node, member.clone())]);
     let membership = RaftMembership::new(vec![[node].into()], nodes).map_err(io::Error::other)?;
     let meta = SnapshotMeta {
-        last_log_id: Some(at),
-        last_membership: StoredMembership::new(Some(at), membership),
+        last_log_id: Some(snapshot_end),
+        last_membership: StoredMembership::new(Some(snapshot_end), membership),
     };
     let content = SnapshotContent { table, ..SnapshotContent::default() };
 
-    let store = open(false).map_err(io::Error::other)?;
+    let store = open(MAY_CREATE).map_err(io::Error::other)?;
     store.build(&meta, &content)?;
     drop(store);
 
     // A restore counts only if it can be read back, so reopen the store and compare its content.
-    let store = open(true).map_err(io::Error::other)?;
+    let store = open(MUST_EXIST).map_err(io::Error::other)?;
     let found = store.current().ok_or_else(|| io::Error::other("the snapshot is missing"))?;
-    if found.meta != meta || store.install(&found.meta, &found.snapshot)? != content {
+    let is_identical =
+        found.meta == meta && store.install(&found.meta, &found.snapshot)? == content;
+    if !is_identical {
         return Err(io::Error::other("the data that was read back differs from what was written"));
     }
     Ok(())

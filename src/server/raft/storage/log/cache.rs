@@ -12,13 +12,15 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 
 /// The memory that an entry uses in addition to its command.
 pub const ENTRY_OVERHEAD_BYTES: usize = 96;
-/// The minimum number of log bytes between two [`Mark`]s, and so the precision of the log's size.
-pub const MARK_BYTES: u64 = 1024 * 1024;
+/// The minimum number of log bytes between two [`OffsetSample`]s, and so the precision of the log's size.
+pub const SAMPLE_BYTES: u64 = 1024 * 1024;
+/// The `keep_from` argument with which [`LogCache::evict`] may evict entries of any index.
+pub const KEEP_NONE: u64 = u64::MAX;
 
 /// The log as openraft sees it, behind a mutex that is held for microseconds.
 ///
 /// ```text
-///          begin()          first              next_index()
+///          first_index()          first              next_index()
 ///   purged    | only on disk  |   in `entries`   |
 /// ```
 ///
@@ -29,8 +31,8 @@ pub const MARK_BYTES: u64 = 1024 * 1024;
 ///   could find it neither here nor on disk.
 /// - `purged` never decreases, and `last` is never before it. After a snapshot has replaced the
 ///   whole log, the next entry therefore follows the snapshot.
-/// - `bytes` is the size of the cached entries. `written` includes them, and no mark is beyond
-///   `written`, so that the size of the log from any mark on is a simple difference.
+/// - `bytes` is the size of the cached entries. `written` includes them, and no sample is beyond
+///   `written`, so that the size of the log from any sample on is a simple difference.
 #[derive(Default)]
 pub struct LogCache {
     /// The latest vote. Its term and candidate are on disk.
@@ -43,21 +45,29 @@ pub struct LogCache {
     /// Index of the first entry ever pushed. It is 0 in a log that Raft initialised.
     origin: u64,
     /// Index of the first entry in the cache. It has no meaning while the cache is empty.
-    first: u64,
+    first_cached: u64,
     entries: VecDeque<LogEntry>,
     bytes: usize,
     /// Bytes of all entries pushed and not truncated, including evicted and purged entries.
     written: u64,
     /// A sample of the log's entries, in log order.
-    marks: VecDeque<Mark>,
+    samples: VecDeque<OffsetSample>,
 }
 
 /// The position of an entry in bytes. Marks outlive eviction, so that the log can be measured
 /// without reading the disk.
-struct Mark {
+struct OffsetSample {
     index: u64,
     /// The value of [`LogCache::written`] before the entry was pushed.
     offset: u64,
+}
+
+/// A range of the log, split into the part that the cache has evicted and the part that it has.
+pub struct CacheRead {
+    /// The first indexes of the range, which must be read from disk. Usually there are none.
+    pub on_disk: Range<u64>,
+    /// The entries that follow `on_disk`.
+    pub cached: Vec<LogEntry>,
 }
 
 impl LogCache {
@@ -82,7 +92,7 @@ impl LogCache {
     }
 
     /// Returns the index of the first entry that is not purged.
-    pub fn begin(&self) -> u64 {
+    pub fn first_index(&self) -> u64 {
         self.purged.map_or(self.origin, |purged| purged.index() + 1)
     }
 
@@ -92,15 +102,15 @@ impl LogCache {
 
         // An empty cache restarts at this entry, because a purge may have skipped some indexes.
         if self.entries.is_empty() {
-            self.first = index;
+            self.first_cached = index;
             if self.last.is_none() {
                 self.origin = index;
             }
         }
-        assert_eq!(index, self.first + self.entries.len() as u64, "the log has no hole");
+        assert_eq!(index, self.first_cached + self.entries.len() as u64, "the log has no hole");
 
-        if self.marks.back().is_none_or(|mark| self.written >= mark.offset + MARK_BYTES) {
-            self.marks.push_back(Mark { index, offset: self.written });
+        if self.samples.back().is_none_or(|sample| self.written >= sample.offset + SAMPLE_BYTES) {
+            self.samples.push_back(OffsetSample { index, offset: self.written });
         }
 
         let size = entry_bytes(&entry);
@@ -116,21 +126,21 @@ impl LogCache {
         self.written
     }
 
-    /// Returns the size of the entries from this index on, overestimated by up to [`MARK_BYTES`].
+    /// Returns the size of the entries from this index on, overestimated by up to [`SAMPLE_BYTES`].
     /// Returns `None` if some of them have been purged.
     pub fn bytes_from(&self, index: u64) -> Option<u64> {
-        if index < self.begin() {
+        if index < self.first_index() {
             return None;
         }
 
-        // Measure from the last mark that is not after the index.
-        let after = self.marks.partition_point(|mark| mark.index <= index);
-        let mark = self.marks.get(after.saturating_sub(1));
-        Some(mark.map_or(0, |mark| self.bytes_from_mark(mark)))
+        // Measure from the last sample that is not after the index.
+        let after = self.samples.partition_point(|sample| sample.index <= index);
+        let sample = self.samples.get(after.saturating_sub(1));
+        Some(sample.map_or(0, |sample| self.bytes_from_sample(sample)))
     }
 
-    fn bytes_from_mark(&self, mark: &Mark) -> u64 {
-        self.written - mark.offset
+    fn bytes_from_sample(&self, sample: &OffsetSample) -> u64 {
+        self.written - sample.offset
     }
 
     /// Drops the entries after this one, or all entries for `None`.
@@ -145,8 +155,8 @@ impl LogCache {
             self.written -= size as u64;
             self.entries.pop_back();
         }
-        while self.marks.back().is_some_and(|mark| mark.index >= first_dropped) {
-            self.marks.pop_back();
+        while self.samples.back().is_some_and(|sample| sample.index >= first_dropped) {
+            self.samples.pop_back();
         }
 
         // A truncation neither extends the log nor undoes a purge.
@@ -166,9 +176,9 @@ impl LogCache {
             self.pop_front();
         }
 
-        // Keep one mark at or before the first remaining entry, from which the log is measured.
-        while self.marks.len() > 1 && self.marks[1].index <= upto.index() + 1 {
-            self.marks.pop_front();
+        // Keep one sample at or before the first remaining entry, from which the log is measured.
+        while self.samples.len() > 1 && self.samples[1].index <= upto.index() + 1 {
+            self.samples.pop_front();
         }
         self.assert_sizes();
     }
@@ -176,21 +186,22 @@ impl LogCache {
     /// Returns the index up to which to purge a log of more than `bytes_max` bytes, so that at
     /// least half of `bytes_max` is left. Returns `None` if there is nothing to purge.
     pub fn purge_point(&self, bytes_max: u64) -> Option<u64> {
-        let log_bytes = self.bytes_from_mark(self.marks.front()?);
+        let log_bytes = self.bytes_from_sample(self.samples.front()?);
         if log_bytes <= bytes_max {
             return None;
         }
 
-        // The log will begin at the last mark that leaves enough.
-        let after = self.marks.partition_point(|mark| self.bytes_from_mark(mark) >= bytes_max / 2);
-        let first_kept = self.marks[after.saturating_sub(1)].index;
-        if first_kept > self.begin() { Some(first_kept - 1) } else { None }
+        // The log will begin at the last sample that leaves enough.
+        let after =
+            self.samples.partition_point(|sample| self.bytes_from_sample(sample) >= bytes_max / 2);
+        let first_kept = self.samples[after.saturating_sub(1)].index;
+        if first_kept > self.first_index() { Some(first_kept - 1) } else { None }
     }
 
     /// Evicts the oldest entries until the cache fits `bytes_max`, but keeps the last entry, and
     /// those from `keep_from` on.
     pub fn evict(&mut self, bytes_max: usize, keep_from: u64) {
-        while self.bytes > bytes_max && self.first < keep_from && self.entries.len() > 1 {
+        while self.bytes > bytes_max && self.first_cached < keep_from && self.entries.len() > 1 {
             self.pop_front();
         }
         self.assert_sizes();
@@ -199,25 +210,26 @@ impl LogCache {
     fn pop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
             self.bytes -= entry_bytes(&entry);
-            self.first += 1;
+            self.first_cached += 1;
         }
     }
 
     /// Returns the part of the range that is only on disk, and the cached entries that follow it.
     /// The entries are limited to `bytes_max`, except that the first one is always included.
     /// Indexes that are purged or beyond the end of the log are ignored.
-    pub fn read(&self, range: Range<u64>, bytes_max: usize) -> (Range<u64>, Vec<LogEntry>) {
-        let start = range.start.max(self.begin());
+    pub fn read(&self, range: Range<u64>, bytes_max: usize) -> CacheRead {
+        let start = range.start.max(self.first_index());
         let end = range.end.min(self.next_index());
 
-        let first_cached = if self.entries.is_empty() { self.next_index() } else { self.first };
+        let first_cached =
+            if self.entries.is_empty() { self.next_index() } else { self.first_cached };
         let cached_start = start.max(first_cached);
         let on_disk = start..end.min(cached_start);
 
         let mut bytes = 0;
         let mut entries = Vec::new();
         for index in cached_start..end {
-            let entry = &self.entries[(index - self.first) as usize];
+            let entry = &self.entries[(index - self.first_cached) as usize];
             bytes += entry_bytes(entry);
             if bytes > bytes_max && !entries.is_empty() {
                 break;
@@ -225,18 +237,18 @@ impl LogCache {
             entries.push(entry.clone());
         }
 
-        (on_disk, entries)
+        CacheRead { on_disk, cached: entries }
     }
 
-    /// Asserts in debug builds that the byte counts agree with the entries and the marks.
+    /// Asserts in debug builds that the byte counts agree with the entries and the samples.
     fn assert_sizes(&self) {
-        let Self { entries, bytes, written, marks, .. } = self;
+        let Self { entries, bytes, written, samples, .. } = self;
         let count = entries.len();
-        let offset = marks.back().map_or(0, |mark| mark.offset);
+        let offset = samples.back().map_or(0, |sample| sample.offset);
 
         debug_assert_eq!(count == 0, *bytes == 0, "{count} cached entries have {bytes} bytes");
         debug_assert!(*bytes as u64 <= *written, "{bytes} bytes cached, but {written} written");
-        debug_assert!(offset <= *written, "a mark at byte {offset}, but {written} written");
+        debug_assert!(offset <= *written, "a sample at byte {offset}, but {written} written");
     }
 }
 

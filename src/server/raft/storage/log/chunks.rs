@@ -7,7 +7,7 @@ use std::io;
 
 use super::cache;
 use super::durable::SledDatabase;
-use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
+use super::layout::{self, ChunkReader, ChunkWriter, EncodedChunk, RowKey};
 use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
 use crate::raft::types::LogEntry;
 
@@ -19,20 +19,20 @@ const _: () = assert!(LOG_COMMAND_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KE
 /// Reads the entries `from..to` from sled. They are limited to `bytes_max`, except that the
 /// first one is always included. Returns no entries if the entry `from` is missing.
 pub fn read_entries(
-    disk: &SledDatabase,
+    db: &SledDatabase,
     from: u64,
     to: u64,
     bytes_max: usize,
 ) -> io::Result<Vec<LogEntry>> {
     // The first entry may be in the middle of a chunk.
-    let first_chunk = match disk.at_or_before(&layout::chunk_key(from))? {
+    let first_chunk = match db.at_or_before(&layout::chunk_key(from))? {
         Some((key, _)) => RowKey::decode(&key).map_or(from, |row| row.first),
         None => from,
     };
 
     let mut entries = Vec::<LogEntry>::new();
     let mut bytes = 0;
-    for chunk in ChunkReader::new(from, disk.scan(&layout::chunk_key(first_chunk))) {
+    for chunk in ChunkReader::new(from, db.scan(&layout::chunk_key(first_chunk))) {
         for entry in chunk? {
             let index = entry.log_id.index();
             if index < from {
@@ -62,16 +62,16 @@ pub fn read_entries(
 
 /// Removes the chunks that begin at this index or later. Rows are removed in reverse order, so
 /// that a crash leaves no hole.
-pub fn remove_chunks_from(disk: &SledDatabase, first: u64) -> io::Result<()> {
-    let mut keys = disk.keys(&layout::chunk_key(first)).collect::<io::Result<Vec<_>>>()?;
+pub fn remove_chunks_from(db: &SledDatabase, first: u64) -> io::Result<()> {
+    let mut keys = db.keys(&layout::chunk_key(first)).collect::<io::Result<Vec<_>>>()?;
     keys.retain(|key| RowKey::decode(key).is_some());
-    keys.iter().rev().try_for_each(|key| disk.remove(key))
+    keys.iter().rev().try_for_each(|key| db.remove(key))
 }
 
 /// Rewrites the chunk that contains the entry `last_kept`, without the entries after it.
-pub fn shorten_last_chunk(disk: &SledDatabase, last_kept: u64) -> io::Result<()> {
+pub fn shorten_last_chunk(db: &SledDatabase, last_kept: u64) -> io::Result<()> {
     // The entry may have been purged, together with its chunk.
-    let Some((key, value)) = disk.at_or_before(&layout::chunk_key(last_kept))? else {
+    let Some((key, value)) = db.at_or_before(&layout::chunk_key(last_kept))? else {
         return Ok(());
     };
 
@@ -84,10 +84,11 @@ pub fn shorten_last_chunk(disk: &SledDatabase, last_kept: u64) -> io::Result<()>
     let entries = layout::read_chunk(first, value.into()).map_err(io::Error::other)?;
     let mut chunk = ChunkWriter::default();
     for entry in entries.iter().take_while(|entry| entry.log_id.index() <= last_kept) {
-        assert!(chunk.push(entry).is_none(), "a part of a chunk fits a chunk");
+        let overflow = chunk.push(entry);
+        assert!(overflow.is_none(), "a part of a chunk fits a chunk");
     }
-    if let Some((first, bytes)) = chunk.finish() {
-        disk.insert(&layout::chunk_key(first), bytes)?;
+    if let Some(EncodedChunk { first, bytes }) = chunk.finish() {
+        db.insert(&layout::chunk_key(first), bytes)?;
     }
     Ok(())
 }
@@ -102,7 +103,7 @@ pub struct PurgeBatch {
 /// Finds the first chunks that have only entries before `first_kept`, in a log that ends before
 /// `next_index`.
 pub fn next_purge_batch(
-    disk: &SledDatabase,
+    db: &SledDatabase,
     first_kept: u64,
     next_index: u64,
 ) -> io::Result<PurgeBatch> {
@@ -111,7 +112,7 @@ pub fn next_purge_batch(
     let mut keys = Vec::new();
     let mut rows_before_last_chunk = 0;
     let mut last_chunk = None;
-    for key in disk.keys(&layout::chunk_key(0)) {
+    for key in db.keys(&layout::chunk_key(0)) {
         let key = key?;
         let Some(RowKey { first, .. }) = RowKey::decode(&key) else { break };
         if first > first_kept || keys.len() > PURGE_KEYS_MAX {
@@ -128,8 +129,8 @@ pub fn next_purge_batch(
     // The last chunk found may have entries that are kept, or pieces beyond the batch. It can be
     // deleted only if the scan has reached the end of a log that is entirely purged.
     let is_last = keys.len() <= PURGE_KEYS_MAX;
-    let is_log_empty = next_index <= first_kept;
-    if !is_last || !is_log_empty {
+    let is_whole_log_purged = next_index <= first_kept;
+    if !is_last || !is_whole_log_purged {
         keys.truncate(rows_before_last_chunk);
     }
 

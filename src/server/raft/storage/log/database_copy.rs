@@ -19,19 +19,19 @@ pub struct DatabaseCopy<'a> {
 
 impl<'a> DatabaseCopy<'a> {
     /// The name of the copy.
-    const KEPT: &'static str = "db.before";
+    const COMPLETE: &'static str = "db.before";
     /// The name of the copy while it is being written.
     const PARTIAL: &'static str = "db.before.copying";
 
     /// Makes a copy, unless there is an older one or the disk is full. The directory must be
     /// locked.
-    pub fn keep(disk: &'a dyn Disk, directory: &Path) -> io::Result<Self> {
+    pub fn create(disk: &'a dyn Disk, directory: &Path) -> io::Result<Self> {
         // An interrupted start may have left a partial copy.
         let partial = directory.join(Self::PARTIAL);
         disk.remove(&partial)?;
 
         // An older copy is not replaced, because sled may have modified its file since then.
-        let inherited = disk.exists(&directory.join(Self::KEPT))?;
+        let inherited = disk.exists(&directory.join(Self::COMPLETE))?;
         let copy = Self { disk, directory: directory.to_owned(), inherited };
         if inherited {
             return Ok(copy);
@@ -64,14 +64,14 @@ impl<'a> DatabaseCopy<'a> {
 
         let partial = self.directory.join(Self::PARTIAL);
         self.disk.copy(&db, &partial)?;
-        self.disk.rename(&partial, &self.directory.join(Self::KEPT))
+        self.disk.rename(&partial, &self.directory.join(Self::COMPLETE))
     }
 
     /// Restores the file, unless there is no copy or the copy is inherited. The database must be
     /// closed.
-    pub fn put_back(&self) -> io::Result<()> {
-        let kept = self.directory.join(Self::KEPT);
-        if self.inherited || !self.disk.exists(&kept)? {
+    pub fn restore(&self) -> io::Result<()> {
+        let complete = self.directory.join(Self::COMPLETE);
+        if self.inherited || !self.disk.exists(&complete)? {
             return Ok(());
         }
 
@@ -79,8 +79,8 @@ impl<'a> DatabaseCopy<'a> {
         remove_index(self.disk, &self.directory)?;
 
         // The copy was never synced, and a power failure must not leave an incomplete database.
-        self.disk.open(&kept)?.sync()?;
-        self.disk.rename(&kept, &self.directory.join("db"))
+        self.disk.open(&complete)?.sync()?;
+        self.disk.rename(&complete, &self.directory.join("db"))
     }
 
     /// Removes the copy after a check that could not be completed. An inherited copy stays, because
@@ -92,7 +92,7 @@ impl<'a> DatabaseCopy<'a> {
     /// Removes the copy after a successful check. The removal is durable, because the log will grow
     /// into the space of the copy, and a power failure must not bring back both.
     pub fn discard(&self) -> io::Result<()> {
-        self.disk.remove(&self.directory.join(Self::KEPT))?;
+        self.disk.remove(&self.directory.join(Self::COMPLETE))?;
         self.disk.sync_directory(&self.directory)
     }
 }

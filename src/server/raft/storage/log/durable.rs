@@ -68,7 +68,7 @@ pub enum RaftStartError {
 
 impl RaftStartError {
     /// Classifies an error that occurred while the data in `path` was read (protocol S6).
-    pub fn of_read(path: &Path, source: io::Error) -> Self {
+    pub fn from_read_error(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
         if is_damage(&source) {
             Self::Damaged { path, reason: source.to_string() }

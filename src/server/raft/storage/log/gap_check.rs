@@ -20,7 +20,8 @@ use crate::raft::storage::encoding::as_record;
 use crate::raft::types::{LogId, Vote};
 
 /// Length of the file. It is overwritten in one write, shorter than a sector.
-const NOTE_LEN: usize = 128;
+const FILE_LEN: usize = 128;
+const CRC_LEN: usize = 4;
 
 /// The last entry and the vote that the next start must find.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,22 +40,22 @@ pub struct LogEnd {
 pub struct GapCheck {
     file: Box<dyn DiskFile>,
     /// The note in the file, which may not be durable. `None` means that the file has no valid one.
-    noted: Option<LogEnd>,
+    recorded: Option<LogEnd>,
 }
 
 impl GapCheck {
     /// Opens or creates the file. Also returns its content, if that is valid.
     pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<(Self, Option<LogEnd>)> {
         let file = disk.open(path)?;
-        let note = disk.read(path)?.first_chunk().and_then(decode);
-        Ok((Self { file, noted: note }, note))
+        let end = disk.read(path)?.first_chunk().and_then(decode);
+        Ok((Self { file, recorded: end }, end))
     }
 
     /// Records what has just become durable.
-    pub fn note(&mut self, note: LogEnd) -> io::Result<()> {
-        if Some(note) != self.noted {
-            self.file.write_at(&encode(&note), 0)?;
-            self.noted = Some(note);
+    pub fn record(&mut self, end: LogEnd) -> io::Result<()> {
+        if Some(end) != self.recorded {
+            self.file.write_at(&encode(&end), 0)?;
+            self.recorded = Some(end);
         }
         Ok(())
     }
@@ -62,15 +63,15 @@ impl GapCheck {
     /// Writes a note and syncs it. The first note needs this, because every restart requires a
     /// note. So does the note before a truncation, because the file must never claim more than the
     /// log has.
-    pub fn note_durably(&mut self, note: LogEnd) -> io::Result<()> {
-        self.note(note)?;
+    pub fn record_durably(&mut self, end: LogEnd) -> io::Result<()> {
+        self.record(end)?;
         self.file.sync()
     }
 }
 
 impl LogEnd {
     /// Describes what `found` lacks compared with this note. Returns `None` if nothing is missing.
-    pub fn missing(&self, found: &LogEnd) -> Option<String> {
+    pub fn describe_loss(&self, found: &LogEnd) -> Option<String> {
         if self.last_index() > found.last_index() {
             return Some(format!(
                 "the log had reached {}, but only extends to {} now",
@@ -81,7 +82,7 @@ impl LogEnd {
 
         let is_vote_lost = match (&self.vote, &found.vote) {
             (Some(_), None) => true,
-            (Some(noted), Some(found)) => found < noted,
+            (Some(recorded), Some(found)) => found < recorded,
             (None, _) => false,
         };
         if is_vote_lost {
@@ -104,18 +105,18 @@ impl LogEnd {
 }
 
 /// Encodes a note: the data format, the note padded with zeros, and a checksum of both.
-fn encode(note: &LogEnd) -> [u8; NOTE_LEN] {
-    let mut bytes = [0; NOTE_LEN];
+fn encode(end: &LogEnd) -> [u8; FILE_LEN] {
+    let mut bytes = [0; FILE_LEN];
     bytes[0] = DATA_FORMAT;
-    let (content, crc) = bytes.split_at_mut(NOTE_LEN - 4);
-    postcard::to_slice(note, &mut content[1..]).expect("a note fits");
+    let (content, crc) = bytes.split_at_mut(FILE_LEN - CRC_LEN);
+    postcard::to_slice(end, &mut content[1..]).expect("a log end fits");
     crc.copy_from_slice(&crc32c::crc32c(content).to_le_bytes());
     bytes
 }
 
 /// Decodes a note. Returns `None` if it is damaged or has another format.
-fn decode(bytes: &[u8; NOTE_LEN]) -> Option<LogEnd> {
-    let (content, crc) = bytes.split_at(NOTE_LEN - 4);
+fn decode(bytes: &[u8; FILE_LEN]) -> Option<LogEnd> {
+    let (content, crc) = bytes.split_at(FILE_LEN - CRC_LEN);
     if content[0] != DATA_FORMAT || crc32c::crc32c(content).to_le_bytes() != crc {
         return None;
     }

@@ -36,11 +36,13 @@ const CHUNK_VERSION: u8 = 1;
 /// Replaces the chunk version to mark a value as the first piece of a split chunk.
 pub const PIECES_VERSION: u8 = 2;
 /// The length of a chunk's version, entry count and first index.
-const CHUNK_HEAD_LEN: usize = 1 + 4 + 8;
+const CHUNK_HEADER_LEN: usize = 1 + 4 + 8;
 /// The length of the version and the piece count, with which the first piece begins.
-const PIECES_HEAD_LEN: usize = 1 + 4;
+const PIECES_HEADER_LEN: usize = 1 + 4;
 /// The length of an entry's term and kind.
-const ENTRY_HEAD_LEN: usize = 8 + 1;
+const ENTRY_HEADER_LEN: usize = 8 + 1;
+/// The length of the `u32` that precedes each entry.
+const LENGTH_PREFIX_LEN: usize = 4;
 const CRC_LEN: usize = 4;
 /// The first byte of every chunk's key. It sorts before the keys of the metadata below.
 const CHUNK_PREFIX: u8 = b'L';
@@ -54,7 +56,7 @@ pub const COMMITTED: &[u8] = b"M:committed";
 /// Key of the [`DATA_FORMAT`].
 pub const META: &[u8] = b"M:meta";
 /// The key of the valid [WAL](super::wal) generation.
-pub const WAL_FILE: &[u8] = b"M:journal";
+pub const WAL_GENERATION: &[u8] = b"M:journal";
 
 const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;
@@ -85,13 +87,13 @@ fn put_entry(entry: &LogEntry, out: &mut Vec<u8>) {
 
 /// Appends an entry with a length prefix.
 pub fn put_with_length(entry: &LogEntry, out: &mut Vec<u8>) {
-    let at = out.len();
+    let start = out.len();
     out.put_u32_le(0);
     put_entry(entry, out);
 
     // The length is known only after the entry has been encoded.
-    let len = (out.len() - at - 4) as u32;
-    out[at..at + 4].copy_from_slice(&len.to_le_bytes());
+    let len = (out.len() - start - LENGTH_PREFIX_LEN) as u32;
+    out[start..start + LENGTH_PREFIX_LEN].copy_from_slice(&len.to_le_bytes());
 }
 
 /// Reads entries that [`put_with_length`] wrote one after the other.
@@ -102,7 +104,7 @@ pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage
         let index = first.wrapping_add(entries.len() as u64);
         let truncated = || Damage(format!("entry {index} is truncated"));
 
-        if bytes.len() < 4 {
+        if bytes.len() < LENGTH_PREFIX_LEN {
             return Err(truncated());
         }
         let len = bytes.get_u32_le() as usize;
@@ -117,7 +119,7 @@ pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage
 
 /// Reads an entry that [`put_entry`] wrote. Commands share the given bytes.
 fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
-    if bytes.len() < ENTRY_HEAD_LEN {
+    if bytes.len() < ENTRY_HEADER_LEN {
         return Err(Damage(format!("entry {index} is too short")));
     }
 
@@ -132,6 +134,14 @@ fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
         kind => return Err(Damage(format!("entry {index} has the unknown kind {kind}"))),
     };
     Ok(LogEntry::new(log_id, payload))
+}
+
+/// A finished chunk, with its header and checksum.
+#[derive(Debug, PartialEq, Eq)]
+pub struct EncodedChunk {
+    /// The index of the chunk's first entry.
+    pub first: u64,
+    pub bytes: Vec<u8>,
 }
 
 /// An encoder that collects consecutive entries into chunks.
@@ -152,9 +162,9 @@ pub struct ChunkWriter {
 impl ChunkWriter {
     /// Adds an entry. If it does not fit, returns the finished chunk before it, with that chunk's
     /// first index.
-    pub fn push(&mut self, entry: &LogEntry) -> Option<(u64, Vec<u8>)> {
+    pub fn push(&mut self, entry: &LogEntry) -> Option<EncodedChunk> {
         if self.count == 0 {
-            self.begin(entry.log_id.index());
+            self.open_chunk(entry.log_id.index());
         }
         assert_eq!(
             entry.log_id.index(),
@@ -162,7 +172,7 @@ impl ChunkWriter {
             "entries of a chunk are consecutive"
         );
 
-        let at = self.bytes.len();
+        let entry_start = self.bytes.len();
         put_with_length(entry, &mut self.bytes);
         self.count += 1;
         if self.bytes.len() + CRC_LEN <= CHUNK_LEN_MAX || self.count == 1 {
@@ -170,17 +180,17 @@ impl ChunkWriter {
         }
 
         // The entry has overfilled the chunk, so move its encoding to the start of the next one.
-        let last = self.bytes.split_off(at);
+        let encoded_entry = self.bytes.split_off(entry_start);
         self.count -= 1;
         let full = self.finish();
-        self.begin(entry.log_id.index());
-        self.bytes.extend_from_slice(&last);
+        self.open_chunk(entry.log_id.index());
+        self.bytes.extend_from_slice(&encoded_entry);
         self.count = 1;
         full
     }
 
     /// Returns the unfinished chunk, if there is one.
-    pub fn finish(&mut self) -> Option<(u64, Vec<u8>)> {
+    pub fn finish(&mut self) -> Option<EncodedChunk> {
         if self.count == 0 {
             return None;
         }
@@ -197,11 +207,11 @@ impl ChunkWriter {
         );
 
         self.count = 0;
-        Some((self.first, bytes))
+        Some(EncodedChunk { first: self.first, bytes })
     }
 
     /// Opens a chunk by writing its header.
-    fn begin(&mut self, first: u64) {
+    fn open_chunk(&mut self, first: u64) {
         self.first = first;
         self.bytes.clear();
         self.bytes.put_u8(CHUNK_VERSION);
@@ -214,7 +224,7 @@ impl ChunkWriter {
 pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     let damage = |reason: &str| Damage(format!("the log from entry {first} on {reason}"));
 
-    if bytes.len() < CHUNK_HEAD_LEN + CRC_LEN {
+    if bytes.len() < CHUNK_HEADER_LEN + CRC_LEN {
         return Err(damage("is truncated"));
     }
     if bytes[0] != CHUNK_VERSION {
@@ -286,7 +296,7 @@ pub fn chunk_rows(first: u64, chunk: Vec<u8>) -> Vec<DatabaseRow> {
     }
 
     // The first piece states the number of pieces, so that a reader notices a missing one.
-    let (head, rest) = chunk.split_at(CHUNK_LEN_MAX - PIECES_HEAD_LEN);
+    let (head, rest) = chunk.split_at(CHUNK_LEN_MAX - PIECES_HEADER_LEN);
     let pieces = 1 + rest.len().div_ceil(CHUNK_LEN_MAX) as u32;
     let mut value = Vec::with_capacity(CHUNK_LEN_MAX);
     value.put_u8(PIECES_VERSION);
@@ -306,21 +316,21 @@ pub fn is_split(value: &[u8]) -> bool {
 }
 
 /// An iterator that decodes chunks from rows in key order, up to the end of the log's rows.
-pub struct ChunkReader<R> {
-    rows: R,
+pub struct ChunkReader<Rows> {
+    rows: Rows,
     /// The index below which split chunks are skipped.
-    begin: u64,
+    first_unpurged: u64,
 }
 
-impl<R> ChunkReader<R> {
+impl<Rows> ChunkReader<Rows> {
     /// Creates a reader that skips split entries before `begin`, because a purge may have removed
     /// some of their pieces.
-    pub fn new(begin: u64, rows: R) -> Self {
-        Self { rows, begin }
+    pub fn new(first_unpurged: u64, rows: Rows) -> Self {
+        Self { rows, first_unpurged }
     }
 }
 
-impl<R: Iterator<Item = io::Result<DatabaseRow>>> Iterator for ChunkReader<R> {
+impl<Rows: Iterator<Item = io::Result<DatabaseRow>>> Iterator for ChunkReader<Rows> {
     /// The entries of one chunk.
     type Item = io::Result<Vec<LogEntry>>;
 
@@ -329,7 +339,7 @@ impl<R: Iterator<Item = io::Result<DatabaseRow>>> Iterator for ChunkReader<R> {
     }
 }
 
-impl<R: Iterator<Item = io::Result<DatabaseRow>>> ChunkReader<R> {
+impl<Rows: Iterator<Item = io::Result<DatabaseRow>>> ChunkReader<Rows> {
     /// Returns the entries of the next chunk, or `None` at the end of the log.
     fn next_chunk(&mut self) -> io::Result<Option<Vec<LogEntry>>> {
         let Some((key, value)) = self.next_row()? else { return Ok(None) };
@@ -346,9 +356,10 @@ impl<R: Iterator<Item = io::Result<DatabaseRow>>> ChunkReader<R> {
             let Some(key) = RowKey::decode(&key) else { break };
 
             let is_piece = key.piece > 0 || is_split(&value);
-            if !is_piece || key.first >= self.begin {
-                return Ok(Some((key, value)));
+            if is_piece && key.first < self.first_unpurged {
+                continue;
             }
+            return Ok(Some((key, value)));
         }
         Ok(None)
     }
@@ -367,7 +378,7 @@ impl<R: Iterator<Item = io::Result<DatabaseRow>>> ChunkReader<R> {
             return Ok(Some(value.into()));
         }
 
-        if value.len() < PIECES_HEAD_LEN {
+        if value.len() < PIECES_HEADER_LEN {
             return Err(damage("is truncated".into()));
         }
         let mut first_piece = &value[1..];
@@ -405,9 +416,10 @@ mod tests {
         let mut writer = ChunkWriter::default();
         let mut chunks = entries.iter().filter_map(|entry| writer.push(entry)).collect::<Vec<_>>();
         chunks.extend(writer.finish());
-        assert!(chunks.len() > 1 && chunks.iter().all(|(_, bytes)| bytes.len() <= CHUNK_LEN_MAX));
-        let back =
-            chunks.into_iter().flat_map(|(first, bytes)| read_chunk(first, bytes.into()).unwrap());
+        assert!(chunks.len() > 1 && chunks.iter().all(|chunk| chunk.bytes.len() <= CHUNK_LEN_MAX));
+        let back = chunks
+            .into_iter()
+            .flat_map(|EncodedChunk { first, bytes }| read_chunk(first, bytes.into()).unwrap());
         assert_eq!(back.collect::<Vec<_>>(), entries);
     }
 
@@ -415,7 +427,7 @@ mod tests {
     fn no_flipped_bit_goes_unnoticed() {
         let mut writer = ChunkWriter::default();
         assert_eq!(writer.push(&command(3, 20)), None);
-        let (first, good) = writer.finish().unwrap();
+        let EncodedChunk { first, bytes: good } = writer.finish().unwrap();
         for at in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[at / 8] ^= 1 << (at % 8);
@@ -443,7 +455,7 @@ mod tests {
         let mut writer = ChunkWriter::default();
         let mut chunks = entries.iter().filter_map(|entry| writer.push(entry)).collect::<Vec<_>>();
         chunks.extend(writer.finish());
-        for (first, chunk) in chunks {
+        for EncodedChunk { first, bytes: chunk } in chunks {
             rows.extend(chunk_rows(first, chunk));
         }
         rows.into_iter().collect()

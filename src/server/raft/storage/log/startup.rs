@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::cache::LogCache;
+use super::cache::{KEEP_NONE, LogCache};
 use super::durable::SledDatabase;
 use super::gap_check::LogEnd;
 use super::layout::{self, ChunkReader};
@@ -14,7 +14,7 @@ use crate::raft::types::{LogEntry, LogId};
 
 /// A log that has been read from disk and verified.
 pub struct LoadedLog {
-    pub disk: SledDatabase,
+    pub db: SledDatabase,
     /// The whole log, including the entries from the WAL.
     pub cache: LogCache,
     /// The last entries of the log, which the WAL has and sled does not.
@@ -29,19 +29,19 @@ pub fn wal_path(directory: &Path) -> PathBuf {
 /// Reads the log, and checks that it has everything that the gap check's `note` requires. If
 /// `required` is true, the log and the note must exist. An error closes the database.
 pub fn load(
-    files: &dyn Disk,
-    disk: SledDatabase,
-    required: bool,
-    note: Option<LogEnd>,
+    disk: &dyn Disk,
+    db: SledDatabase,
+    must_exist: bool,
+    expected_end: Option<LogEnd>,
     cache_bytes_max: usize,
 ) -> io::Result<LoadedLog> {
     // The first start writes the generation, then the format, and then the note. If one of them
     // exists without its predecessors, sled has lost data.
-    let generation = disk.get(layout::WAL_FILE)?;
-    match disk.get(layout::META)?.as_deref() {
+    let generation = db.get(layout::WAL_GENERATION)?;
+    match db.get(layout::META)?.as_deref() {
         Some([layout::DATA_FORMAT]) if generation.is_some() => {}
         // The log is new, or its first start was interrupted.
-        None if !required && note.is_none() => {}
+        None if !must_exist && expected_end.is_none() => {}
         Some([layout::DATA_FORMAT]) | None => {
             return Err(io::Error::other("the beginning of the Raft log is missing"));
         }
@@ -49,24 +49,24 @@ pub fn load(
     }
 
     // The entries since the last checkpoint may be only in the WAL.
-    let mut cache = read_database(&disk, cache_bytes_max)?;
+    let mut cache = read_database(&db, cache_bytes_max)?;
     let wal_entries = match generation {
-        Some(generation) => wal::read(files, &wal_path(disk.path()), &generation)?,
+        Some(generation) => wal::read(disk, &wal_path(db.path()), &generation)?,
         None => Vec::new(),
     };
     let wal_only = append_wal(&mut cache, wal_entries).map_err(io::Error::other)?;
 
     // Neither sled nor the WAL notices that its tail is missing. Only the note can show that.
-    if let Some(note) = note {
+    if let Some(expected_end) = expected_end {
         let found = LogEnd { last: cache.last(), vote: cache.vote };
-        if let Some(missing) = note.missing(&found) {
+        if let Some(missing) = expected_end.describe_loss(&found) {
             return Err(io::Error::other(missing));
         }
-    } else if required {
+    } else if must_exist {
         return Err(io::Error::other("its file log-end is unreadable, so entries may be missing"));
     }
 
-    Ok(LoadedLog { disk, cache, wal_only })
+    Ok(LoadedLog { db, cache, wal_only })
 }
 
 /// Adds the WAL's entries to the cache, and returns those that sled does not have.
@@ -99,25 +99,25 @@ fn append(cache: &mut LogCache, entry: LogEntry) -> Result<(), String> {
 }
 
 /// Reads and verifies all entries in sled, and keeps the last ones in the cache.
-fn read_database(disk: &SledDatabase, cache_bytes_max: usize) -> io::Result<LogCache> {
+fn read_database(db: &SledDatabase, cache_bytes_max: usize) -> io::Result<LogCache> {
     let mut cache = LogCache::default();
-    cache.vote = read_value(disk, layout::VOTE)?;
-    let committed = read_value::<LogId>(disk, layout::COMMITTED)?;
-    if let Some(purged) = read_value::<LogId>(disk, layout::PURGED)? {
+    cache.vote = read_value(db, layout::VOTE)?;
+    let committed = read_value::<LogId>(db, layout::COMMITTED)?;
+    if let Some(purged) = read_value::<LogId>(db, layout::PURGED)? {
         cache.purge(purged);
     }
 
-    let begin = cache.begin();
-    for chunk in ChunkReader::new(begin, disk.scan(&layout::chunk_key(0))) {
+    let first_index = cache.first_index();
+    for chunk in ChunkReader::new(first_index, db.scan(&layout::chunk_key(0))) {
         for entry in chunk? {
             // Purged entries are deleted in the background, so some of them may still be here.
-            if entry.log_id.index() >= begin {
+            if entry.log_id.index() >= first_index {
                 append(&mut cache, entry).map_err(io::Error::other)?;
             }
         }
 
         // Evict after every chunk, because the whole log may not fit in memory.
-        cache.evict(cache_bytes_max, u64::MAX);
+        cache.evict(cache_bytes_max, KEEP_NONE);
     }
 
     // The writer stores a commit index only after its entries, so a crash cannot cause this.
@@ -131,8 +131,8 @@ fn read_database(disk: &SledDatabase, cache_bytes_max: usize) -> io::Result<LogC
 }
 
 /// Reads and decodes the value of a key, if the key exists.
-fn read_value<T: Encodable>(disk: &SledDatabase, key: &[u8]) -> io::Result<Option<T>> {
-    let Some(bytes) = disk.get(key)? else { return Ok(None) };
+fn read_value<T: Encodable>(db: &SledDatabase, key: &[u8]) -> io::Result<Option<T>> {
+    let Some(bytes) = db.get(key)? else { return Ok(None) };
 
     match T::decode(&bytes) {
         Ok(value) => Ok(Some(value)),

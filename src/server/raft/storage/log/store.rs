@@ -14,7 +14,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::cache::{LogCache, MARK_BYTES};
+use super::cache::{CacheRead, LogCache, SAMPLE_BYTES};
 use super::database_copy::DatabaseCopy;
 use super::durable::{Barrier, RaftStartError, SledDatabase};
 use super::gap_check::GapCheck;
@@ -29,6 +29,8 @@ use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 
 /// Maximum bytes of entries in one AppendEntries request.
 const READ_BYTES_MAX: usize = 1024 * 1024;
+/// The byte limit of a read that must return its whole range.
+const NO_BYTE_LIMIT: usize = usize::MAX;
 
 /// The sizes of a log's parts.
 #[derive(Clone, Copy, Debug)]
@@ -67,10 +69,10 @@ pub struct LogStore {
     /// The first index that is not on disk yet.
     durable: watch::Receiver<u64>,
     /// The last index that may have been applied before the restart. It never increases.
-    recovery: Arc<Mutex<Option<u64>>>,
+    recovery_index: Arc<Mutex<Option<u64>>>,
     sync_times: Arc<SyncTimes>,
     vote_progress: Arc<Mutex<VoteProgress>>,
-    /// Notified whenever the bytes written pass a multiple of [`MARK_BYTES`].
+    /// Notified whenever the bytes written pass a multiple of [`SAMPLE_BYTES`].
     growth: Arc<Notify>,
     /// The time since which the disk has had no room for entries.
     full_since: Arc<Mutex<Option<Instant>>>,
@@ -97,8 +99,8 @@ pub struct CloseSignal {
 impl CloseSignal {
     /// Returns a signal that fires when the sender is dropped.
     pub fn new(env: &Env) -> (oneshot::Sender<()>, Self) {
-        let (open, closed) = oneshot::channel();
-        (open, Self { env: env.clone(), closed })
+        let (close_guard, closed) = oneshot::channel();
+        (close_guard, Self { env: env.clone(), closed })
     }
 
     /// Blocks the thread until the signal fires, or `at_most` has elapsed.
@@ -109,37 +111,39 @@ impl CloseSignal {
 
 impl LogStore {
     /// Opens or creates the log in this directory, verifies all of it, and starts its writer. If
-    /// `required` is true, the log must already exist.
+    /// `must_exist` is true, the log must already exist.
     pub fn open(
         env: &Env,
         path: &Path,
-        required: bool,
+        must_exist: bool,
         barrier: Box<dyn Barrier>,
         limits: LogLimits,
     ) -> Result<(Self, CloseSignal), RaftStartError> {
-        let files = &*env.disk;
-        let unreadable = |source| RaftStartError::of_read(path, source);
+        let disk = &*env.disk;
+        let unreadable = |source| RaftStartError::from_read_error(path, source);
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
 
         // sled would silently create an empty database in place of a lost one.
-        if required && !files.exists(&path.join("db")).map_err(unusable)? {
+        if must_exist && !disk.exists(&path.join("db")).map_err(unusable)? {
             return Err(unreadable(io::Error::other("the Raft log is missing")));
         }
 
         // Lock the directory before modifying anything. sled takes its own lock too late for that.
-        let lock = lock_directory(files, path)?;
+        let lock = lock_directory(disk, path)?;
 
         // sled overwrites what it cannot read in a damaged file. Keep a copy, so that the file can
         // be put back as it was found.
-        let copy = DatabaseCopy::keep(files, path).map_err(unusable)?;
-        let (gap_check, note) = GapCheck::open(files, &path.join("log-end")).map_err(unusable)?;
-        let loaded = SledDatabase::open(files, path, barrier).and_then(|disk| {
-            startup::load(files, disk, required, note, limits.cache_bytes).map_err(unreadable)
+        let copy = DatabaseCopy::create(disk, path).map_err(unusable)?;
+        let (gap_check, expected_end) =
+            GapCheck::open(disk, &path.join("log-end")).map_err(unusable)?;
+        let loaded = SledDatabase::open(disk, path, barrier).and_then(|db| {
+            startup::load(disk, db, must_exist, expected_end, limits.cache_bytes)
+                .map_err(unreadable)
         });
-        let LoadedLog { disk, cache, wal_only } = match loaded {
+        let LoadedLog { db, cache, wal_only } = match loaded {
             Ok(loaded) => loaded,
             Err(error @ RaftStartError::Damaged { .. }) => {
-                copy.put_back().map_err(unusable)?;
+                copy.restore().map_err(unusable)?;
                 return Err(error);
             }
             Err(error) => {
@@ -150,26 +154,28 @@ impl LogStore {
 
         // Entries beyond the stored commit index may have been applied before the restart.
         let is_all_committed = cache.last() <= cache.committed;
-        let recovery = if is_all_committed { None } else { cache.last().map(|last| last.index()) };
+        let recovery_index =
+            if is_all_committed { None } else { cache.last().map(|last| last.index()) };
 
         // The log is intact, so the WAL and the note may be modified from here on.
-        let wal = Wal::open(files, &startup::wal_path(path), limits.wal_bytes).map_err(unusable)?;
-        let log_files = LogFiles { disk, wal, gap_check, lock };
-        let (open, closed) = CloseSignal::new(env);
-        let (mut writer, handle) = LogWriter::new(env, log_files, cache, limits.cache_bytes, open);
+        let wal = Wal::open(disk, &startup::wal_path(path), limits.wal_bytes).map_err(unusable)?;
+        let log_files = LogFiles { db, wal, gap_check, lock };
+        let (close_guard, closed) = CloseSignal::new(env);
+        let (mut writer, handle) =
+            LogWriter::new(env, log_files, cache, limits.cache_bytes, close_guard);
         writer.recover(&wal_only).map_err(unusable)?;
         copy.discard().map_err(unusable)?;
 
         env.threads.spawn_thread("raft-io", Box::new(move || writer.run())).map_err(unusable)?;
-        Ok((Self::new(handle, recovery), closed))
+        Ok((Self::new(handle, recovery_index), closed))
     }
 
-    fn new(writer: WriterHandle, recovery: Option<u64>) -> Self {
+    fn new(writer: WriterHandle, recovery_index: Option<u64>) -> Self {
         Self {
             cache: writer.cache,
             queue: writer.queue,
             durable: writer.durable,
-            recovery: Arc::new(Mutex::new(recovery)),
+            recovery_index: Arc::new(Mutex::new(recovery_index)),
             sync_times: writer.sync_times,
             vote_progress: Arc::default(),
             growth: Arc::default(),
@@ -229,7 +235,7 @@ impl LogStore {
     /// The commit index on disk dates from the last checkpoint, so any entry in the log may have
     /// been applied. Truncated entries are excluded, because they were never committed.
     pub fn recovery(&self) -> Option<u64> {
-        *self.recovery.lock().expect("no panic while held")
+        *self.recovery_index.lock().expect("no panic while held")
     }
 
     /// Returns the index up to which to purge a log of more than `bytes_max` bytes, or none if the
@@ -238,7 +244,7 @@ impl LogStore {
         self.cache().purge_point(bytes_max)
     }
 
-    /// Waits until the log has grown by about [`MARK_BYTES`] since the last call. Only one task may
+    /// Waits until the log has grown by about [`SAMPLE_BYTES`] since the last call. Only one task may
     /// call this.
     pub async fn grown(&self) {
         self.growth.notified().await;
@@ -257,7 +263,7 @@ impl LogStore {
 
     /// Returns whether this index is before the first entry that the log still has.
     pub fn is_purged(&self, index: u64) -> bool {
-        index < self.cache().begin()
+        index < self.cache().first_index()
     }
 
     /// Returns whether this node has never voted or stored a log entry.
@@ -274,7 +280,7 @@ impl LogStore {
     /// Returns the entries in memory from this index on, without reading the disk.
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn cached_entries(&self, first: u64) -> Vec<LogEntry> {
-        self.cache().read(first..u64::MAX, usize::MAX).1
+        self.cache().read(first..u64::MAX, usize::MAX).cached
     }
 
     fn cache(&self) -> MutexGuard<'_, LogCache> {
@@ -290,7 +296,7 @@ impl LogStore {
     /// Purged entries are omitted. `bytes_max` limits each of the two parts.
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         loop {
-            let (on_disk, cached) = self.cache().read(start..end, bytes_max);
+            let CacheRead { on_disk, cached } = self.cache().read(start..end, bytes_max);
             if on_disk.is_empty() {
                 return Ok(cached);
             }
@@ -298,11 +304,11 @@ impl LogStore {
             // Only the writer's thread may use sled.
             let (reply, response) = oneshot::channel();
             self.send(LogOp::Read { from: on_disk.start, to: on_disk.end, bytes_max, reply })?;
-            let mut entries = response.await.map_err(|_| log_closed())??;
+            let mut entries = wait_for_writer(response).await?;
 
             // The entries were purged while the read was queued. Retry from the new start of the
             // log.
-            if entries.is_empty() && self.cache().begin() > on_disk.start {
+            if entries.is_empty() && self.cache().first_index() > on_disk.start {
                 continue;
             }
 
@@ -313,7 +319,7 @@ impl LogStore {
             }
 
             // Only the byte limit may end a read early, and it never excludes the first entry.
-            if bytes_max == usize::MAX || entries.is_empty() {
+            if bytes_max == NO_BYTE_LIMIT || entries.is_empty() {
                 return Err(io::Error::other(format!("the log holds no entries {on_disk:?}")));
             }
             return Ok(entries);
@@ -322,9 +328,9 @@ impl LogStore {
 
     /// Reads the entries `start..end`, and fails if the first one is missing.
     async fn read_to_apply(&self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
-        let entries = self.read(start, end, usize::MAX).await?;
+        let entries = self.read(start, end, NO_BYTE_LIMIT).await?;
 
-        if lack_beginning(&entries, start) || (entries.is_empty() && start < end) {
+        if starts_too_late(&entries, start) || (entries.is_empty() && start < end) {
             let reason = format!("entry {start} must be applied, but is no longer in the log");
             return Err(io::Error::other(reason));
         }
@@ -333,15 +339,20 @@ impl LogStore {
 }
 
 /// Creates the log's directory if necessary, and locks it until the returned file is closed.
-fn lock_directory(files: &dyn Disk, path: &Path) -> Result<Box<dyn DiskFile>, RaftStartError> {
+fn lock_directory(disk: &dyn Disk, path: &Path) -> Result<Box<dyn DiskFile>, RaftStartError> {
     let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
-    files.create_directory(path).map_err(unusable)?;
+    disk.create_directory(path).map_err(unusable)?;
 
-    let lock = files.open(&path.join("lock")).map_err(unusable)?;
+    let lock = disk.open(&path.join("lock")).map_err(unusable)?;
     if !lock.try_lock().map_err(unusable)? {
         return Err(RaftStartError::InUse { path: path.to_owned() });
     }
     Ok(lock)
+}
+
+/// Waits for the result of a queued request. Fails if the writer stops before it responds.
+async fn wait_for_writer<T>(response: oneshot::Receiver<io::Result<T>>) -> io::Result<T> {
+    response.await.unwrap_or_else(|_| Err(log_closed()))
 }
 
 fn log_closed() -> io::Error {
@@ -364,24 +375,24 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 /// Returns whether the first entries from `start` on are missing because they were purged.
-fn lack_beginning(entries: &[LogEntry], start: u64) -> bool {
+fn starts_too_late(entries: &[LogEntry], start: u64) -> bool {
     entries.first().is_some_and(|first| first.log_id.index() != start)
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+    async fn try_get_log_entries<Indexes: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
-        range: RB,
+        range: Indexes,
     ) -> io::Result<Vec<LogEntry>> {
         let (start, end) = bounds(&range);
-        self.read(start, end, usize::MAX).await
+        self.read(start, end, NO_BYTE_LIMIT).await
     }
 
     /// Reads the entries to apply. A missing entry is an error, because skipping it would make the
     /// replicas diverge.
-    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+    async fn entries_stream<Indexes: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
-        range: RB,
+        range: Indexes,
     ) -> impl Stream<Item = io::Result<LogEntry>> + OptionalSend {
         let (start, end) = bounds(&range);
 
@@ -402,7 +413,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
         // If the entries were purged meanwhile, return none. openraft then sends a heartbeat, and
         // learns from the response that the peer needs a snapshot. An error would stop this node.
-        Ok(if lack_beginning(&entries, start) { Vec::new() } else { entries })
+        Ok(if starts_too_late(&entries, start) { Vec::new() } else { entries })
     }
 }
 
@@ -436,7 +447,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.set_vote_progress(VoteProgress::Saving(*vote));
             let (done, saved) = oneshot::channel();
             self.send(LogOp::SaveVote { vote: *vote, done: Some(done) })?;
-            saved.await.map_err(|_| log_closed())??;
+            wait_for_writer(saved).await?;
         }
 
         self.cache().vote = Some(*vote);
@@ -458,19 +469,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(self.cache().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
+    async fn append<Entries>(
+        &mut self,
+        entries: Entries,
+        callback: IOFlushed<TypeConfig>,
+    ) -> io::Result<()>
     where
-        I: IntoIterator<Item = LogEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        Entries: IntoIterator<Item = LogEntry> + OptionalSend,
+        Entries::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().collect::<Vec<_>>();
 
         // The entries must be readable on return, because replication reads them immediately.
         {
             let mut cache = self.cache();
-            let marks_before = cache.written() / MARK_BYTES;
+            let samples_before = cache.written() / SAMPLE_BYTES;
             entries.iter().for_each(|entry| cache.push(entry.clone()));
-            if cache.written() / MARK_BYTES > marks_before {
+            if cache.written() / SAMPLE_BYTES > samples_before {
                 self.growth.notify_one();
             }
         }
@@ -497,13 +512,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.cache().truncate_after(last_log_id);
 
         // The truncated entries were never applied, so reads must not wait for their indexes.
-        if let Some(recovery) = &mut *self.recovery.lock().expect("no panic while held") {
-            *recovery = (*recovery).min(last_kept.unwrap_or(0));
+        if let Some(recovery_index) = &mut *self.recovery_index.lock().expect("no panic while held")
+        {
+            *recovery_index = (*recovery_index).min(last_kept.unwrap_or(0));
         }
 
         let (done, truncated) = oneshot::channel();
         self.send(LogOp::Truncate { after: last_log_id, done })?;
-        truncated.await.map_err(|_| log_closed())?
+        wait_for_writer(truncated).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {

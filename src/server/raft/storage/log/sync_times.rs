@@ -12,27 +12,29 @@ use crate::metrics::histogram;
 const PERIOD: Duration = Duration::from_secs(10);
 /// Upper bound of a recorded time, in microseconds.
 const MICROS_MAX: u64 = 600_000_000;
+/// The precision of a recorded time: two decimal digits, or about 1%.
+const SIGNIFICANT_DIGITS: u8 = 2;
 
 /// The durations of one log's syncs. Every write to `cp` waits for a sync on a majority.
 ///
 /// No lock is held during a sync, so that a hanging disk can be reported while it hangs.
 pub struct SyncTimes {
     /// The histogram of the node's metrics.
-    all: OnceLock<Arc<histogram::Histogram>>,
-    recent: Mutex<Recent>,
+    metric: OnceLock<Arc<histogram::Histogram>>,
+    recent: Mutex<RecentSyncs>,
     /// When the log writer started its current operation. Any of its reads or writes may hang.
     busy_since: Mutex<Option<Instant>>,
 }
 
 /// The durations of the syncs in the current and the previous [`PERIOD`], in microseconds. There
 /// are two periods, so that the summary is not empty whenever a new period begins.
-struct Recent {
+struct RecentSyncs {
     /// When the current period began.
-    began: Instant,
-    present: Histogram<u32>,
-    former: Histogram<u32>,
+    period_start: Instant,
+    current: Histogram<u32>,
+    previous: Histogram<u32>,
     /// When the sync in progress started.
-    in_progress: Option<Instant>,
+    syncing_since: Option<Instant>,
 }
 
 /// Durations of the syncs of the last 10 to 20 seconds.
@@ -44,31 +46,32 @@ pub struct SyncSummary {
 
 impl Default for SyncTimes {
     fn default() -> Self {
-        let empty = Histogram::new_with_max(MICROS_MAX, 2).expect("the bounds are in order");
-        let recent = Recent {
-            began: Instant::now(),
-            present: empty.clone(),
-            former: empty,
-            in_progress: None,
+        let empty = Histogram::new_with_max(MICROS_MAX, SIGNIFICANT_DIGITS)
+            .expect("the bounds are in order");
+        let recent = RecentSyncs {
+            period_start: Instant::now(),
+            current: empty.clone(),
+            previous: empty,
+            syncing_since: None,
         };
-        Self { all: OnceLock::new(), recent: Mutex::new(recent), busy_since: Mutex::default() }
+        Self { metric: OnceLock::new(), recent: Mutex::new(recent), busy_since: Mutex::default() }
     }
 }
 
 impl SyncTimes {
     /// Runs a sync and records how long it takes.
     pub fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
-        let began = Instant::now();
-        self.recent(began).in_progress = Some(began);
+        let started = Instant::now();
+        self.lock_and_rotate(started).syncing_since = Some(started);
 
         let result = sync();
         let ended = Instant::now();
 
-        let mut recent = self.recent(ended);
-        recent.in_progress = None;
-        recent.present.saturating_record(micros(ended - began));
-        if let Some(all) = self.all.get() {
-            all.record(ended - began);
+        let mut recent = self.lock_and_rotate(ended);
+        recent.syncing_since = None;
+        recent.current.saturating_record(micros(ended - started));
+        if let Some(metric) = self.metric.get() {
+            metric.record(ended - started);
         }
         result
     }
@@ -85,8 +88,8 @@ impl SyncTimes {
     }
 
     /// Records the times of all further syncs in this histogram, too.
-    pub fn record_in(&self, all: Arc<histogram::Histogram>) {
-        let _ = self.all.set(all);
+    pub fn record_in(&self, metric: Arc<histogram::Histogram>) {
+        let _ = self.metric.set(metric);
     }
 
     /// Summarises recent syncs, or returns `None` if there were none. A hanging sync is included as
@@ -105,32 +108,32 @@ impl SyncTimes {
     /// Returns the times of both periods in one histogram.
     fn recent_micros(&self) -> Histogram<u32> {
         let now = Instant::now();
-        let recent = self.recent(now);
-        let mut times = recent.former.clone();
-        times.add(&recent.present).expect("both have the same bounds");
+        let recent = self.lock_and_rotate(now);
+        let mut times = recent.previous.clone();
+        times.add(&recent.current).expect("both have the same bounds");
 
         // A sync that never ends would otherwise never be seen.
-        let in_progress = recent.in_progress.map_or(0, |began| micros(now - began));
-        if in_progress > times.max() {
-            times.saturating_record(in_progress);
+        let unfinished = recent.syncing_since.map_or(0, |started| micros(now - started));
+        if unfinished > times.max() {
+            times.saturating_record(unfinished);
         }
         times
     }
 
     /// Returns the recent times, without those that are too old at `now`.
-    fn recent(&self, now: Instant) -> MutexGuard<'_, Recent> {
+    fn lock_and_rotate(&self, now: Instant) -> MutexGuard<'_, RecentSyncs> {
         let mut recent = self.recent.lock().expect("no panic while held");
 
         // No timer ends a period. The first access after its end does, which may be much later.
-        let age = now.saturating_duration_since(recent.began);
+        let age = now.saturating_duration_since(recent.period_start);
         if age >= PERIOD {
-            let Recent { present, former, .. } = &mut *recent;
-            std::mem::swap(present, former);
-            present.reset();
+            let RecentSyncs { current, previous, .. } = &mut *recent;
+            std::mem::swap(current, previous);
+            current.reset();
             if age >= 2 * PERIOD {
-                former.reset();
+                previous.reset();
             }
-            recent.began = now;
+            recent.period_start = now;
         }
         recent
     }
@@ -172,8 +175,8 @@ mod tests {
         let times = SyncTimes::default();
         times.time(|| {});
         let later = |periods| Instant::now() + periods * PERIOD;
-        assert_eq!(times.recent(later(1)).former.len(), 1);
-        let recent = times.recent(later(3));
-        assert!(recent.former.is_empty() && recent.present.is_empty());
+        assert_eq!(times.lock_and_rotate(later(1)).previous.len(), 1);
+        let recent = times.lock_and_rotate(later(3));
+        assert!(recent.previous.is_empty() && recent.current.is_empty());
     }
 }

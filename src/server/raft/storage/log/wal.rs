@@ -7,7 +7,7 @@
 //! written to sled, and the WAL restarts from the beginning.
 //!
 //! Each pass through the file has a *generation* id, and sled stores the id of the valid generation
-//! ([`layout::WAL_FILE`]). The next id is written to sled after all entries of the current
+//! ([`layout::WAL_GENERATION`]). The next id is written to sled after all entries of the current
 //! generation, and before anything that the WAL cannot hold: a vote, a truncation, or a purge
 //! beyond the end of the log. After a crash, sled recovers a prefix of its writes. Therefore:
 //!
@@ -33,13 +33,13 @@ const PAGE_LEN: usize = 4096;
 /// The alignment of records, so that no header spans two sectors.
 const RECORD_ALIGN: usize = 64;
 /// A record's header: the generation, the index of the first entry, and the length of the entries.
-const HEAD_LEN: usize = 8 + 8 + 4;
+const HEADER_LEN: usize = 8 + 8 + 4;
 const CRC_LEN: usize = 4;
 
 /// The WAL's file, and the record that is being collected for the next commit.
 ///
 /// The caller must follow these rules, and debug builds assert the first two:
-/// - A record is written only if it [fits](Self::has_room). The file never grows, so that a sync
+/// - A record is written only if it [fits](Self::record_fits). The file never grows, so that a sync
 ///   has no metadata to commit.
 /// - A generation begins only after the previous one has ended. With an unchanged id, recovery
 ///   could not distinguish new records from old ones.
@@ -54,7 +54,7 @@ pub struct Wal {
     generation: u64,
     /// The position of the next record. It is `None` from the end of one generation until the next
     /// one begins, and no record fits meanwhile.
-    end: Option<usize>,
+    write_offset: Option<usize>,
     /// The next record, without its checksum.
     record: Vec<u8>,
 }
@@ -69,8 +69,8 @@ impl Wal {
         if filled < len {
             // Write page by page. Linux would cache one large write as one large page, and scan all
             // of it at each sync.
-            for at in (filled..len).step_by(PAGE_LEN) {
-                file.write_at(&[0; PAGE_LEN][..PAGE_LEN.min(len - at)], at as u64)?;
+            for offset in (filled..len).step_by(PAGE_LEN) {
+                file.write_at(&[0; PAGE_LEN][..PAGE_LEN.min(len - offset)], offset as u64)?;
             }
 
             // The file may be new, so its name must become durable too (protocol S1).
@@ -80,7 +80,7 @@ impl Wal {
             }
         }
 
-        Ok(Self { file, len, generation: 0, end: Some(0), record: Vec::new() })
+        Ok(Self { file, len, generation: 0, write_offset: Some(0), record: Vec::new() })
     }
 
     /// Adds an entry to the next record.
@@ -96,23 +96,23 @@ impl Wal {
     }
 
     /// Returns whether the next record fits.
-    pub fn has_room(&self) -> bool {
-        self.end.is_some_and(|end| end + self.record.len() + CRC_LEN <= self.len)
+    pub fn record_fits(&self) -> bool {
+        self.write_offset.is_some_and(|offset| offset + self.record.len() + CRC_LEN <= self.len)
     }
 
     /// Writes the record, if it has any entries, and returns the file to sync.
     pub fn write(&mut self) -> io::Result<&dyn DiskFile> {
-        if let Some(at) = self.end
+        if let Some(offset) = self.write_offset
             && !self.record.is_empty()
         {
-            debug_assert!(self.has_room(), "{} bytes do not fit at {at}", self.record.len());
+            debug_assert!(self.record_fits(), "{} bytes do not fit at {offset}", self.record.len());
 
-            let entries_len = (self.record.len() - HEAD_LEN) as u32;
-            self.record[HEAD_LEN - 4..HEAD_LEN].copy_from_slice(&entries_len.to_le_bytes());
+            let entries_len = (self.record.len() - HEADER_LEN) as u32;
+            self.record[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&entries_len.to_le_bytes());
             self.record.put_u32_le(crc32c::crc32c(&self.record));
 
-            self.file.write_at(&self.record, at as u64)?;
-            self.end = Some(at + self.record.len().next_multiple_of(RECORD_ALIGN));
+            self.file.write_at(&self.record, offset as u64)?;
+            self.write_offset = Some(offset + self.record.len().next_multiple_of(RECORD_ALIGN));
             self.record.clear();
         }
         Ok(&*self.file)
@@ -121,13 +121,18 @@ impl Wal {
     /// Returns whether the generation has begun and has no records, so that sled has everything
     /// that this file has.
     pub fn is_empty(&self) -> bool {
-        self.end == Some(0)
+        self.write_offset == Some(0)
     }
 
     /// Ends the generation, and returns the next id to store in sled. Returns `None` if the
     /// generation has already ended.
     pub fn end_generation(&mut self, env: &Env) -> Option<u64> {
-        self.end.take()?;
+        let has_ended = self.write_offset.is_none();
+        if has_ended {
+            return None;
+        }
+
+        self.write_offset = None;
         self.generation = env.random();
         Some(self.generation)
     }
@@ -135,9 +140,9 @@ impl Wal {
     /// Begins the next generation, whose id must be durable in sled by now. The entries of an
     /// unwritten record are dropped, because sled has them too.
     pub fn begin_generation(&mut self) {
-        debug_assert_eq!(self.end, None, "the previous generation has not ended");
+        debug_assert_eq!(self.write_offset, None, "the previous generation has not ended");
 
-        self.end = Some(0);
+        self.write_offset = Some(0);
         self.record.clear();
     }
 }
@@ -151,13 +156,13 @@ pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> io::Result<Vec<L
 
     let mut rest = Bytes::from(file);
     let mut entries = Vec::new();
-    while let Some((first, record)) = next_record(&mut rest, generation) {
+    while let Some((first, record)) = take_record(&mut rest, generation) {
         entries.extend(layout::get_entries(first, record).map_err(io::Error::other)?);
     }
 
     // Only the last record may be torn, because each is written after its predecessor is durable.
     // A further header of this generation therefore means that the invalid record is damaged.
-    if rest.chunks(RECORD_ALIGN).skip(1).any(|piece| piece.starts_with(generation)) {
+    if rest.chunks(RECORD_ALIGN).skip(1).any(|block| block.starts_with(generation)) {
         return Err(io::Error::other("the write-ahead log (journal) is damaged in the middle"));
     }
     Ok(entries)
@@ -165,17 +170,17 @@ pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> io::Result<Vec<L
 
 /// Takes the next record, and returns the index of its first entry and its encoded entries. Returns
 /// `None` and takes nothing if the record is torn or belongs to another generation.
-fn next_record(rest: &mut Bytes, generation: &[u8]) -> Option<(u64, Bytes)> {
-    let mut head = rest.get(..HEAD_LEN)?.strip_prefix(generation)?;
-    let first = head.get_u64_le();
-    let end = HEAD_LEN + head.get_u32_le() as usize;
+fn take_record(rest: &mut Bytes, generation: &[u8]) -> Option<(u64, Bytes)> {
+    let mut header = rest.get(..HEADER_LEN)?.strip_prefix(generation)?;
+    let first = header.get_u64_le();
+    let end = HEADER_LEN + header.get_u32_le() as usize;
 
     let crc = rest.get(end..end + CRC_LEN)?;
     if crc32c::crc32c(&rest[..end]).to_le_bytes() != crc {
         return None;
     }
 
-    let entries = rest.slice(HEAD_LEN..end);
+    let entries = rest.slice(HEADER_LEN..end);
     rest.advance((end + CRC_LEN).next_multiple_of(RECORD_ALIGN).min(rest.len()));
     Some((first, entries))
 }
@@ -221,7 +226,7 @@ mod tests {
         let forged = fs::read(&path).unwrap()[..RECORD_ALIGN].to_vec();
         // An entry that is filled with forged records, one at each offset where a later record may
         // end.
-        let in_head = HEAD_LEN + 4 + 9;
+        let in_head = HEADER_LEN + 4 + 9;
         let content = [vec![0; RECORD_ALIGN - in_head], forged.repeat(20)].concat();
         let old_again = next_generation(&mut wal);
         write(&mut wal, &[&[entry(6, &content)]]);
@@ -232,7 +237,7 @@ mod tests {
         assert_eq!(read(&SystemDisk, &path, &new).unwrap(), [entry(6, b"new")]);
         // If the client had known the generation, its forged record would be accepted.
         let mut rest = Bytes::from(fs::read(&path).unwrap()).slice(RECORD_ALIGN..);
-        assert_eq!(next_record(&mut rest, &old).map(|(first, _)| first), Some(7));
+        assert_eq!(take_record(&mut rest, &old).map(|(first, _)| first), Some(7));
     }
 
     #[test]
@@ -245,7 +250,7 @@ mod tests {
         write(&mut wal, &[&entries[..2], &entries[2..3], &entries[3..]]);
         assert_eq!(read(&SystemDisk, &path, &generation).unwrap(), entries);
 
-        let whole = fs::read(&path).unwrap()[..wal.end.unwrap()].to_vec();
+        let whole = fs::read(&path).unwrap()[..wal.write_offset.unwrap()].to_vec();
         let last = whole.len() - 3 * RECORD_ALIGN;
         let mut rejected = 0;
         let mut hidden = 0;

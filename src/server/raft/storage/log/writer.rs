@@ -17,11 +17,11 @@ use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::cache::{self, LogCache};
+use super::cache::{self, KEEP_NONE, LogCache};
 use super::chunks;
 use super::durable::SledDatabase;
 use super::gap_check::{GapCheck, LogEnd};
-use super::layout::{self, ChunkWriter};
+use super::layout::{self, ChunkWriter, EncodedChunk};
 use super::sync_times::SyncTimes;
 use super::wal::Wal;
 use crate::env::Env;
@@ -36,12 +36,12 @@ const GROUP_ENTRIES_MAX: usize = 4096;
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum time between two checkpoints under load. It ensures that a full disk is noticed
 /// soon, although the WAL never grows, and that a restarted node has a recent commit index.
-const WAL_TIME_MAX: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The time after which an idle log writes the commit index to disk. Under load, checkpoints do
 /// that.
-const COMMITTED_IDLE: Duration = Duration::from_millis(50);
-/// The limit to which [`COMMITTED_IDLE`] is doubled while the last entries stay uncommitted.
-const COMMITTED_IDLE_MAX: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+/// The limit to which [`IDLE_TIMEOUT_MIN`] is doubled while the last entries stay uncommitted.
+const IDLE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// The channel on which the thread responds to a request.
 type Reply<T> = oneshot::Sender<io::Result<T>>;
@@ -85,7 +85,7 @@ impl Waiter {
 
 /// The open files of one log.
 pub struct LogFiles {
-    pub disk: SledDatabase,
+    pub db: SledDatabase,
     pub wal: Wal,
     pub gap_check: GapCheck,
     /// The file whose lock keeps other processes out of the directory.
@@ -122,10 +122,10 @@ pub struct WriterHandle {
 /// a sync, and is moved back durably before a truncation.
 pub struct LogWriter {
     env: Env,
-    disk: SledDatabase,
+    db: SledDatabase,
     wal: Wal,
     /// The time of the first record in the WAL's current generation.
-    wal_began: Instant,
+    generation_started: Instant,
     sync_times: Arc<SyncTimes>,
     gap_check: GapCheck,
     /// Dropped after the log's files, so that no other process opens them before they are closed.
@@ -146,13 +146,13 @@ pub struct LogWriter {
     /// The open chunk: the last entries of the log, which sled does not have yet.
     chunk: ChunkWriter,
     /// The chunks before the open one that sled does not have yet, each with its first index.
-    full_chunks: Vec<(u64, Vec<u8>)>,
+    full_chunks: Vec<EncodedChunk>,
     /// Chunks below this index are still to be deleted.
     purge_below: Option<u64>,
     /// True if a batch of purged chunks was deleted since the last checkpoint.
     has_unsynced_deletions: bool,
     /// Dropped last, when the database is closed.
-    _open: oneshot::Sender<()>,
+    _close_guard: oneshot::Sender<()>,
 }
 
 impl LogWriter {
@@ -164,7 +164,7 @@ impl LogWriter {
         files: LogFiles,
         cache: LogCache,
         cache_bytes_max: usize,
-        open: oneshot::Sender<()>,
+        close_guard: oneshot::Sender<()>,
     ) -> (Self, WriterHandle) {
         let last = cache.last();
         let vote = cache.vote;
@@ -181,9 +181,9 @@ impl LogWriter {
 
         let writer = Self {
             env: env.clone(),
-            disk: files.disk,
+            db: files.db,
             wal: files.wal,
-            wal_began: Instant::now(),
+            generation_started: Instant::now(),
             sync_times: handle.sync_times.clone(),
             gap_check: files.gap_check,
             _lock: files.lock,
@@ -199,7 +199,7 @@ impl LogWriter {
             full_chunks: Vec::new(),
             purge_below: None,
             has_unsynced_deletions: false,
-            _open: open,
+            _close_guard: close_guard,
         };
         (writer, handle)
     }
@@ -208,20 +208,20 @@ impl LogWriter {
     pub fn recover(&mut self, wal_only: &[LogEntry]) -> io::Result<()> {
         // A crash may have left the first pieces of the entry that follows sled's last one.
         let first_missing = self.next_index() - wal_only.len() as u64;
-        chunks::remove_chunks_from(&self.disk, first_missing)?;
+        chunks::remove_chunks_from(&self.db, first_missing)?;
         self.add_to_chunk(wal_only);
-        self.end_wal()?;
+        self.end_wal_generation()?;
 
         // Write the format last, because startup rejects a log that has a format but no generation.
-        self.disk.insert(layout::META, vec![layout::DATA_FORMAT])?;
+        self.db.insert(layout::META, vec![layout::DATA_FORMAT])?;
         self.checkpoint()?;
 
         // The entries from the WAL had to stay in memory until sled had them.
-        self.cache().evict(self.cache_bytes_max, u64::MAX);
+        self.cache().evict(self.cache_bytes_max, KEEP_NONE);
 
         // Sync the note even if it is unchanged, because the previous process may have been killed
         // before it synced the file (protocol S3).
-        self.gap_check.note_durably(LogEnd { last: self.last, vote: self.vote })
+        self.gap_check.record_durably(LogEnd { last: self.last, vote: self.vote })
     }
 
     /// Runs until every sender of the queue is dropped, or until a storage error occurs.
@@ -235,7 +235,7 @@ impl LogWriter {
             self.sync_times.set_busy(true);
             let result = match received {
                 Some(Some(op)) => {
-                    idle_timeout = Some(COMMITTED_IDLE);
+                    idle_timeout = Some(IDLE_TIMEOUT_MIN);
                     self.commit_group(op)
                 }
                 None => self.on_idle(&mut idle_timeout),
@@ -250,7 +250,7 @@ impl LogWriter {
                 (self.env.fatal)(&format!(
                     "cannot write the Raft log in {}: {e}; this server stops, because it can no \
                      longer guarantee durability",
-                    self.disk.path().display()
+                    self.db.path().display()
                 ));
                 return;
             }
@@ -274,7 +274,7 @@ impl LogWriter {
         );
         debug_assert!(full_chunks.is_empty(), "sled lacks {} full chunks", full_chunks.len());
         debug_assert!(
-            vote == durable_vote || !self.wal.has_room(),
+            vote == durable_vote || !self.wal.record_fits(),
             "{vote:?} has replaced {durable_vote:?}, but the next commit is no checkpoint"
         );
     }
@@ -286,9 +286,9 @@ impl LogWriter {
         } else if let Some(elapsed) = *timeout {
             // The commit index advances in the cache without a request to this thread, so poll it
             // until it has reached the end of the log.
-            let is_all_committed = self.committed() >= self.last;
+            let is_all_committed = self.storable_commit_index() >= self.last;
             *timeout =
-                if is_all_committed { None } else { Some((elapsed * 2).min(COMMITTED_IDLE_MAX)) };
+                if is_all_committed { None } else { Some((elapsed * 2).min(IDLE_TIMEOUT_MAX)) };
         }
 
         self.checkpoint_if_changed()
@@ -307,7 +307,7 @@ impl LogWriter {
     /// Executes this request and those queued behind it, and makes them durable with one commit.
     fn commit_group(&mut self, first: LogOp) -> io::Result<()> {
         let mut waiters = Vec::new();
-        let mut result = self.write_group(first, &mut waiters);
+        let mut result = self.execute_group(first, &mut waiters);
 
         // A group for which nobody waits, such as a read or a purge, needs no sync.
         if result.is_ok() && !waiters.is_empty() {
@@ -320,11 +320,11 @@ impl LogWriter {
         }
         result?;
 
-        self.tidy_up()
+        self.clean_up_after_group()
     }
 
     /// Writes this request and those in the queue, up to the limits of a group.
-    fn write_group(&mut self, mut op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
+    fn execute_group(&mut self, mut op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
         let mut group_entries = 0;
         let mut group_bytes = 0;
 
@@ -333,7 +333,7 @@ impl LogWriter {
                 group_entries += entries.len();
                 group_bytes += entries.iter().map(cache::entry_bytes).sum::<usize>();
             }
-            self.write(op, waiters)?;
+            self.execute(op, waiters)?;
 
             if group_entries >= GROUP_ENTRIES_MAX || group_bytes >= GROUP_BYTES_MAX {
                 return Ok(());
@@ -344,7 +344,7 @@ impl LogWriter {
     }
 
     /// Executes one request without committing it, and adds its caller to `waiters`.
-    fn write(&mut self, op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
+    fn execute(&mut self, op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
         match op {
             LogOp::Append { entries, flushed } => {
                 // openraft only needs the highest durable index, and each callback wakes its task.
@@ -361,15 +361,18 @@ impl LogWriter {
             }
 
             LogOp::SaveVote { vote, done } => {
-                waiters.extend(done.map(Waiter::Done));
-                self.end_wal()?;
-                self.disk.insert(layout::VOTE, vote.encode())?;
+                if let Some(done) = done {
+                    waiters.push(Waiter::Done(done));
+                }
+
+                self.end_wal_generation()?;
+                self.db.insert(layout::VOTE, vote.encode())?;
                 self.vote = Some(vote);
             }
 
             LogOp::Truncate { after, done } => {
                 waiters.push(Waiter::Done(done));
-                self.end_wal()?;
+                self.end_wal_generation()?;
                 self.truncate(after)?;
             }
 
@@ -377,8 +380,8 @@ impl LogWriter {
 
             // The cache may have evicted entries that are still in the open chunk.
             LogOp::Read { from, to, bytes_max, reply } => {
-                self.end_chunk()?;
-                let _ = reply.send(chunks::read_entries(&self.disk, from, to, bytes_max));
+                self.write_buffered_entries()?;
+                let _ = reply.send(chunks::read_entries(&self.db, from, to, bytes_max));
             }
         }
         Ok(())
@@ -387,31 +390,38 @@ impl LogWriter {
     /// Makes everything written so far durable, and publishes the new durable index.
     fn commit(&mut self) -> io::Result<()> {
         if self.wal.is_empty() {
-            self.wal_began = Instant::now();
+            self.generation_started = Instant::now();
         }
 
-        // The common case is one write and one sync of the WAL. After `end_wal`, it has no room.
-        if self.wal.has_room() && self.wal_began.elapsed() < WAL_TIME_MAX {
-            let Self { wal, disk, sync_times, .. } = self;
-            sync_times.time(|| disk.sync(wal.write()?))?;
+        // The common case is one write and one sync of the WAL. After `end_wal_generation`, it has no room.
+        if self.wal.record_fits() && self.generation_started.elapsed() < CHECKPOINT_INTERVAL_MAX {
+            let Self { wal, db, sync_times, .. } = self;
+            sync_times.time(|| {
+                let file = wal.write()?;
+                db.sync(file)
+            })?;
         } else {
             self.checkpoint()?;
         }
         debug_assert_eq!(self.vote, self.durable_vote, "a commit covers the vote");
 
-        self.gap_check.note(LogEnd { last: self.last, vote: self.vote })?;
+        self.gap_check.record(LogEnd { last: self.last, vote: self.vote })?;
 
         // Publish the index before the waiters are notified, because they must see the new value.
         let next = self.next_index();
-        self.durable.send_if_modified(|durable| std::mem::replace(durable, next) != next);
+        self.durable.send_if_modified(|durable| {
+            let has_changed = next != *durable;
+            *durable = next;
+            has_changed
+        });
         Ok(())
     }
 
     /// Makes everything written so far durable in sled, and begins a new WAL generation.
     fn checkpoint(&mut self) -> io::Result<()> {
-        self.end_wal()?;
+        self.end_wal_generation()?;
         self.store_committed()?;
-        self.sync_times.time(|| self.disk.commit())?;
+        self.sync_times.time(|| self.db.commit())?;
 
         // Only now may the WAL be overwritten, because recovery no longer needs its records.
         self.wal.begin_generation();
@@ -422,22 +432,22 @@ impl LogWriter {
 
     /// Forces the next commit to be a checkpoint. Call this before writing anything to sled that
     /// the WAL cannot hold.
-    fn end_wal(&mut self) -> io::Result<()> {
+    fn end_wal_generation(&mut self) -> io::Result<()> {
         // The entries come first, because recovery ignores the WAL once sled has the next id.
-        self.end_chunk()?;
+        self.write_buffered_entries()?;
 
         if let Some(next_id) = self.wal.end_generation(&self.env) {
-            self.disk.insert(layout::WAL_FILE, next_id.to_le_bytes().to_vec())?;
+            self.db.insert(layout::WAL_GENERATION, next_id.to_le_bytes().to_vec())?;
         }
         Ok(())
     }
 
     /// Does the work that no caller waits for.
-    fn tidy_up(&mut self) -> io::Result<()> {
+    fn clean_up_after_group(&mut self) -> io::Result<()> {
         self.write_full_chunks()?;
 
         // Uncommitted entries stay in memory, because they have yet to be replicated and applied.
-        let committed = self.committed().map_or(0, |committed| committed.index());
+        let committed = self.storable_commit_index().map_or(0, |committed| committed.index());
         self.cache().evict(self.cache_bytes_max, committed);
 
         // A follower that catches up with a new leader may receive a whole log before the commit
@@ -454,21 +464,25 @@ impl LogWriter {
     /// Adds entries to the open chunk, which is written to sled when it is full.
     fn add_to_chunk(&mut self, entries: &[LogEntry]) {
         for entry in entries {
-            self.full_chunks.extend(self.chunk.push(entry));
+            if let Some(full) = self.chunk.push(entry) {
+                self.full_chunks.push(full);
+            }
             self.last = Some(entry.log_id);
         }
     }
 
     /// Writes all buffered entries to sled.
-    fn end_chunk(&mut self) -> io::Result<()> {
-        self.full_chunks.extend(self.chunk.finish());
+    fn write_buffered_entries(&mut self) -> io::Result<()> {
+        if let Some(chunk) = self.chunk.finish() {
+            self.full_chunks.push(chunk);
+        }
         self.write_full_chunks()
     }
 
     fn write_full_chunks(&mut self) -> io::Result<()> {
-        for (first, bytes) in self.full_chunks.drain(..) {
+        for EncodedChunk { first, bytes } in self.full_chunks.drain(..) {
             for (key, value) in layout::chunk_rows(first, bytes) {
-                self.disk.insert(&key, value)?;
+                self.db.insert(&key, value)?;
             }
         }
         Ok(())
@@ -476,7 +490,7 @@ impl LogWriter {
 
     /// Returns the commit index, capped at the last written entry, because a restart applies the
     /// log up to there.
-    fn committed(&self) -> Option<LogId> {
+    fn storable_commit_index(&self) -> Option<LogId> {
         let committed = self.cache().committed?;
         let last = self.last?;
         if committed <= last {
@@ -491,14 +505,14 @@ impl LogWriter {
 
     /// Writes the commit index to sled. Returns false if sled has it already.
     fn store_committed(&mut self) -> io::Result<bool> {
-        let Some(committed) = self.committed() else { return Ok(false) };
+        let Some(committed) = self.storable_commit_index() else { return Ok(false) };
         if Some(committed) <= self.stored_committed {
             return Ok(false);
         }
 
         // The entries come first, because the commit index in sled must never be ahead of them.
-        self.end_chunk()?;
-        self.disk.insert(layout::COMMITTED, committed.encode())?;
+        self.write_buffered_entries()?;
+        self.db.insert(layout::COMMITTED, committed.encode())?;
         self.stored_committed = Some(committed);
         Ok(true)
     }
@@ -506,15 +520,18 @@ impl LogWriter {
     /// Removes the entries after this one from sled. The WAL's generation must have ended, because
     /// recovery would otherwise restore the entries from the WAL.
     fn truncate(&mut self, after: Option<LogId>) -> io::Result<()> {
-        debug_assert!(!self.wal.has_room(), "the WAL is in use while truncating after {after:?}");
+        debug_assert!(
+            !self.wal.record_fits(),
+            "the WAL is in use while truncating after {after:?}"
+        );
 
         // Move the note back first, or a crash would look like a loss of entries. Use the durable
         // vote, because the gap check must not require a vote that is not synced yet.
-        self.gap_check.note_durably(LogEnd { last: after, vote: self.durable_vote })?;
+        self.gap_check.record_durably(LogEnd { last: after, vote: self.durable_vote })?;
 
-        chunks::remove_chunks_from(&self.disk, after.map_or(0, |after| after.index() + 1))?;
+        chunks::remove_chunks_from(&self.db, after.map_or(0, |after| after.index() + 1))?;
         if let Some(after) = after {
-            chunks::shorten_last_chunk(&self.disk, after.index())?;
+            chunks::shorten_last_chunk(&self.db, after.index())?;
         }
 
         self.last = after;
@@ -526,12 +543,12 @@ impl LogWriter {
         // After a purge beyond the end of the log, the next entry does not follow the last one in
         // the WAL.
         if Some(upto) > self.last {
-            self.end_wal()?;
+            self.end_wal_generation()?;
         } else {
-            self.end_chunk()?;
+            self.write_buffered_entries()?;
         }
 
-        self.disk.insert(layout::PURGED, upto.encode())?;
+        self.db.insert(layout::PURGED, upto.encode())?;
         self.last = self.last.max(Some(upto));
         let first_kept = upto.index() + 1;
         self.purge_below = Some(first_kept);
@@ -552,13 +569,13 @@ impl LogWriter {
     fn delete_purged_chunks(&mut self) -> io::Result<()> {
         let Some(first_kept) = self.purge_below else { return Ok(()) };
 
-        let batch = chunks::next_purge_batch(&self.disk, first_kept, self.next_index())?;
+        let batch = chunks::next_purge_batch(&self.db, first_kept, self.next_index())?;
         if batch.is_last {
             self.purge_below = None;
         }
 
         self.has_unsynced_deletions = true;
-        batch.keys.iter().try_for_each(|key| self.disk.remove(key))
+        batch.keys.iter().try_for_each(|key| self.db.remove(key))
     }
 
     /// Returns the index of the next entry to be written.
