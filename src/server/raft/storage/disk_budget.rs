@@ -1,9 +1,22 @@
-//! Divides the disk between the log and the snapshots, so that there is always room for the
-//! snapshot that lets the log be purged (protocol S4).
+//! Divides the disk between the log and the snapshots (protocol S4).
 //!
-//! The budget is the free space plus sled's two files, so it adapts when other programs use the
-//! disk. sled seldom shrinks a file, but it reuses the space in it. The factors here are upper
-//! bounds that `tests/system/server/disk_budget.rs` checks against the real sled.
+//! The log can be purged only after a snapshot, and a new snapshot needs space beside the old one.
+//! A node that let its log or its table fill the disk could therefore never free any space again.
+//! To prevent that, this file derives two limits from the *budget*: the free space plus the two
+//! files in which sled stores the log and the snapshots. The files count because sled seldom
+//! shrinks a file, but reuses the space in it. The limits adapt when other programs use the disk.
+//!
+//! sled's files are up to three times as large as their data, so a budget of 3,000 MiB allows:
+//!
+//! ```text
+//!              share        holds              limit
+//! log          1,000 MiB    the entries        about 330 MiB of entries, then appends wait
+//! snapshots    2,000 MiB    two snapshots      a table of about 330 MiB, then it may not grow
+//! ```
+//!
+//! [`DiskUsage`] does this arithmetic, and [`DiskCapacity`] says which commands are still accepted
+//! as space runs out. [`DiskBudget`] shares the latest result with the rest of the node. The
+//! factors are upper bounds that `tests/system/server/disk_budget.rs` checks against the real sled.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,7 +51,8 @@ const SNAPSHOT_SLACK: u64 = 2 * SLACK_LEN;
 const LOG_SHARE_DIVISOR: u64 = 3;
 /// The lowest possible log size limit. A log is measured and purged in units of [`SAMPLE_BYTES`].
 pub const LOG_LIMIT_MIN: u64 = 2 * SAMPLE_BYTES;
-/// The bytes by which the log or the table can exceed its limit before the node notices.
+/// The bytes by which the log or the table can exceed its limit, because of writes that were
+/// admitted before the limit was reached.
 const OVERSHOOT: u64 = BACKLOG_BYTES_MAX as u64;
 
 /// A disk's capacity, expressed as the commands that it allows. Later variants allow more.
@@ -69,12 +83,13 @@ impl DiskCapacity {
     pub(crate) fn restrict(self, limits: TableLimits) -> TableLimits {
         let limit = usize::try_from(self.table_limit()).unwrap_or(usize::MAX);
 
-        // The ceiling may exceed the limit, because `DiskUsage::capacity` has left room for the
-        // overshoot.
+        // The ceiling is the hard limit of the table. It may be higher, because
+        // `DiskUsage::table_limit` has left space for the overshoot.
         let ceiling = limit.saturating_add(limit.min(OVERSHOOT as usize));
         limits.lowered_to(limit, ceiling)
     }
 
+    /// Returns whether the disk has space for a new snapshot, so that the log can be purged.
     pub fn fits_snapshot(self) -> bool {
         matches!(self, Self::Table(_))
     }
@@ -88,7 +103,7 @@ pub struct DiskUsage {
     pub space: DiskSpace,
 }
 
-/// The data of a node, in bytes.
+/// The sizes of a node's data in bytes, without sled's overhead.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DataSizes {
     /// The size of the table in memory. Its snapshot is smaller.
@@ -150,7 +165,8 @@ impl DiskUsage {
     pub fn capacity(&self, data: DataSizes) -> DiskCapacity {
         let fits_snapshot = self.fits_snapshot(data.snapshot, data.table);
 
-        // Without a snapshot the log cannot be purged, so a long log has to stop growing earlier.
+        // A log is stuck if it is long enough to be purged, but the snapshot for that does not fit.
+        // Such a log has to stop growing before the disk is completely full.
         let is_log_stuck = !fits_snapshot && data.has_long_log;
         let free_min = if is_log_stuck { self.free_min_with_stuck_log(data) } else { FREE_MIN };
         if self.free() < free_min {
@@ -173,7 +189,8 @@ impl DiskUsage {
     /// Returns the space that a log must leave free while it cannot be purged. The node needs this
     /// space to install a smaller snapshot from the leader.
     fn free_min_with_stuck_log(&self, data: DataSizes) -> u64 {
-        // A log that has exceeded its share must also leave space for the snapshot file's slack.
+        // A log file beyond its share is taking the snapshots' space. It must leave what even an
+        // empty snapshot would add to their file.
         if self.log_file > self.log_share() {
             FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, 0)
         } else {
@@ -241,7 +258,7 @@ impl DiskBudget {
         *self.state.borrow()
     }
 
-    /// Returns the last measurement as `/v1/cluster` shows it, without the sync latencies.
+    /// Returns the last measurement as `/v1/cluster` shows it. The sync latencies are left empty.
     pub fn status(&self) -> DiskStatus {
         let BudgetState { usage, capacity, .. } = self.state();
         DiskStatus {

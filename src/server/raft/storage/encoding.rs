@@ -1,9 +1,12 @@
 //! How openraft's values are written to disk and sent to peers.
 //!
+//! Votes, log ids and memberships are openraft's types, and an update of openraft may change their
+//! fields. If we serialised them directly, such an update would silently change our formats. Each
+//! value is therefore copied to a *record*, a plain struct in this file, and the record is encoded
+//! with postcard. For example, the log id of term 3 and index 7 becomes `LogIdRecord { term: 3,
+//! index: 7 }`, and then the bytes `03 07`.
+//!
 //! openraft is built without its `serde` feature, so none of its types can be encoded by accident.
-//! Each value is copied to a record type in this file, and the record is encoded with postcard. The
-//! format therefore changes only if we change a record, regardless of how an update of openraft
-//! changes its types.
 //!
 //! postcard writes no field names, so the order of the fields defines the format.
 //! `tests/data/golden/cp/` has the bytes of every record.
@@ -153,7 +156,7 @@ impl Encodable for RaftMembership {
 pub struct SnapshotMetaRecord {
     /// The last entry that the snapshot covers.
     last: Option<LogIdRecord>,
-    /// The entry that has the membership.
+    /// The id of the log entry that introduced `membership`.
     membership_at: Option<LogIdRecord>,
     membership: MembershipRecord,
 }

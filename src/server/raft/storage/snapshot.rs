@@ -1,14 +1,25 @@
-//! Snapshots on disk, in a sled database of their own, so that the log's `fdatasync` does not wait
+//! Stores snapshots of the table: builds them, receives them from the leader, reads them back, and
+//! deletes old ones. They have a sled database of their own, so that the log's syncs do not wait
 //! for them.
 //!
-//! A snapshot is published in three steps: its pieces become durable, then the record that marks it
-//! as current becomes durable, and finally the old snapshot is deleted once nobody reads it. The
-//! current snapshot is therefore always complete, and a slow build never replaces a newer snapshot.
-//! Pieces are written and read one at a time, so a snapshot needs little memory beyond the table.
+//! A snapshot can be as large as the table, so it is written, read and sent in *pieces* of 60 KiB
+//! (see [`snapshot_format`]). A crash while it is written must not destroy the previous snapshot,
+//! so each snapshot has its own id, and one small record says which id is current:
 //!
-//! The disk budget allows for two snapshots (protocol S4). A node therefore writes only one at a
-//! time, under a [`DraftPermit`]. It first deletes all snapshots except the current one, even if a
-//! slow peer is still reading an older one. That peer then restarts with the current snapshot.
+//! ```text
+//! M:current                the record: snapshot 8, its last log id, membership and checksum
+//! S <id> <piece> <row>     one row of up to 4 KiB; a full piece has 15 rows
+//! ```
+//!
+//! A snapshot goes through these states:
+//!
+//! 1. *Draft*: its pieces are being written, by a local build or as they arrive from the leader.
+//! 2. *Current*: it has been *published*, by syncing first its pieces and then the record.
+//! 3. *Garbage*: it has been replaced, or abandoned as a draft. It is deleted once nobody reads it.
+//!
+//! The disk has space for only two snapshots (protocol S4). A node therefore writes one draft at a
+//! time, under a [`DraftPermit`], and first deletes all garbage, even if a slow peer is still
+//! reading some. That peer then restarts with the current snapshot.
 
 use std::io;
 use std::ops::Range;
@@ -30,11 +41,12 @@ use crate::env::Env;
 use crate::env::disk::{is_damage, is_disk_full};
 use crate::raft::types::{SnapshotMeta, TypeConfig};
 
+/// openraft's pair of a snapshot's metadata and its data.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// The key of the current snapshot's [`SnapshotRecord`].
 const CURRENT_KEY: &[u8] = b"M:current";
-/// First byte of a piece's key.
+/// The first byte of every row's key.
 const ROW_PREFIX: &[u8] = b"S";
 /// A piece is stored in small rows, because sled keeps several thousand rows in memory.
 const ROW_LEN: usize = 4 * 1024;
@@ -42,13 +54,14 @@ const ROW_LEN: usize = 4 * 1024;
 const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
 /// The rows of a piece are inserted as empty placeholders this many pieces before they are filled.
 ///
-/// sled splits a leaf at its seventeenth key and writes both halves again, and later moves them out
-/// of the segment that has become mostly garbage. Each full row would be written nearly four times.
-/// With placeholders, a leaf is split while it is empty, and each row is written once.
+/// This reduces write amplification. sled splits a leaf of its tree at the seventeenth key, writes
+/// both halves again, and later moves them when it compacts its file. Each full row would be
+/// written nearly four times. With placeholders, a leaf is split while its rows are empty, and each
+/// row is written once.
 const PLACEHOLDER_PIECES: u32 = 2;
 
-/// The snapshot storage of one node, with at most one current snapshot. Its methods block the
-/// thread.
+/// The snapshot storage of one node, with at most one current snapshot. Methods that use the
+/// database block the thread, so async callers run them through [`on_disk`](Self::on_disk).
 ///
 /// These invariants always hold:
 /// - The current snapshot is complete and durable, because the log may already be purged up to it.
@@ -76,6 +89,7 @@ pub struct SnapshotStore {
     draft_permit: Arc<tokio::sync::Mutex<()>>,
     /// Dropped after the database, so that the [`CloseSignal`] fires once the database is closed.
     _close_guard: oneshot::Sender<()>,
+    /// That signal, until [`when_closed`](Self::when_closed) takes it.
     when_closed: Mutex<Option<CloseSignal>>,
 }
 
@@ -83,13 +97,18 @@ pub struct SnapshotStore {
 /// abandoned.
 pub type DraftPermit = OwnedMutexGuard<()>;
 
-/// The metadata of the current snapshot, stored beside its pieces.
+/// The description of a snapshot. Only that of the current snapshot is stored on disk.
+///
+/// In memory it is shared through an `Arc`, whose reference count shows whether anybody is still
+/// reading the snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
     id: u64,
     #[serde(with = "as_record")]
     meta: SnapshotMeta,
+    /// The number of pieces.
     pieces: u32,
+    /// The checksum of all pieces.
     crc: u32,
 }
 
@@ -159,7 +178,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Reports a fatal error, and returns an error for the caller to pass on.
+    /// Reports a fatal error, and returns an error for the caller to pass on. `task` completes the
+    /// sentence "this server cannot ...".
     fn stop_node(&self, task: &str, cause: io::Error) -> io::Error {
         let error = RaftStartError::from_read_error(&self.path, cause);
         (self.env.fatal)(&format!("this server stops, because it cannot {task}: {error}"));
@@ -269,7 +289,8 @@ impl SnapshotStore {
         })
     }
 
-    /// Writes a snapshot and makes it the current one, unless the current one is newer.
+    /// Writes a snapshot and makes it the current one, unless the current one is newer. Returns the
+    /// snapshot that is current afterwards.
     pub fn build(
         self: &Arc<Self>,
         meta: &SnapshotMeta,
@@ -283,7 +304,8 @@ impl SnapshotStore {
         Ok(self.snapshot_of(record))
     }
 
-    /// Makes this snapshot the current one, and returns its content.
+    /// Makes this snapshot the current one unless the current one is newer, and returns the content
+    /// of the given snapshot.
     pub fn install(
         self: &Arc<Self>,
         meta: &SnapshotMeta,
@@ -362,7 +384,8 @@ impl SnapshotStore {
         let new_end = record.meta.last_log_id;
         debug_assert!(old_end <= new_end, "the snapshot goes back from {old_end:?} to {new_end:?}");
 
-        // If the same draft is published again, the old record describes the current pieces.
+        // If the same draft is published twice, the old record refers to the pieces of the new one,
+        // which must not be deleted.
         if old.id != record.id {
             garbage.push(old);
         }
@@ -486,8 +509,8 @@ impl SnapshotDraft {
 impl Drop for SnapshotDraft {
     fn drop(&mut self) {
         if !self.published.load(Ordering::Relaxed) {
-            // Leave the deletion to the next writer, because this thread may not be allowed to
-            // block.
+            // Only list the draft as garbage, because this thread may not be allowed to block on
+            // the database. Its placeholders must be deleted too.
             let pieces = self.pieces + PLACEHOLDER_PIECES;
             let abandoned = SnapshotRecord { id: self.id, pieces, ..SnapshotRecord::default() };
             self.store.lock_garbage().push(Arc::new(abandoned));
@@ -537,8 +560,9 @@ impl SnapshotData {
         }
     }
 
-    /// Reads one piece. Stops the node if a piece that should be there cannot be read, because the
-    /// peer that needs it would wait forever, and the next start would fail too.
+    /// Reads one piece, and blocks the thread. Stops the node if a piece of a stored snapshot
+    /// should be there but cannot be read, because the peer that needs it would wait forever, and
+    /// the next start would fail too.
     pub fn piece(&self, number: u32) -> io::Result<Bytes> {
         match self {
             SnapshotData::Stored(StoredSnapshot { store, record }) => {

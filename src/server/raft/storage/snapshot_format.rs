@@ -1,5 +1,19 @@
-//! The content of a snapshot and its encoding. Pieces are streamed as soon as they are full, so the
-//! encoded form of a large table is never in memory as a whole.
+//! The content of a snapshot, and its encoding.
+//!
+//! A snapshot is a version byte followed by the [`SnapshotContent`] in the postcard format. The
+//! table can fill much of the node's memory, so its encoding must not be in memory as a whole. It
+//! is cut into *pieces* of 60 KiB, which are stored or sent one at a time:
+//!
+//! ```text
+//! bytes    | version | table ....................................... | removed nodes |
+//! pieces   | 60 KiB                  | 60 KiB                  | the rest            |
+//! ```
+//!
+//! The cuts ignore the content, so a name or a number may span two pieces. postcard lets us replace
+//! its output and input buffers, and calls such a replacement a *flavor*. [`PieceWriter`] is the
+//! flavor that cuts the pieces, and [`PieceReader`] is the one that joins them again.
+//!
+//! The encoding has no checksum. The snapshot store and the backup file each add their own.
 
 use std::io;
 
@@ -19,6 +33,7 @@ pub const PIECE_LEN_MAX: usize = 60 * 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotContent {
     pub table: Table,
+    /// The nodes that have been removed from the cluster.
     pub removed: RemovedNodes,
 }
 
@@ -73,7 +88,7 @@ struct PieceWriter<'s> {
 
 impl PieceWriter<'_> {
     fn finish_piece(&mut self) -> postcard::Result<()> {
-        // The store would read an empty piece back as missing, and it rejects an overlong one.
+        // The snapshot store would read an empty piece back as missing, and rejects a longer one.
         let piece = std::mem::take(&mut self.current);
         debug_assert!((1..=PIECE_LEN_MAX).contains(&piece.len()), "{} bytes", piece.len());
 
@@ -201,11 +216,14 @@ impl<'de, Piece: AsRef<[u8]> + 'de, Pieces: Iterator<Item = io::Result<Piece>> +
         self.take_byte()
     }
 
-    /// Fails, because the content must not borrow from pieces that are dropped after use.
+    /// Fails, because postcard calls this only for values that borrow from the input, and each
+    /// piece is dropped after use.
     fn try_take_n(&mut self, _: usize) -> postcard::Result<&'de [u8]> {
         Err(postcard::Error::WontImplement)
     }
 
+    /// Takes `len` bytes that postcard needs only until its next call, for example to copy a
+    /// string.
     fn try_take_n_temp<'a>(&'a mut self, len: usize) -> postcard::Result<&'a [u8]>
     where
         'de: 'a,

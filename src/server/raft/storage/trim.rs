@@ -1,6 +1,19 @@
-//! Log compaction: decides when to take a snapshot and when to purge the log. openraft's own policy
-//! counts only entries, although one entry may have megabytes. This task also measures the disk,
-//! and drops old watch events.
+//! Log compaction: decides when to take a snapshot and when to purge the log.
+//!
+//! A snapshot of the table replaces the entries that it covers, which can then be *purged* from the
+//! log. openraft's own policy counts only entries, although one entry may have megabytes. The
+//! [`Trimmer`] therefore replaces it, and reacts more strongly the longer the log is:
+//!
+//! 1. Routinely, it takes a snapshot after enough new entries or bytes, and purges the log except
+//!    for the last entries, which slightly lagging followers may still need.
+//! 2. Above a size limit, it purges about half of the log, and takes a snapshot for that if needed.
+//! 3. openraft postpones a purge while it sends those entries to a follower. The follower gets a
+//!    *grace period*, until the log has grown by that limit again. Then it gets a snapshot instead
+//!    ([`SlowFollowers`]).
+//! 4. At the limit that the [disk budget](super::disk_budget) sets, writes wait for the purge, and
+//!    slow followers get no grace period.
+//!
+//! The same task also measures the disk for that budget, and drops old watch events.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,8 +42,9 @@ const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// A snapshot is due when the log has grown by this many bytes since the last one. A restart
 /// replays this much in about a second.
 const SNAPSHOT_DUE_BYTES: u64 = 8 * 1024 * 1024;
-/// A due snapshot is postponed until the log has grown by the last snapshot's size divided by this
-/// number. A higher value shortens the replay after a restart, but increases write amplification.
+/// A snapshot may be at most this many times as large as the log that was written since the
+/// previous one. With 2, a snapshot of 1 GiB is renewed after 512 MiB of log. A higher value
+/// shortens the replay after a restart, but increases write amplification.
 const SNAPSHOT_TO_LOG_RATIO_MAX: u64 = 2;
 
 /// The task that takes snapshots and purges the log.
@@ -44,11 +58,12 @@ pub struct Trimmer {
     pub snapshots: Arc<SnapshotStore>,
     /// Number of new log entries after which a snapshot is due, regardless of their size.
     pub snapshot_every: u64,
-    /// The number of entries that are kept although a snapshot covers them, subject to `bytes_max`.
+    /// The number of entries that a routine purge keeps although a snapshot covers them.
     pub entries_kept: u64,
     /// The size at which half of the log is purged. A larger snapshot raises this limit to its own
     /// size, and a small disk lowers it.
     pub bytes_max: u64,
+    /// The state machine's table and watch events.
     pub view: StateView,
     pub disk: DiskBudget,
     pub bugs: InjectedBugs,
@@ -116,14 +131,15 @@ impl Trimmer {
         }
     }
 
-    /// Shortens a log that has too many bytes. `covered` is the last index in the current snapshot.
+    /// Shortens a log that has too many bytes. `log_limit` is the size at which the disk budget
+    /// blocks writes, and `snapshot_index` is the last index in the current snapshot.
     async fn limit_log_size(
         &self,
         log_limit: u64,
         snapshot_index: Option<u64>,
         grace: &mut GracePeriod,
     ) -> Result<(), RaftStopped> {
-        // The other half of the limit is for the writes that arrive during a snapshot.
+        // Begin at half of the disk's limit, because writes continue while the snapshot is built.
         let bytes_max = self.bytes_max.max(self.snapshots.size()).min(log_limit / 2);
         let Some(purge_point) = self.log.purge_point(bytes_max) else { return Ok(()) };
         let are_writes_blocked = self.disk.state().awaits_purge;
@@ -142,7 +158,8 @@ impl Trimmer {
         let upto = snapshot_index.min(purge_point);
         self.request_purge(upto).await?;
 
-        // The purge may be stuck, because this node has stepped down since the request.
+        // The first request begins the grace period. If the purge is still pending much later, it
+        // may be stuck because this node has stepped down.
         let written = self.log.written();
         let request = PendingPurge { upto, written, requested_at: Instant::now() };
         let pending = *grace.purge.get_or_insert(request);
@@ -200,8 +217,9 @@ impl Trimmer {
         let capacity = usage.capacity(data);
         let log_limit = usage.log_limit(data);
 
-        // Block writes only if the entries to purge are already applied. Otherwise this could
-        // deadlock, because committing them may require appending further entries.
+        // Block writes only if a purge can end the wait: a snapshot must fit, and the entries to
+        // purge must be applied already. Committing them might otherwise require further appends,
+        // which would deadlock.
         let can_purge = |upto| capacity.fits_snapshot() && upto < state.next_index();
         let awaits_purge = self.log.purge_point(log_limit).is_some_and(can_purge);
 
@@ -220,7 +238,8 @@ impl Trimmer {
         let bytes = self.log.bytes_from(first_after_snapshot).unwrap_or(0);
         let is_long = entries >= self.snapshot_every || bytes >= SNAPSHOT_DUE_BYTES;
 
-        // The size counts whole pieces of the snapshot, but the last may be nearly empty.
+        // The snapshot's size is rounded up to whole pieces. Subtract one piece, so that a tiny
+        // snapshot is not postponed as if it were a large one.
         let snapshot_bytes = self.snapshots.size().saturating_sub(PIECE_LEN_MAX as u64);
         is_long && justifies_snapshot(bytes, snapshot_bytes)
     }
@@ -267,7 +286,8 @@ impl SlowFollowers {
     }
 }
 
-/// The time that slow followers get to fetch entries, after a purge of those entries was requested.
+/// The wait for slow followers to fetch the entries that a requested purge would remove. It is
+/// measured in bytes appended to the log, and not in time.
 #[derive(Default)]
 struct GracePeriod {
     /// The purge that began the period. Later requests do not restart the period.
@@ -294,7 +314,7 @@ fn next_index(last: Option<LogId>) -> u64 {
 }
 
 /// Returns whether this much log justifies a snapshot of this length. Each snapshot writes the
-/// whole table, so a fixed interval would make writes more expensive the larger the table is.
+/// whole table, so with a fixed interval, the disk I/O per command would grow with the table.
 fn justifies_snapshot(log_bytes: u64, snapshot_bytes: u64) -> bool {
     log_bytes >= snapshot_bytes / SNAPSHOT_TO_LOG_RATIO_MAX
 }

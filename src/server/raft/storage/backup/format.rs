@@ -1,8 +1,21 @@
-//! Backup and restore. A backup is one file that holds the table at one revision. A restore creates
-//! a data directory from a table.
+//! The backup file, which holds the whole table at one revision.
 //!
-//! The file consists of a magic number, the length and checksum of the header, the header, and the
-//! table in snapshot format. Every length is checked against the available data before it is used.
+//! ```text
+//! "QRTBKUP1" | header length (4) | header checksum (4) | header | table
+//! ```
+//!
+//! The header is a [`BackupHead`] in the postcard format. It says where the table is from, and has
+//! the table's length and checksum. The table is encoded like a [snapshot](snapshot_format).
+//!
+//! A backup passes through three steps:
+//!
+//! 1. A server streams it to the client from a [`BackupDraft`].
+//! 2. `quorate backup` verifies the download with a [`BackupCheck`], so that a broken transfer is
+//!    noticed immediately, and not when the backup is needed.
+//! 3. `quorate restore` calls [`read`], which verifies the file again and decodes the table.
+//!
+//! The file is untrusted input, so every length is checked against the available data before it is
+//! used.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -16,7 +29,7 @@ use crate::raft::storage::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotCont
 use crate::raft::table::Table;
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
-/// The size of the header's length and checksum.
+/// The size of the two fields before the header: its length and its checksum.
 const PREFIX_LEN: usize = 8;
 /// The highest term that a backup may have. The limit leaves space for later elections.
 const TERM_MAX: u64 = 1 << 62;
@@ -26,12 +39,13 @@ const HEADER_LEN_MAX: usize = 4 * 1024;
 /// The header of a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHead {
-    /// Version of the table's layout.
+    /// The [`SNAPSHOT_VERSION`] in which the table is encoded.
     layout: u8,
     /// The release that wrote the backup.
     pub release: String,
     /// The cluster that the table is from.
     pub cluster: String,
+    /// The table's revision, which counts its changes.
     pub revision: u64,
     /// The Raft term when the backup was taken. A restored cluster uses only higher terms.
     pub term: u64,
@@ -45,7 +59,7 @@ pub struct BackupHead {
 /// A backup that is ready to be written. It is encoded while it is streamed, so the whole file is
 /// never in memory.
 pub struct BackupDraft {
-    /// Everything before the table.
+    /// The encoded start of the file: everything before the table.
     preamble: Bytes,
     content: SnapshotContent,
     /// Length of the file.
@@ -132,7 +146,7 @@ fn decode_table(header: &BackupHead, content: &[u8]) -> Result<Table, BackupDefe
         committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
             .map_err(|_| BackupDefect::Content)?;
 
-    // Anybody can compute valid checksums, so the content is still untrusted.
+    // Checksums detect only accidents. A forged file has valid ones, so check the content too.
     if table.revision() != header.revision || header.term > TERM_MAX {
         return Err(BackupDefect::Content);
     }
@@ -182,7 +196,8 @@ impl BackupCheck {
         Ok(())
     }
 
-    /// Finishes the check, and returns the header if the backup is complete.
+    /// Finishes the check after the last byte, and returns the header if the backup is complete and
+    /// intact.
     pub fn end(self) -> Result<BackupHead, BackupDefect> {
         let header = match self.header {
             Some(header) => header,
@@ -200,7 +215,8 @@ impl BackupCheck {
     }
 }
 
-/// Returns the header and the bytes after it, or `None` if the header is incomplete.
+/// Decodes the start of a file. Returns the header and the bytes after it, or `None` if more bytes
+/// are needed.
 fn read_header(file_start: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> {
     // Another kind of file is rejected at its first wrong byte, even within the magic number.
     let (magic, rest) = file_start.split_at(file_start.len().min(MAGIC.len()));
@@ -212,7 +228,8 @@ fn read_header(file_start: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupD
     let len = prefix.get_u32_le() as usize;
     let crc = prefix.get_u32_le();
 
-    // The length has no checksum. If it is damaged, it must not make the caller buffer the file.
+    // No checksum covers the length. If it is damaged, it must not make the caller buffer the whole
+    // file while waiting for the end of the header.
     if len > HEADER_LEN_MAX {
         return Err(BackupDefect::Checksum);
     }

@@ -1,4 +1,18 @@
-//! Reads and writes a data directory while no node runs on it.
+//! Reads and writes a data directory while no node runs on it, for `quorate restore`.
+//!
+//! A cluster that has permanently lost its majority cannot repair itself through Raft. The operator
+//! starts a new cluster of one node instead, with the table from a backup file, or from a
+//! *survivor*: a stopped node whose data directory is still there.
+//!
+//! - [`read_survivor`] rebuilds a survivor's table from its snapshot and its log.
+//! - [`restore`] writes a table to a new data directory, which then looks like that of an ordinary
+//!   node that has just compacted its log:
+//!
+//! ```text
+//! snap/       a snapshot of the table that ends at entry 1, with this node as the only voter
+//! raft/       an empty log that is purged up to entry 1, and this node's vote for itself
+//! cp.owner    the cluster and the node that the directory belongs to
+//! ```
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +48,7 @@ pub(super) fn offline_env() -> Env {
     Env::system().on_fatal(|line| tracing::error!("{line}"))
 }
 
-/// The content of a stopped node's data directory.
+/// The state that was read from a stopped node's data directory.
 pub struct Survivor {
     pub table: Table,
     /// The last term that the node has seen.
@@ -74,7 +88,8 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
 /// Applies the snapshot and all later log entries to a new state machine.
 async fn replay(snapshots: &Arc<SnapshotStore>, log: &mut LogStore) -> io::Result<Survivor> {
     // Every entry is on disk already, so the machine need not watch the log's durable index. Nobody
-    // reads its events or expires its leases, so it gets the smallest feed and an unused clock.
+    // reads its events or expires its leases, so it gets an unused clock, and a feed that begins at
+    // revision 1 and keeps one event.
     let durable_index = None;
     let events = Feed::new(1, 1);
     let lease_clock = Arc::default();
@@ -86,6 +101,7 @@ async fn replay(snapshots: &Arc<SnapshotStore>, log: &mut LogStore) -> io::Resul
     }
 
     let entries = log.try_get_log_entries(view.now().next_index()..).await?;
+    // openraft pairs each entry with the client that waits for its result. Here there are none.
     let without_responders = entries.into_iter().map(|entry| Ok((entry, None)));
     machine.apply(futures_util::stream::iter(without_responders)).await?;
     if let Some(reason) = view.failure() {
@@ -99,7 +115,7 @@ async fn replay(snapshots: &Arc<SnapshotStore>, log: &mut LogStore) -> io::Resul
 }
 
 /// Writes a table to an empty data directory, for a node that will first lead in a term after
-/// `term`. Reads the data back to verify it.
+/// `term`.
 pub async fn restore(
     data: &Path,
     owner: &DataOwner,
@@ -128,11 +144,12 @@ pub async fn restore(
     drop(log);
     closed.wait(CLOSE_TIMEOUT);
 
-    // The claim comes last, because it states that both databases are complete.
+    // The owner file comes last, because its existence tells a node that both databases are
+    // complete.
     owner.claim(&*env.disk, data).map_err(unusable)
 }
 
-/// Writes the table as a snapshot that ends at the entry `at`, with this node as the only voter.
+/// Writes the table as a snapshot with this node as the only voter, and reads it back.
 fn write_snapshot(
     data: &Path,
     node: NodeId,
@@ -156,7 +173,8 @@ fn write_snapshot(
     store.build(&meta, &content)?;
     drop(store);
 
-    // A restore counts only if it can be read back, so reopen the store and compare its content.
+    // The operator may discard the source after a restore, so reopen the store and compare its
+    // content now.
     let store = open(MUST_EXIST).map_err(io::Error::other)?;
     let found = store.current().ok_or_else(|| io::Error::other("the snapshot is missing"))?;
     let is_identical =

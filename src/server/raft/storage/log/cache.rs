@@ -1,7 +1,15 @@
-//! The in-memory log. openraft replicates and applies entries from here, so sled is rarely read.
+//! The Raft log in memory. It has two jobs: it serves reads, and it measures the log in bytes.
 //!
-//! The cache holds the whole log up to a limit. Beyond that it drops the oldest entries that are on
-//! disk and committed, and peers that need them are served from disk.
+//! openraft reads each entry soon after its append, to replicate and to apply it. The cache
+//! therefore holds the newest entries, so that the disk is rarely read. When it exceeds its limit,
+//! the [writer](super::writer) *evicts* the oldest entries, and a follower that needs them is
+//! served from disk. A *purge* is different: it drops entries permanently, because a snapshot has
+//! replaced them.
+//!
+//! Compaction needs to know how many bytes the log has from some index on, including evicted
+//! entries. The cache counts the bytes of all entries, and remembers that count about once per MiB,
+//! as an [`OffsetSample`]. For example, if entry 900 was sampled at 2 MiB and the count is now 5
+//! MiB, the log has 3 MiB from entry 900 on.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +20,8 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 
 /// The memory that an entry uses in addition to its command.
 pub const ENTRY_OVERHEAD_BYTES: usize = 96;
-/// The minimum number of log bytes between two [`OffsetSample`]s, and so the precision of the log's size.
+/// The minimum number of log bytes between two [`OffsetSample`]s. It determines how precisely the
+/// log can be measured.
 pub const SAMPLE_BYTES: u64 = 1024 * 1024;
 /// The `keep_from` argument with which [`LogCache::evict`] may evict entries of any index.
 pub const KEEP_NONE: u64 = u64::MAX;
@@ -20,7 +29,7 @@ pub const KEEP_NONE: u64 = u64::MAX;
 /// The log as openraft sees it, behind a mutex that is held for microseconds.
 ///
 /// ```text
-///          first_index()          first              next_index()
+///        first_index()   first_cached       next_index()
 ///   purged    | only on disk  |   in `entries`   |
 /// ```
 ///
@@ -31,8 +40,7 @@ pub const KEEP_NONE: u64 = u64::MAX;
 ///   could find it neither here nor on disk.
 /// - `purged` never decreases, and `last` is never before it. After a snapshot has replaced the
 ///   whole log, the next entry therefore follows the snapshot.
-/// - `bytes` is the size of the cached entries. `written` includes them, and no sample is beyond
-///   `written`, so that the size of the log from any sample on is a simple difference.
+/// - `bytes` is at most `written`, and so is the offset of every sample.
 #[derive(Default)]
 pub struct LogCache {
     /// The latest vote. Its term and candidate are on disk.
@@ -41,21 +49,24 @@ pub struct LogCache {
     pub committed: Option<LogId>,
     /// The last entry that a snapshot has replaced.
     purged: Option<LogId>,
+    /// The last entry of the log, or `purged` if no entry follows the snapshot.
     last: Option<LogId>,
-    /// Index of the first entry ever pushed. It is 0 in a log that Raft initialised.
+    /// The index at which the log begins until its first purge. It is 0 in a log that Raft
+    /// initialised.
     origin: u64,
     /// Index of the first entry in the cache. It has no meaning while the cache is empty.
     first_cached: u64,
     entries: VecDeque<LogEntry>,
+    /// The sum of [`entry_bytes`] over `entries`.
     bytes: usize,
     /// Bytes of all entries pushed and not truncated, including evicted and purged entries.
     written: u64,
-    /// A sample of the log's entries, in log order.
+    /// The byte offsets of some entries, in log order. They are kept when their entries are
+    /// evicted.
     samples: VecDeque<OffsetSample>,
 }
 
-/// The position of an entry in bytes. Marks outlive eviction, so that the log can be measured
-/// without reading the disk.
+/// The position of one entry in the log, in bytes.
 struct OffsetSample {
     index: u64,
     /// The value of [`LogCache::written`] before the entry was pushed.
@@ -126,8 +137,8 @@ impl LogCache {
         self.written
     }
 
-    /// Returns the size of the entries from this index on, overestimated by up to [`SAMPLE_BYTES`].
-    /// Returns `None` if some of them have been purged.
+    /// Returns the size of the entries from this index on, overestimated by about [`SAMPLE_BYTES`]
+    /// at most. Returns `None` if some of them have been purged.
     pub fn bytes_from(&self, index: u64) -> Option<u64> {
         if index < self.first_index() {
             return None;
@@ -191,7 +202,8 @@ impl LogCache {
             return None;
         }
 
-        // The log will begin at the last sample that leaves enough.
+        // Only sampled entries have a known offset. Keep the log from the last sample that is
+        // followed by at least half of `bytes_max`.
         let after =
             self.samples.partition_point(|sample| self.bytes_from_sample(sample) >= bytes_max / 2);
         let first_kept = self.samples[after.saturating_sub(1)].index;

@@ -1,4 +1,15 @@
-//! Reads, truncates and purges the log's [chunks](super::layout) in sled.
+//! Reads, truncates and purges the log's entries in sled.
+//!
+//! sled does not have one row (a key and a value) for each entry. It stores *chunks* of consecutive
+//! entries, each under the index of its first entry, and an entry that is too long for one row is
+//! split into *pieces* (see [`layout`]). An operation on a range of indexes must therefore deal
+//! with chunks that the range covers only partly. With the chunks 0-99, 100-199 and 200-249:
+//!
+//! - A read from entry 150 starts at the key 100, and skips 50 entries.
+//! - A truncation after entry 150 removes the chunk 200-249, and rewrites the middle one as
+//!   100-150.
+//! - A purge up to entry 150 deletes only the chunk 0-99. The entries 100-150 stay, but are
+//!   ignored.
 //!
 //! Nothing here syncs. The [writer](super::writer) decides the order of these operations, and when
 //! they become durable.
@@ -11,7 +22,7 @@ use super::layout::{self, ChunkReader, ChunkWriter, EncodedChunk, RowKey};
 use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
 use crate::raft::types::LogEntry;
 
-/// Maximum number of keys that a purge deletes between two checkpoints.
+/// Maximum number of rows in one [`PurgeBatch`], so that a long purge does not hold up appends.
 const PURGE_KEYS_MAX: usize = 1024;
 // All pieces of a chunk are deleted together, so the longest entry must fit into one such batch.
 const _: () = assert!(LOG_COMMAND_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
@@ -44,8 +55,8 @@ pub fn read_entries(
                 return Ok(entries);
             }
 
-            // The first entries may have been purged while the request waited, which the caller
-            // handles. A missing entry after the first one means damage.
+            // If the entry `from` is missing, it may have been purged while this read was queued,
+            // which the caller handles. A missing entry after `from` means damage.
             if index != from + entries.len() as u64 {
                 if entries.is_empty() {
                     return Ok(entries);
@@ -70,12 +81,12 @@ pub fn remove_chunks_from(db: &SledDatabase, first: u64) -> io::Result<()> {
 
 /// Rewrites the chunk that contains the entry `last_kept`, without the entries after it.
 pub fn shorten_last_chunk(db: &SledDatabase, last_kept: u64) -> io::Result<()> {
-    // The entry may have been purged, together with its chunk.
+    // There is no such chunk if `last_kept` has been purged.
     let Some((key, value)) = db.at_or_before(&layout::chunk_key(last_kept))? else {
         return Ok(());
     };
 
-    // A split chunk holds only one entry, so it stays as it is.
+    // A chunk that is split into pieces holds only one entry, so there is nothing to cut off.
     let Some(RowKey { first, piece: 0 }) = RowKey::decode(&key) else { return Ok(()) };
     if layout::is_split(&value) {
         return Ok(());
@@ -100,8 +111,8 @@ pub struct PurgeBatch {
     pub is_last: bool,
 }
 
-/// Finds the first chunks that have only entries before `first_kept`, in a log that ends before
-/// `next_index`.
+/// Returns the oldest chunks whose entries are all before `first_kept`, up to [`PURGE_KEYS_MAX`]
+/// rows. `next_index` is the index after the last entry of the log.
 pub fn next_purge_batch(
     db: &SledDatabase,
     first_kept: u64,
@@ -126,8 +137,9 @@ pub fn next_purge_batch(
         keys.push(key);
     }
 
-    // The last chunk found may have entries that are kept, or pieces beyond the batch. It can be
-    // deleted only if the scan has reached the end of a log that is entirely purged.
+    // Leave out the last chunk found: it may contain `first_kept`, or the limit may have stopped
+    // the scan between its pieces. The exception is a scan that has reached the end of a log that
+    // is entirely purged.
     let is_last = keys.len() <= PURGE_KEYS_MAX;
     let is_whole_log_purged = next_index <= first_kept;
     if !is_last || !is_whole_log_purged {

@@ -1,10 +1,9 @@
-//! A sled database whose commits survive a power failure. Also records the owner of the data
-//! directory.
+//! What the log and the snapshots both need to keep their data on disk:
 //!
-//! sled syncs its one data file by itself, on several threads (see [`crate::env::sled`]). This
-//! module has a second descriptor of that file, and syncs it again after every flush. The kernel
-//! reports a failed write only once to each descriptor, so the sync that one of sled's threads has
-//! waited for can succeed although another thread has just received the error.
+//! - [`RaftStartError`]: the reasons why a data directory cannot be used
+//! - [`SledDatabase`]: a sled database whose commits survive a power failure
+//! - [`Barrier`]: the sync behind such a commit, which tests can delay or fail
+//! - [`DataOwner`]: the file that says to which node the data directory belongs
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,18 +16,16 @@ use crate::env::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, adv
 use crate::env::sled::SEGMENT_LEN;
 use crate::net::advice::REPLACE_NODE;
 
-/// The bytes that sled fills before it reuses purged segments.
+/// The bytes by which sled's file may exceed its data. sled writes the file in segments, and fills
+/// about this much before it reuses the segments of deleted data.
 pub const SLACK_LEN: u64 = 8 * SEGMENT_LEN as u64;
 
-/// The file that names the directory's owner, so that another node's databases are rejected before
-/// they are modified.
-///
-/// The node's identity file is written before the databases exist, and this file is written once
-/// they are complete. An interrupted first start is therefore not mistaken for lost databases.
+/// The name of the file that stores the [`DataOwner`].
 const OWNER_FILE: &str = "cp.owner";
+/// The first line of the owner file.
 const OWNER_TITLE: &str = "quorate cp data";
 
-/// The reason why a node cannot start. The message says what to do. Nothing on disk was changed.
+/// The reason why a node cannot start. Where the operator can help, the message says how.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftStartError {
     #[error("cannot use the data directory {}: {source}; {}", path.display(), advice(source))]
@@ -67,7 +64,8 @@ pub enum RaftStartError {
 }
 
 impl RaftStartError {
-    /// Classifies an error that occurred while the data in `path` was read (protocol S6).
+    /// Classifies an error from reading the data in `path`: either the data is damaged, or it may
+    /// be intact but cannot be accessed (protocol S6).
     pub fn from_read_error(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
         if is_damage(&source) {
@@ -94,8 +92,13 @@ impl Barrier for Fdatasync {
     }
 }
 
-/// A sled database of one tree. Its methods block, so it is used by one thread at a time, and never
-/// by one that serves requests.
+/// A sled database, used as one ordered key-value map. Its methods block, so it is used by one
+/// thread at a time, and never by one that serves requests.
+///
+/// sled's own flush is not enough for a commit. sled syncs its data file on several threads (see
+/// [`crate::env::sled`]), and the kernel reports a failed write only once to each file descriptor.
+/// One thread may receive the error, while the thread that the flush waits for sees success. This
+/// type therefore has a second descriptor of the file, and syncs it after every flush.
 ///
 /// - Everything that the database has when it is opened is durable (protocol S3). Otherwise a node
 ///   could act on data that a killed process left unsynced, and lose it in a power failure.
@@ -187,7 +190,18 @@ impl SledDatabase {
     }
 }
 
-/// The node that a data directory belongs to.
+/// The node that a data directory belongs to. A node *claims* the directory by writing this file:
+///
+/// ```text
+/// quorate cp data
+/// format 7
+/// cluster blue
+/// node 2
+/// ```
+///
+/// The file lets a node reject another node's databases before it modifies them. It is written only
+/// once the databases are complete, so it also distinguishes an interrupted first start (no file)
+/// from a loss of the databases (a file, but no databases).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataOwner {
     pub cluster: String,

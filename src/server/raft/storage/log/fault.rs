@@ -1,4 +1,8 @@
-//! Disk faults that a test can inject. They affect every sync of the log and of the snapshots.
+//! Disk faults that a test can inject, to see how the cluster copes with a slow or hanging disk.
+//!
+//! The log and the snapshots make their writes durable through a [`Barrier`]. A [`DiskFaultSwitch`]
+//! wraps that barrier, and holds each sync back for `sync_delay_ms`, or for as long as `hang` is
+//! set. The sync then runs as usual, so these faults lose no data.
 
 use std::io;
 use std::time::Duration;

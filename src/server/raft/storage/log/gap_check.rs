@@ -5,9 +5,19 @@
 //! log also ends at the first unreadable record. A voter that forgets its vote or its acknowledged
 //! entries breaks Raft's safety.
 //!
-//! After each commit, the last log id and the vote are therefore written to a small file. This
-//! write needs no sync, because it follows the sync of the log. The file never claims more than was
-//! durable, and it is exact if only the process was killed.
+//! The node therefore keeps a second record of how far the log has come. After each sync of the
+//! log, it writes the last log id and the vote (a [`LogEnd`]) to the small file `log-end`, and at
+//! startup it compares the two:
+//!
+//! ```text
+//! log-end     log         result
+//! entry 90    entry 90    starts
+//! entry 85    entry 90    starts: a power failure has lost the last updates of the file
+//! entry 90    entry 70    rejected: the entries 71 to 90 were durable, and are now missing
+//! ```
+//!
+//! These updates are not synced, because that would double the syncs of an append. After a power
+//! failure the file may therefore lag, and a loss of the very last entries can go unnoticed.
 
 use std::io;
 use std::path::Path;
@@ -32,14 +42,15 @@ pub struct LogEnd {
     pub vote: Option<Vote>,
 }
 
-/// The file that holds the *note*: a [`LogEnd`] with a checksum.
+/// The open file `log-end`.
 ///
-/// The note may lag behind the log, but it must never be ahead of what is durable, or an intact log
+/// The file may lag behind the log, but it must never be ahead of what is durable, or an intact log
 /// would be rejected after a crash. It therefore advances only after a sync, and it is moved back
 /// and synced before a truncation.
 pub struct GapCheck {
     file: Box<dyn DiskFile>,
-    /// The note in the file, which may not be durable. `None` means that the file has no valid one.
+    /// The file's content, which may not be durable. `None` means that the file is empty or
+    /// invalid.
     recorded: Option<LogEnd>,
 }
 
@@ -51,7 +62,7 @@ impl GapCheck {
         Ok((Self { file, recorded: end }, end))
     }
 
-    /// Records what has just become durable.
+    /// Records the end of the log, which must be durable already. Does not sync the file.
     pub fn record(&mut self, end: LogEnd) -> io::Result<()> {
         if Some(end) != self.recorded {
             self.file.write_at(&encode(&end), 0)?;
@@ -60,9 +71,9 @@ impl GapCheck {
         Ok(())
     }
 
-    /// Writes a note and syncs it. The first note needs this, because every restart requires a
-    /// note. So does the note before a truncation, because the file must never claim more than the
-    /// log has.
+    /// Records the end of the log, and syncs the file. This is needed in two cases:
+    /// - At startup, because every later start requires a valid file.
+    /// - Before a truncation, or a crash could leave a file that requires the truncated entries.
     pub fn record_durably(&mut self, end: LogEnd) -> io::Result<()> {
         self.record(end)?;
         self.file.sync()
@@ -70,7 +81,8 @@ impl GapCheck {
 }
 
 impl LogEnd {
-    /// Describes what `found` lacks compared with this note. Returns `None` if nothing is missing.
+    /// Compares this recorded end with the one `found` in the log, and describes what the log has
+    /// lost. Returns `None` if nothing is missing.
     pub fn describe_loss(&self, found: &LogEnd) -> Option<String> {
         if self.last_index() > found.last_index() {
             return Some(format!(
@@ -104,7 +116,8 @@ impl LogEnd {
     }
 }
 
-/// Encodes a note: the data format, the note padded with zeros, and a checksum of both.
+/// Encodes the file's content: the data format, the `LogEnd` padded with zeros, and a checksum of
+/// both.
 fn encode(end: &LogEnd) -> [u8; FILE_LEN] {
     let mut bytes = [0; FILE_LEN];
     bytes[0] = DATA_FORMAT;
@@ -114,7 +127,7 @@ fn encode(end: &LogEnd) -> [u8; FILE_LEN] {
     bytes
 }
 
-/// Decodes a note. Returns `None` if it is damaged or has another format.
+/// Decodes what [`encode`] wrote. Returns `None` if it is damaged or has another format.
 fn decode(bytes: &[u8; FILE_LEN]) -> Option<LogEnd> {
     let (content, crc) = bytes.split_at(FILE_LEN - CRC_LEN);
     if content[0] != DATA_FORMAT || crc32c::crc32c(content).to_le_bytes() != crc {

@@ -1,14 +1,28 @@
-//! The layout of the log in sled: keys, chunks and entries, protected by a version and a checksum.
+//! The layout of the log in sled: its keys, and the encoding and decoding of its entries.
 //!
-//! The key `L` followed by an index holds a *chunk*: consecutive entries that start at that index.
-//! One key per entry would cost four times as much CPU as chunks of 128 entries. An entry that
-//! exceeds the maximum value length gets its own chunk, which is split into *pieces*. The chunk's
-//! checksum covers all pieces.
+//! sled is an ordered key-value store, and a *row* is one key with its value. One row per entry
+//! would cost four times as much CPU as one row per 128 entries, so a row holds a *chunk*:
+//! consecutive entries, up to 8 KiB. A longer entry gets a chunk of its own, which is split into
+//! *pieces* of one row each. For example, if entry 120 has 20 KiB:
+//!
+//! ```text
+//! key        value
+//! L 0        the chunk of the entries 0 to 119
+//! L 120      the first piece of the chunk of entry 120
+//! L 120 1    its second piece
+//! L 120 2    its third piece
+//! L 121      the chunk of the entries from 121 on
+//! M:vote     metadata, which sorts after all chunks
+//! ```
+//!
+//! The values are encoded as follows, with lengths in bytes. A chunk's checksum covers all of its
+//! pieces. The write-ahead log and AppendEntries requests use the same encoding for entries.
 //!
 //! ```text
 //! chunk:        version (1) | entry count (4) | first index (8) | entries | checksum (4)
 //! entry:        length (4) | term (8) | kind (1) | content
 //! first piece:  PIECES_VERSION (1) | piece count (4) | the first bytes of the chunk
+//! later piece:  the next bytes of the chunk
 //! ```
 //!
 //! Rows are appended in key order, and truncated in reverse order. After a crash, only the last
@@ -25,13 +39,14 @@ use crate::raft::proposal::Proposal;
 use crate::raft::storage::encoding::{Damage, Encodable};
 use crate::raft::types::{LogEntry, LogId, RaftMembership};
 
-/// The version of everything that `cp` stores in a data directory. Other versions are rejected.
+/// The version of everything that Raft stores in a data directory. Other versions are rejected.
 pub const DATA_FORMAT: u8 = 7;
 
 /// Maximum length of a value in sled. Longer values could become blob files, which sled never
 /// syncs. sled also keeps several thousand values in memory.
 pub const CHUNK_LEN_MAX: usize = 8 * 1024;
 
+/// The first byte of a chunk.
 const CHUNK_VERSION: u8 = 1;
 /// Replaces the chunk version to mark a value as the first piece of a split chunk.
 pub const PIECES_VERSION: u8 = 2;
@@ -58,6 +73,7 @@ pub const META: &[u8] = b"M:meta";
 /// The key of the valid [WAL](super::wal) generation.
 pub const WAL_GENERATION: &[u8] = b"M:journal";
 
+// The values of an entry's `kind` byte. A blank entry is the no-op with which a leader begins.
 const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
@@ -96,11 +112,13 @@ pub fn put_with_length(entry: &LogEntry, out: &mut Vec<u8>) {
     out[start..start + LENGTH_PREFIX_LEN].copy_from_slice(&len.to_le_bytes());
 }
 
-/// Reads entries that [`put_with_length`] wrote one after the other.
+/// Reads entries that [`put_with_length`] wrote one after the other, and numbers them from the
+/// index `first` on.
 pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     let mut entries = Vec::new();
     while !bytes.is_empty() {
-        // A peer can send any first index. Request validation later rejects an invalid one.
+        // In an AppendEntries request, `first` comes from a peer, and may be so high that the sum
+        // overflows. Request validation rejects such an index later.
         let index = first.wrapping_add(entries.len() as u64);
         let truncated = || Damage(format!("entry {index} is truncated"));
 
@@ -160,8 +178,8 @@ pub struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    /// Adds an entry. If it does not fit, returns the finished chunk before it, with that chunk's
-    /// first index.
+    /// Adds an entry to the open chunk. If it does not fit, returns that chunk, and opens the next
+    /// one with the entry.
     pub fn push(&mut self, entry: &LogEntry) -> Option<EncodedChunk> {
         if self.count == 0 {
             self.open_chunk(entry.log_id.index());
@@ -189,7 +207,7 @@ impl ChunkWriter {
         full
     }
 
-    /// Returns the unfinished chunk, if there is one.
+    /// Finishes and returns the open chunk, if there is one.
     pub fn finish(&mut self) -> Option<EncodedChunk> {
         if self.count == 0 {
             return None;
@@ -318,13 +336,14 @@ pub fn is_split(value: &[u8]) -> bool {
 /// An iterator that decodes chunks from rows in key order, up to the end of the log's rows.
 pub struct ChunkReader<Rows> {
     rows: Rows,
-    /// The index below which split chunks are skipped.
+    /// The first index that is not purged. Split chunks before it are skipped.
     first_unpurged: u64,
 }
 
 impl<Rows> ChunkReader<Rows> {
-    /// Creates a reader that skips split entries before `begin`, because a purge may have removed
-    /// some of their pieces.
+    /// Creates a reader that skips split chunks before `first_unpurged`, because an interrupted
+    /// purge may have removed some of their pieces. Other chunks before that index are still
+    /// returned.
     pub fn new(first_unpurged: u64, rows: Rows) -> Self {
         Self { rows, first_unpurged }
     }
@@ -364,8 +383,9 @@ impl<Rows: Iterator<Item = io::Result<DatabaseRow>>> ChunkReader<Rows> {
         Ok(None)
     }
 
-    /// Returns the chunk that begins with this row, or `None` if the log ends within the chunk. If
-    /// that chunk was acknowledged, either the WAL has it, or the gap check reports the loss.
+    /// Returns the chunk that begins with this row, or `None` if a crash has cut off its last
+    /// pieces. If its entry was acknowledged, either the write-ahead log has it, or the [gap
+    /// check](super::gap_check) reports the loss.
     fn join_pieces(&mut self, key: RowKey, value: Vec<u8>) -> io::Result<Option<Bytes>> {
         let damage = |reason: String| {
             io::Error::other(Damage(format!("the log from entry {} on {reason}", key.first)))

@@ -1,4 +1,17 @@
-//! Reads the log from sled and the WAL at startup, and checks that nothing is missing.
+//! Reads the log from disk at startup, and checks that nothing is missing.
+//!
+//! After a crash, the log is spread over two places. sled has everything up to its last sync (a
+//! *checkpoint*), and perhaps some later entries. The [write-ahead log](wal) (WAL) has the entries
+//! since that checkpoint. The two may overlap, and together they are the log:
+//!
+//! ```text
+//! sled    entries 0 ............ 95
+//! WAL                     90 ............ 99     `wal_only` is 96 to 99
+//! ```
+//!
+//! A node that started with part of its log missing could help to elect a leader that lacks
+//! committed entries. Loading therefore fails if a checksum is wrong, if the indexes have a hole,
+//! or if the log ends earlier than the [gap check](super::gap_check) has recorded.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +28,7 @@ use crate::raft::types::{LogEntry, LogId};
 /// A log that has been read from disk and verified.
 pub struct LoadedLog {
     pub db: SledDatabase,
-    /// The whole log, including the entries from the WAL.
+    /// The state of the whole log, with its newest entries in memory. It includes `wal_only`.
     pub cache: LogCache,
     /// The last entries of the log, which the WAL has and sled does not.
     pub wal_only: Vec<LogEntry>,
@@ -26,8 +39,9 @@ pub fn wal_path(directory: &Path) -> PathBuf {
     directory.join("journal")
 }
 
-/// Reads the log, and checks that it has everything that the gap check's `note` requires. If
-/// `required` is true, the log and the note must exist. An error closes the database.
+/// Reads the log, and checks that it reaches `expected_end`, the content of the gap check's file.
+/// If `must_exist` is true, a missing log or a missing `expected_end` is an error. An error closes
+/// the database.
 pub fn load(
     disk: &dyn Disk,
     db: SledDatabase,
@@ -35,8 +49,8 @@ pub fn load(
     expected_end: Option<LogEnd>,
     cache_bytes_max: usize,
 ) -> io::Result<LoadedLog> {
-    // The first start writes the generation, then the format, and then the note. If one of them
-    // exists without its predecessors, sled has lost data.
+    // The first start writes the WAL's generation id, then the data format, and then the gap
+    // check's file. If one of them exists without its predecessors, sled has lost data.
     let generation = db.get(layout::WAL_GENERATION)?;
     match db.get(layout::META)?.as_deref() {
         Some([layout::DATA_FORMAT]) if generation.is_some() => {}
@@ -56,7 +70,7 @@ pub fn load(
     };
     let wal_only = append_wal(&mut cache, wal_entries).map_err(io::Error::other)?;
 
-    // Neither sled nor the WAL notices that its tail is missing. Only the note can show that.
+    // Neither sled nor the WAL notices that its tail is missing. Only the gap check can show that.
     if let Some(expected_end) = expected_end {
         let found = LogEnd { last: cache.last(), vote: cache.vote };
         if let Some(missing) = expected_end.describe_loss(&found) {

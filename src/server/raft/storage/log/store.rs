@@ -1,5 +1,16 @@
-//! openraft's log storage. The [cache](super::cache) serves reads, and the [writer](super::writer)
-//! makes every write durable.
+//! The Raft log and the vote, as openraft uses them.
+//!
+//! Disk I/O blocks, and openraft's task must not. The [`LogStore`] therefore has two halves: a
+//! [cache](super::cache) of the newest entries, which serves nearly all reads, and a queue to the
+//! [writer](super::writer), a thread that owns the files. An append goes through both:
+//!
+//! 1. `append` adds the entries to the cache, queues them for the writer, and returns.
+//! 2. The leader reads them from the cache and replicates them, while the writer syncs them.
+//! 3. The writer calls openraft's callback. Only now does this node count towards their quorum.
+//!
+//! The store also opens the log at startup, and reports on it to the rest of the node: its size in
+//! bytes, how long its disk has been stalled, whether a vote is being saved, and how far the node
+//! must apply it after a restart before serving reads.
 
 use std::fmt::Debug;
 use std::io;
@@ -60,25 +71,27 @@ impl Default for LogLimits {
 /// - Entries that are known to be committed are never truncated, even if a leader requests it
 ///   (protocol T9).
 ///
-/// Nobody waits until a purge or the commit index is durable. If a crash loses them, the node still
-/// has the snapshot that allowed the purge, and it learns the commit index from the leader.
+/// Nobody waits until a purge or the commit index is durable. If a crash loses a purge, the log is
+/// merely longer. If it loses the commit index, the node learns that again from the leader.
 #[derive(Clone)]
 pub struct LogStore {
     cache: Arc<Mutex<LogCache>>,
+    /// The requests to the writer's thread.
     queue: mpsc::UnboundedSender<LogOp>,
     /// The first index that is not on disk yet.
     durable: watch::Receiver<u64>,
-    /// The last index that may have been applied before the restart. It never increases.
+    /// See [`recovery`](Self::recovery). It never increases.
     recovery_index: Arc<Mutex<Option<u64>>>,
     sync_times: Arc<SyncTimes>,
     vote_progress: Arc<Mutex<VoteProgress>>,
     /// Notified whenever the bytes written pass a multiple of [`SAMPLE_BYTES`].
     growth: Arc<Notify>,
-    /// The time since which the disk has had no room for entries.
+    /// The time since which the disk has been too full for entries, or `None` if it has space.
     full_since: Arc<Mutex<Option<Instant>>>,
 }
 
-/// The progress of saving this node's latest vote. openraft publishes no metrics during the save.
+/// The progress of saving this node's latest vote. openraft publishes no metrics during the save,
+/// so they cannot show that a candidate is only waiting for its disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum VoteProgress {
     /// The vote is the one that the node started with.
@@ -86,7 +99,7 @@ pub enum VoteProgress {
     Unchanged,
     /// A vote with a new term or candidate is waiting for its sync.
     Saving(Vote),
-    /// The latest vote has been saved.
+    /// The save of the latest vote ended at the time `at`, and lasted `took`.
     Saved { vote: Vote, at: Instant, took: Duration },
 }
 
@@ -157,7 +170,7 @@ impl LogStore {
         let recovery_index =
             if is_all_committed { None } else { cache.last().map(|last| last.index()) };
 
-        // The log is intact, so the WAL and the note may be modified from here on.
+        // The log is intact, so the write-ahead log and the gap check's file may be modified now.
         let wal = Wal::open(disk, &startup::wal_path(path), limits.wal_bytes).map_err(unusable)?;
         let log_files = LogFiles { db, wal, gap_check, lock };
         let (close_guard, closed) = CloseSignal::new(env);
@@ -229,11 +242,12 @@ impl LogStore {
         self.cache().last()
     }
 
-    /// Returns the last index that this node may have applied before its restart. Reads wait until
-    /// that index is applied again.
+    /// Returns the last index that this node may have applied before its restart, or `None` if the
+    /// whole log was known to be committed. Clients' reads wait until that index is applied again,
+    /// so that they do not see an older state than before the restart.
     ///
-    /// The commit index on disk dates from the last checkpoint, so any entry in the log may have
-    /// been applied. Truncated entries are excluded, because they were never committed.
+    /// The commit index on disk is written lazily, so any entry in the log may have been applied.
+    /// Entries that are truncated later are excluded, because they were never committed.
     pub fn recovery(&self) -> Option<u64> {
         *self.recovery_index.lock().expect("no panic while held")
     }
@@ -244,13 +258,14 @@ impl LogStore {
         self.cache().purge_point(bytes_max)
     }
 
-    /// Waits until the log has grown by about [`SAMPLE_BYTES`] since the last call. Only one task may
-    /// call this.
+    /// Waits until the log has grown by about [`SAMPLE_BYTES`] since the last call. Only one task
+    /// may call this.
     pub async fn grown(&self) {
         self.growth.notified().await;
     }
 
-    /// Returns how many bytes of entries were loaded or appended since this log was opened.
+    /// Returns how many bytes of entries were loaded or appended, and not truncated, since this log
+    /// was opened.
     pub fn written(&self) -> u64 {
         self.cache().written()
     }
@@ -306,7 +321,7 @@ impl LogStore {
             self.send(LogOp::Read { from: on_disk.start, to: on_disk.end, bytes_max, reply })?;
             let mut entries = wait_for_writer(response).await?;
 
-            // The entries were purged while the read was queued. Retry from the new start of the
+            // If the entries were purged while the read was queued, retry from the new start of the
             // log.
             if entries.is_empty() && self.cache().first_index() > on_disk.start {
                 continue;
@@ -318,7 +333,8 @@ impl LogStore {
                 return Ok(entries);
             }
 
-            // Only the byte limit may end a read early, and it never excludes the first entry.
+            // The disk has returned only a part of its range. Only the byte limit justifies that,
+            // and the limit never excludes the first entry.
             if bytes_max == NO_BYTE_LIMIT || entries.is_empty() {
                 return Err(io::Error::other(format!("the log holds no entries {on_disk:?}")));
             }
@@ -374,7 +390,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// Returns whether the first entries from `start` on are missing because they were purged.
+/// Returns whether the result of a read from `start` begins at a later index, because the first
+/// entries were purged.
 fn starts_too_late(entries: &[LogEntry], start: u64) -> bool {
     entries.first().is_some_and(|first| first.log_id.index() != start)
 }

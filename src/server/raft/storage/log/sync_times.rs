@@ -1,4 +1,14 @@
 //! Measures how long the log's syncs take, and how long its writer has been stalled.
+//!
+//! Every Raft write waits for a sync on a majority, so a slow disk slows down the whole cluster.
+//! [`SyncTimes`] offers two views of the disk:
+//!
+//! - The [summary](SyncTimes::summary) has the median and the slowest of the recent syncs. A
+//!   histogram cannot forget single values, so there are two: one for the current period of 10
+//!   seconds, and one for the previous period. When a period ends, the older histogram is cleared
+//!   and reused. With only one, the summary would be empty at the start of each period.
+//! - The [stall](SyncTimes::stall) is how long the writer's current operation has lasted so far. It
+//!   reveals a hanging disk, on which no sync ends that could be measured.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -15,21 +25,20 @@ const MICROS_MAX: u64 = 600_000_000;
 /// The precision of a recorded time: two decimal digits, or about 1%.
 const SIGNIFICANT_DIGITS: u8 = 2;
 
-/// The durations of one log's syncs. Every write to `cp` waits for a sync on a majority.
+/// The timings of one log. The log's writer records them, and other threads read them.
 ///
 /// No lock is held during a sync, so that a hanging disk can be reported while it hangs.
 pub struct SyncTimes {
-    /// The histogram of the node's metrics.
+    /// The histogram in the node's metrics, which receives every duration and never forgets one.
     metric: OnceLock<Arc<histogram::Histogram>>,
     recent: Mutex<RecentSyncs>,
-    /// When the log writer started its current operation. Any of its reads or writes may hang.
+    /// When the log writer started its current operation, or `None` while it is idle. This covers
+    /// more than syncs, because any read or write may hang.
     busy_since: Mutex<Option<Instant>>,
 }
 
-/// The durations of the syncs in the current and the previous [`PERIOD`], in microseconds. There
-/// are two periods, so that the summary is not empty whenever a new period begins.
+/// The durations of the syncs in the current and the previous [`PERIOD`], in microseconds.
 struct RecentSyncs {
-    /// When the current period began.
     period_start: Instant,
     current: Histogram<u32>,
     previous: Histogram<u32>,
@@ -120,7 +129,7 @@ impl SyncTimes {
         times
     }
 
-    /// Returns the recent times, without those that are too old at `now`.
+    /// Locks the recent times, and begins a new period if the current one has ended by `now`.
     fn lock_and_rotate(&self, now: Instant) -> MutexGuard<'_, RecentSyncs> {
         let mut recent = self.recent.lock().expect("no panic while held");
 

@@ -1,15 +1,28 @@
 //! The write-ahead log (WAL): a small file in which log entries become durable before sled has
 //! them.
 //!
-//! Flushing sled is expensive: it wakes all of sled's threads and grows its file, so the file
-//! system also has to commit metadata. The WAL is filled with zeros once and then overwritten, so a
-//! group commit is one `pwrite` and one `fdatasync`. When the WAL is full, all its entries are
-//! written to sled, and the WAL restarts from the beginning.
+//! Raft must sync every append, but flushing sled (the embedded database that holds the log) is
+//! expensive: it wakes all of sled's threads and grows its file, so the file system also has to
+//! commit metadata. The WAL is filled with zeros once and then overwritten, so a batch of entries
+//! costs one `pwrite` and one `fdatasync`. Each batch is one *record*, aligned to 64 bytes:
 //!
-//! Each pass through the file has a *generation* id, and sled stores the id of the valid generation
-//! ([`layout::WAL_GENERATION`]). The next id is written to sled after all entries of the current
-//! generation, and before anything that the WAL cannot hold: a vote, a truncation, or a purge
-//! beyond the end of the log. After a crash, sled recovers a prefix of its writes. Therefore:
+//! ```text
+//! generation (8) | first index (8) | length of the entries (4) | entries | checksum (4)
+//! ```
+//!
+//! At the latest when the WAL is full, sled is flushed with all entries, and the WAL restarts from
+//! the beginning. Each such pass through the file is a *generation*. Its id distinguishes its
+//! records from those that earlier passes have left:
+//!
+//! ```text
+//! | B: entries 90-92 | B: entry 93 | rest of a record of A | A: entries 88-89 | zeros |
+//!                                  ^ recovery of generation B stops here
+//! ```
+//!
+//! sled stores the id of the valid generation ([`layout::WAL_GENERATION`]). The next id is written
+//! to sled after all entries of the current generation, and before anything that the WAL cannot
+//! hold: a vote, a truncation, or a purge beyond the end of the log. After a crash, sled recovers a
+//! prefix of its writes. Therefore:
 //!
 //! - If sled has the current generation's id, it can only be missing entries, and the WAL has them.
 //! - If sled has the next id, it has all entries of this generation, and the WAL is ignored.
@@ -47,13 +60,14 @@ const CRC_LEN: usize = 4;
 ///   record, and an invalid record before it is damage.
 pub struct Wal {
     file: Box<dyn DiskFile>,
+    /// The fixed length of the file.
     len: usize,
     /// The generation id, which is random and secret. Beyond the last record, the file still has
     /// client data from earlier generations. A client that could predict the id could plant a
     /// forged record there, which recovery would accept.
     generation: u64,
-    /// The position of the next record. It is `None` from the end of one generation until the next
-    /// one begins, and no record fits meanwhile.
+    /// The offset of the next record in the file. It is `None` from the end of one generation until
+    /// the next one begins, and no record fits meanwhile.
     write_offset: Option<usize>,
     /// The next record, without its checksum.
     record: Vec<u8>,
@@ -95,7 +109,8 @@ impl Wal {
         layout::put_with_length(entry, &mut self.record);
     }
 
-    /// Returns whether the next record fits.
+    /// Returns whether the next record can be written: a generation is in progress, and the rest of
+    /// the file is long enough.
     pub fn record_fits(&self) -> bool {
         self.write_offset.is_some_and(|offset| offset + self.record.len() + CRC_LEN <= self.len)
     }
@@ -147,7 +162,8 @@ impl Wal {
     }
 }
 
-/// Reads the entries of one generation.
+/// Reads the entries of one generation at startup. `generation` is the id as sled stores it. A torn
+/// last record is ignored, because it was never acknowledged.
 pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> io::Result<Vec<LogEntry>> {
     let file = disk.read(path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => io::Error::other("the write-ahead log (journal) is missing"),
@@ -160,8 +176,9 @@ pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> io::Result<Vec<L
         entries.extend(layout::get_entries(first, record).map_err(io::Error::other)?);
     }
 
-    // Only the last record may be torn, because each is written after its predecessor is durable.
-    // A further header of this generation therefore means that the invalid record is damaged.
+    // The loop has stopped at an invalid record. A crash can tear only the last record, because
+    // each is written after its predecessor is durable. If a later record of this generation
+    // exists, the disk has therefore damaged the invalid one.
     if rest.chunks(RECORD_ALIGN).skip(1).any(|block| block.starts_with(generation)) {
         return Err(io::Error::other("the write-ahead log (journal) is damaged in the middle"));
     }

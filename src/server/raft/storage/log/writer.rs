@@ -1,13 +1,22 @@
-//! The thread that owns the log's files.
+//! The thread that owns the log's files, and makes the log and the vote durable.
 //!
-//! The thread drains its queue, makes everything durable as one group commit, and then completes
-//! the callbacks in order. No timer is needed, because the next group accumulates during the
-//! `fdatasync`.
+//! A sync takes about as long for many entries as for one. The thread therefore takes all requests
+//! in its queue, executes them, syncs once, and then notifies their callers in order: a *group
+//! commit*. No timer is needed, because the next group accumulates during the sync. In this file, a
+//! "commit" is such a sync, and Raft's notion is always called "commit index" or "committed entry".
 //!
-//! Entries become durable in the [write-ahead log](super::wal) (WAL). They are also written to
-//! sled in large chunks, and sled is synced at a *checkpoint*. A checkpoint happens when the WAL is
-//! full or old, when something other than an entry must become durable, and when the log is idle. A
-//! storage error is fatal, and is reported once.
+//! The log's home is the database sled, but syncing sled is expensive. There are two kinds of
+//! commit:
+//!
+//! - Usually, the entries are written to the [write-ahead log](super::wal) (WAL), and only that
+//!   file is synced. They are also collected into *chunks* of several entries, which go to sled
+//!   unsynced.
+//! - A *checkpoint* syncs sled, after which the WAL starts over in a new *generation*. It happens
+//!   when the WAL is full or 2 seconds old, when the log is idle, and for what the WAL cannot hold,
+//!   such as a vote or a truncation. Ending the WAL's generation early is how these force one.
+//!
+//! The thread also reads entries that the cache no longer has. Between groups, it evicts entries
+//! from the cache, and deletes purged chunks. A failed write or sync stops the node.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -34,13 +43,13 @@ use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 const GROUP_ENTRIES_MAX: usize = 4096;
 /// A group commit takes no further requests once its entries have this many bytes.
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum time between two checkpoints under load. It ensures that a full disk is noticed
-/// soon, although the WAL never grows, and that a restarted node has a recent commit index.
+/// The maximum time between two checkpoints under load. Writes to the WAL succeed even on a full
+/// disk, so only sled notices one. Checkpoints also keep the commit index on disk recent.
 const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The time after which an idle log writes the commit index to disk. Under load, checkpoints do
 /// that.
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_millis(50);
-/// The limit to which [`IDLE_TIMEOUT_MIN`] is doubled while the last entries stay uncommitted.
+/// The idle timeout is doubled up to this limit while the last entries stay uncommitted.
 const IDLE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// The channel on which the thread responds to a request.
@@ -62,7 +71,9 @@ pub enum LogOp {
 
 /// A caller that waits for a commit.
 enum Waiter {
+    /// openraft's callback for an append.
     Flushed(IOFlushed<TypeConfig>),
+    /// The caller of a vote or a truncation.
     Done(Reply<()>),
 }
 
@@ -118,8 +129,9 @@ pub struct WriterHandle {
 /// - The purge point is written before any chunk below it is deleted, so that startup does not
 ///   mistake the deleted entries for a hole.
 ///
-/// The [gap check](super::gap_check) never requires more than is durable. Its note advances after
-/// a sync, and is moved back durably before a truncation.
+/// The [gap check](super::gap_check) records the end of the log in a file of its own, which must
+/// never be ahead of what is durable. It advances after a sync, and is moved back durably before a
+/// truncation.
 pub struct LogWriter {
     env: Env,
     db: SledDatabase,
@@ -151,14 +163,14 @@ pub struct LogWriter {
     purge_below: Option<u64>,
     /// True if a batch of purged chunks was deleted since the last checkpoint.
     has_unsynced_deletions: bool,
-    /// Dropped last, when the database is closed.
+    /// Dropped last, which signals to the store's users that the files are closed.
     _close_guard: oneshot::Sender<()>,
 }
 
 impl LogWriter {
     /// Creates the writer for a log that has been read from `files` into `cache`. The caller must
-    /// call [`recover`](Self::recover) before [`run`](Self::run). `open` is dropped when the files
-    /// are closed.
+    /// call [`recover`](Self::recover) before [`run`](Self::run). `close_guard` is dropped when the
+    /// files are closed.
     pub fn new(
         env: &Env,
         files: LogFiles,
@@ -206,7 +218,8 @@ impl LogWriter {
 
     /// Writes the entries that are only in the WAL to sled, and begins a new WAL generation.
     pub fn recover(&mut self, wal_only: &[LogEntry]) -> io::Result<()> {
-        // A crash may have left the first pieces of the entry that follows sled's last one.
+        // A long entry takes several rows in sled, and a crash may have left only the first of
+        // them.
         let first_missing = self.next_index() - wal_only.len() as u64;
         chunks::remove_chunks_from(&self.db, first_missing)?;
         self.add_to_chunk(wal_only);
@@ -219,8 +232,8 @@ impl LogWriter {
         // The entries from the WAL had to stay in memory until sled had them.
         self.cache().evict(self.cache_bytes_max, KEEP_NONE);
 
-        // Sync the note even if it is unchanged, because the previous process may have been killed
-        // before it synced the file (protocol S3).
+        // Sync the gap check's file even if it is unchanged, because the previous process may have
+        // been killed before it synced the file (protocol S3).
         self.gap_check.record_durably(LogEnd { last: self.last, vote: self.vote })
     }
 
@@ -238,6 +251,7 @@ impl LogWriter {
                     idle_timeout = Some(IDLE_TIMEOUT_MIN);
                     self.commit_group(op)
                 }
+                // The timeout has elapsed without a request.
                 None => self.on_idle(&mut idle_timeout),
                 // The last user of the log is gone.
                 Some(None) => break,
@@ -323,7 +337,7 @@ impl LogWriter {
         self.clean_up_after_group()
     }
 
-    /// Writes this request and those in the queue, up to the limits of a group.
+    /// Executes this request and those in the queue, up to the limits of a group.
     fn execute_group(&mut self, mut op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
         let mut group_entries = 0;
         let mut group_bytes = 0;
@@ -393,7 +407,8 @@ impl LogWriter {
             self.generation_started = Instant::now();
         }
 
-        // The common case is one write and one sync of the WAL. After `end_wal_generation`, it has no room.
+        // The common case is one write and one sync of the WAL. No record fits if the WAL is full,
+        // or if a request of this group has ended its generation.
         if self.wal.record_fits() && self.generation_started.elapsed() < CHECKPOINT_INTERVAL_MAX {
             let Self { wal, db, sync_times, .. } = self;
             sync_times.time(|| {
@@ -430,10 +445,11 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Forces the next commit to be a checkpoint. Call this before writing anything to sled that
-    /// the WAL cannot hold.
+    /// Ends the WAL's generation, which forces the next commit to be a checkpoint. Call this before
+    /// writing anything to sled that the WAL cannot hold.
     fn end_wal_generation(&mut self) -> io::Result<()> {
-        // The entries come first, because recovery ignores the WAL once sled has the next id.
+        // The entries come first, because recovery ignores the WAL's records once sled has the id
+        // of the next generation.
         self.write_buffered_entries()?;
 
         if let Some(next_id) = self.wal.end_generation(&self.env) {
@@ -442,7 +458,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Does the work that no caller waits for.
+    /// Does the work that can wait until the callers have been notified: writes full chunks to
+    /// sled, shrinks the cache, and continues a purge.
     fn clean_up_after_group(&mut self) -> io::Result<()> {
         self.write_full_chunks()?;
 
@@ -471,7 +488,7 @@ impl LogWriter {
         }
     }
 
-    /// Writes all buffered entries to sled.
+    /// Closes the open chunk, and writes it and all full chunks to sled, without a sync.
     fn write_buffered_entries(&mut self) -> io::Result<()> {
         if let Some(chunk) = self.chunk.finish() {
             self.full_chunks.push(chunk);
@@ -488,8 +505,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Returns the commit index, capped at the last written entry, because a restart applies the
-    /// log up to there.
+    /// Returns the commit index that may be stored. A restart applies the log up to there, so it is
+    /// capped at the last entry that this thread has received.
     fn storable_commit_index(&self) -> Option<LogId> {
         let committed = self.cache().committed?;
         let last = self.last?;
@@ -497,13 +514,14 @@ impl LogWriter {
             return Some(committed);
         }
 
-        // The committed entry has not been written yet. The last written entry is committed too if
-        // it has the same leader, but an older leader's entry may be about to be truncated.
+        // A majority can commit an entry that is still in this queue. The last written entry is
+        // then committed too if it has the same leader, but an older leader's entry may be about to
+        // be truncated.
         let has_same_leader = last.committed_leader_id() == committed.committed_leader_id();
         if has_same_leader { Some(last) } else { None }
     }
 
-    /// Writes the commit index to sled. Returns false if sled has it already.
+    /// Writes the commit index to sled if it has advanced, and returns whether it has.
     fn store_committed(&mut self) -> io::Result<bool> {
         let Some(committed) = self.storable_commit_index() else { return Ok(false) };
         if Some(committed) <= self.stored_committed {
@@ -525,8 +543,8 @@ impl LogWriter {
             "the WAL is in use while truncating after {after:?}"
         );
 
-        // Move the note back first, or a crash would look like a loss of entries. Use the durable
-        // vote, because the gap check must not require a vote that is not synced yet.
+        // Move the gap check's record back first, or a crash would look like a loss of entries. Use
+        // the durable vote, because the gap check must not require a vote that is not synced yet.
         self.gap_check.record_durably(LogEnd { last: after, vote: self.durable_vote })?;
 
         chunks::remove_chunks_from(&self.db, after.map_or(0, |after| after.index() + 1))?;
@@ -538,10 +556,11 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Moves the purge point. The chunks below it are deleted later, in batches.
+    /// Records that the entries up to `upto` are purged. Their chunks are deleted later, in
+    /// batches.
     fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        // After a purge beyond the end of the log, the next entry does not follow the last one in
-        // the WAL.
+        // A follower that installs a snapshot may purge beyond the end of its log. The next entry
+        // then does not follow the last one in the WAL, so it needs a new generation.
         if Some(upto) > self.last {
             self.end_wal_generation()?;
         } else {
@@ -553,7 +572,7 @@ impl LogWriter {
         let first_kept = upto.index() + 1;
         self.purge_below = Some(first_kept);
 
-        // A snapshot has replaced the purged entries, so nobody needs to wait for their commit.
+        // The purged entries count as durable, because a snapshot on disk has replaced them.
         self.durable.send_if_modified(|durable| {
             let has_advanced = first_kept > *durable;
             if has_advanced {
