@@ -82,11 +82,11 @@ fn set_errno(error: &io::Error) {
 }
 
 /// The directories in which writes wait for free space. All other writes fail as usual.
-static DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static WAITING_DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Makes writes to the files in this directory wait for free space.
 pub(super) fn wait_when_full(directory: &Path) {
-    DIRECTORIES.lock().expect("no panic while held").insert(directory.to_owned());
+    WAITING_DIRECTORIES.lock().expect("no panic while held").insert(directory.to_owned());
 }
 
 #[cfg(all(target_env = "gnu", target_pointer_width = "64"))]
@@ -97,13 +97,13 @@ mod glibc {
     use std::time::Duration;
     use std::{fs, io, thread};
 
-    use super::{DIRECTORIES, set_errno};
+    use super::{WAITING_DIRECTORIES, set_errno};
     use crate::env::disk::is_disk_full;
 
     const RETRY_PERIOD: Duration = Duration::from_millis(100);
 
     /// Writes as the original function does, but waits for room if the file is in one of the
-    /// [`DIRECTORIES`]. Returns the number of bytes written, or -1 with an `errno`.
+    /// [`WAITING_DIRECTORIES`]. Returns the number of bytes written, or -1 with an `errno`.
     ///
     /// # Safety
     ///
@@ -137,10 +137,10 @@ mod glibc {
         }
     }
 
-    /// Returns whether an open file is in one of the [`DIRECTORIES`].
+    /// Returns whether an open file is in one of the [`WAITING_DIRECTORIES`].
     fn waits_when_full(file: BorrowedFd) -> bool {
         let Ok(file) = rustix::fs::fstat(file) else { return false };
-        let directories = DIRECTORIES.lock().expect("no panic while held").clone();
+        let directories = WAITING_DIRECTORIES.lock().expect("no panic while held").clone();
 
         // A descriptor has no path, so the file is recognized by its device and inode.
         for directory in &directories {

@@ -91,7 +91,11 @@ impl Env {
     {
         // The work starts here, and not when the future is first polled.
         let (sender, result) = oneshot::channel();
-        self.threads.spawn_blocking(Box::new(move || drop(sender.send(work()))));
+        self.threads.spawn_blocking(Box::new(move || {
+            let output = work();
+            // Sending fails if the caller has dropped the future, and nobody needs the output then.
+            let _ = sender.send(output);
+        }));
 
         async {
             result.await.map_err(|_| io::Error::other("a background task stopped without a result"))
@@ -100,7 +104,8 @@ impl Env {
 
     /// Blocks this thread until a future is ready. The future must not need a timer or a socket.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        self.block_for(None, future).expect("only a timeout ends the wait early")
+        let timeout = None;
+        self.block_for(timeout, future).expect("only a timeout ends the wait early")
     }
 
     /// Blocks this thread as [`block_on`](Self::block_on) does. Returns `None` on a timeout.
@@ -115,7 +120,9 @@ impl Env {
 
         let mut result = None;
         self.threads.wait(timeout, &mut |context| -> Poll<()> {
-            future.as_mut().poll(context).map(|value| result = Some(value))
+            let Poll::Ready(value) = future.as_mut().poll(context) else { return Poll::Pending };
+            result = Some(value);
+            Poll::Ready(())
         });
         result
     }

@@ -21,7 +21,7 @@ pub const SEGMENT_LEN: usize = 1024 * 1024;
 /// this setting, sled keeps a page in each of its 256 shards, which is why our values are short.
 const CACHE_LEN: u64 = 4 * 1024 * 1024;
 
-/// The number of extra reads for each access to a key. See [`let_evict`].
+/// The number of extra reads for each access to a key. See [`provoke_eviction`].
 const EVICTING_READS: usize = 8;
 
 /// The weight of a change is its value's size divided by this number, plus one because sled may
@@ -34,6 +34,7 @@ const UNFLUSHED_WEIGHT_MAX: usize = 144;
 
 /// The time after which a locked database is assumed to be in use by another process.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_RETRY_PERIOD: Duration = Duration::from_millis(10);
 
 /// The file with sled's settings. sled writes it when it is missing, and never syncs it.
 const SETTINGS_FILE: &str = "conf";
@@ -53,65 +54,20 @@ struct SledTree {
     tree: sled::Tree,
     db: sled::Db,
     /// The weight of the changes since the last flush.
-    unflushed: Cell<usize>,
-}
-
-/// Opens or creates the database in a directory, and repairs what a crash may have left there.
-pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
-    prepare_directory(disk, path).map_err(DatabaseError::Unusable)?;
-    let db = open_or_rebuild_index(disk, path)?;
-
-    // sled may just have written its settings, and never syncs them.
-    disk.open(&path.join(SETTINGS_FILE))
-        .and_then(|file| file.sync())
-        .map_err(DatabaseError::Unusable)?;
-
-    let tree = catch_panic(|| db.open_tree("quorate"))?.map_err(to_open_error)?;
-
-    // Blobs are not durable, and our values are too short to cause one (see `SEGMENT_LEN`).
-    let has_blobs = fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some());
-    if has_blobs {
-        return Err(DatabaseError::Damaged(
-            "it contains blob files, which Quorate never writes".into(),
-        ));
-    }
-
-    Ok(Box::new(SledTree { tree, db, unflushed: Cell::new(0) }))
-}
-
-/// Makes a directory safe for sled's recovery.
-fn prepare_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    check_readable(&path.join("db"))?;
-    remove_unfinished(disk, path)?;
-
-    // A process that was killed may have left an index whose name is not durable yet.
-    disk.sync_directory(path)
-}
-
-/// Opens the database. If it seems damaged, tries once more without its index.
-fn open_or_rebuild_index(disk: &dyn Disk, path: &Path) -> Result<sled::Db, DatabaseError> {
-    let opened = open_unlocked(path);
-    if !matches!(opened, Err(DatabaseError::Damaged(_))) {
-        return opened;
-    }
-
-    // The damage may be in the index, which sled can usually rebuild from the data. If it cannot,
-    // the database is empty, and the checks of the log and the snapshots notice that.
-    let had_index = remove_index(disk, path).map_err(DatabaseError::Unusable)?;
-    if had_index { open_once(path) } else { opened }
+    unflushed_weight: Cell<usize>,
 }
 
 impl Database for SledTree {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let_evict(&self.tree, key)?;
-        Ok(self.tree.get(key).map_err(to_io)?.map(|value| value.to_vec()))
+        provoke_eviction(&self.tree, key)?;
+        Ok(self.tree.get(key).map_err(to_io_error)?.map(|value| value.to_vec()))
     }
 
     fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>> {
         let tree = self.tree.clone();
         Box::new(self.tree.range(start.to_vec()..).map(move |row| {
             let (key, value) = to_row(row)?;
-            let_evict(&tree, &key)?;
+            provoke_eviction(&tree, &key)?;
             Ok((key, value))
         }))
     }
@@ -127,43 +83,114 @@ impl Database for SledTree {
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
         // Apply back pressure, because sled can deadlock if many segments wait to be written.
         let weight = 1 + value.as_ref().map_or(0, Vec::len).div_ceil(BYTES_PER_WEIGHT);
-        if self.unflushed.get() + weight > UNFLUSHED_WEIGHT_MAX {
+        if self.unflushed_weight.get() + weight > UNFLUSHED_WEIGHT_MAX {
             self.flush()?;
         }
-        self.unflushed.update(|unflushed| unflushed + weight);
+        self.unflushed_weight.update(|unflushed| unflushed + weight);
 
         match value {
-            Some(value) => self.tree.insert(key, value).map_err(to_io)?,
-            None => self.tree.remove(key).map_err(to_io)?,
+            Some(value) => self.tree.insert(key, value).map_err(to_io_error)?,
+            None => self.tree.remove(key).map_err(to_io_error)?,
         };
-        let_evict(&self.tree, key)
+        provoke_eviction(&self.tree, key)
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.unflushed.set(0);
-        self.db.flush().map(drop).map_err(to_io)
+        self.unflushed_weight.set(0);
+        self.db.flush().map(drop).map_err(to_io_error)
     }
 }
 
 /// Makes sled respect its cache size. A shard evicts pages only once per 64 accesses. We access
 /// each page only a few times, so without extra reads the cache would grow to several times its
 /// limit.
-fn let_evict(tree: &sled::Tree, key: &[u8]) -> io::Result<()> {
+fn provoke_eviction(tree: &sled::Tree, key: &[u8]) -> io::Result<()> {
     for _ in 0..EVICTING_READS {
-        tree.contains_key(key).map_err(to_io)?;
+        tree.contains_key(key).map_err(to_io_error)?;
     }
     Ok(())
 }
 
 fn to_row(row: sled::Result<(sled::IVec, sled::IVec)>) -> io::Result<DatabaseRow> {
-    row.map(|(key, value)| (key.to_vec(), value.to_vec())).map_err(to_io)
+    row.map(|(key, value)| (key.to_vec(), value.to_vec())).map_err(to_io_error)
 }
 
-fn to_io(error: sled::Error) -> io::Error {
+fn to_io_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(source) => source,
         other => io::Error::other(other),
     }
+}
+
+/// Opens or creates the database in a directory, and repairs what a crash may have left there.
+pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
+    prepare_directory(disk, path).map_err(DatabaseError::Unusable)?;
+    let db = open_or_rebuild_index(disk, path)?;
+
+    // sled may just have written its settings, and never syncs them.
+    disk.open(&path.join(SETTINGS_FILE))
+        .and_then(|file| file.sync())
+        .map_err(DatabaseError::Unusable)?;
+
+    let opened = catch_panic(|| db.open_tree("quorate"))?;
+    let tree = opened.map_err(to_open_error)?;
+
+    // Blobs are not durable, and our values are too short to cause one (see `SEGMENT_LEN`).
+    let has_blobs = fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some());
+    if has_blobs {
+        return Err(DatabaseError::Damaged(
+            "it contains blob files, which Quorate never writes".into(),
+        ));
+    }
+
+    Ok(Box::new(SledTree { tree, db, unflushed_weight: Cell::new(0) }))
+}
+
+/// Makes a directory safe for sled's recovery.
+fn prepare_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    check_readable(&path.join("db"))?;
+    remove_unfinished(disk, path)?;
+
+    // A process that was killed may have left an index whose name is not durable yet.
+    disk.sync_directory(path)
+}
+
+/// Opens the database. If it seems damaged, tries once more without its index.
+fn open_or_rebuild_index(disk: &dyn Disk, path: &Path) -> Result<sled::Db, DatabaseError> {
+    let opened = open_when_unlocked(path);
+    if !matches!(opened, Err(DatabaseError::Damaged(_))) {
+        return opened;
+    }
+
+    // The damage may be in the index, which sled can usually rebuild from the data. If it cannot,
+    // the database is empty, and the checks of the log and the snapshots notice that.
+    let had_index = remove_index(disk, path).map_err(DatabaseError::Unusable)?;
+    if had_index { open_once(path) } else { opened }
+}
+
+/// Opens the database once it is unlocked. sled's own threads may hold the lock for a moment after
+/// a close.
+fn open_when_unlocked(path: &Path) -> Result<sled::Db, DatabaseError> {
+    let started_at = Instant::now();
+    loop {
+        match open_once(path) {
+            Err(DatabaseError::InUse) if started_at.elapsed() < LOCK_TIMEOUT => {
+                thread::sleep(LOCK_RETRY_PERIOD)
+            }
+            other => return other,
+        }
+    }
+}
+
+fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
+    let config = sled::Config::new()
+        .path(path)
+        .segment_size(SEGMENT_LEN)
+        .cache_capacity(CACHE_LEN)
+        // We flush ourselves. sled's thread would only move pages at other times.
+        .flush_every_ms(None);
+    let opened = catch_panic(|| config.open())?;
+    opened.map_err(to_open_error)
 }
 
 /// Reads a whole file, if it exists. sled's recovery takes a failed read for the end of its data,
@@ -218,30 +245,6 @@ pub(super) fn is_unfinished_index(file: &Path) -> bool {
 /// Returns whether a file is an index: sled's snapshot of where its pages are, `snap.<position>`.
 fn is_index(file: &Path) -> bool {
     file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snap."))
-}
-
-/// Opens the database once it is unlocked. sled's own threads may hold the lock for a moment after
-/// a close.
-fn open_unlocked(path: &Path) -> Result<sled::Db, DatabaseError> {
-    let began = Instant::now();
-    loop {
-        match open_once(path) {
-            Err(DatabaseError::InUse) if began.elapsed() < LOCK_TIMEOUT => {
-                thread::sleep(LOCK_TIMEOUT / 100)
-            }
-            other => return other,
-        }
-    }
-}
-
-fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
-    let config = sled::Config::new()
-        .path(path)
-        .segment_size(SEGMENT_LEN)
-        .cache_capacity(CACHE_LEN)
-        // We flush ourselves. sled's thread would only move pages at other times.
-        .flush_every_ms(None);
-    catch_panic(|| config.open())?.map_err(to_open_error)
 }
 
 /// Classifies an error of sled while it opens a database.

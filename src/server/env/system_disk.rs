@@ -30,7 +30,7 @@ impl Disk for SystemDisk {
         // An existing directory is synced too, because its creator may have been killed before it
         // got this far.
         fs::create_dir_all(path)?;
-        sync_name_of(path)
+        sync_parent_of(path)
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -94,7 +94,7 @@ impl Disk for SystemDisk {
 }
 
 /// Makes the name of a directory durable, by syncing its parent.
-fn sync_name_of(directory: &Path) -> io::Result<()> {
+fn sync_parent_of(directory: &Path) -> io::Result<()> {
     // A parent that we may not read cannot be synced, and is not ours to take care of.
     let parent = match File::open(directory.join("..")) {
         Ok(parent) => parent,

@@ -47,7 +47,12 @@ impl Threads for SystemThreads {
 
         // A wakeup between the poll and the park is not lost, because the park then returns
         // immediately.
-        while WAKER.with(|waker| poll(&mut Context::from_waker(waker))).is_pending() {
+        loop {
+            let polled = WAKER.with(|waker| poll(&mut Context::from_waker(waker)));
+            if polled.is_ready() {
+                return;
+            }
+
             let Some(deadline) = deadline else {
                 thread::park();
                 continue;

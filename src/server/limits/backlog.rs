@@ -13,9 +13,14 @@ use super::table::Reservation;
 /// The size of the backlog. It fits the largest log command, or two group commits: one that is
 /// being collected while the other is written.
 pub const BACKLOG_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// The part of the backlog that is kept for small commands. It holds the small commands that one
+/// tenant may have in progress at one node (see `windows.rs`).
+const SMALL_HEADROOM_BYTES: usize = 512 * 1024;
+
 /// The part of the backlog that large commands may fill. The rest is reserved for small ones, and
 /// has the size of a tenant's window.
-const LARGE_BYTES_MAX: usize = BACKLOG_BYTES_MAX - 512 * 1024;
+const LARGE_BYTES_MAX: usize = BACKLOG_BYTES_MAX - SMALL_HEADROOM_BYTES;
 
 /// One node's proposals whose outcome is not known yet.
 ///
@@ -86,12 +91,12 @@ impl Backlog {
     }
 }
 
-fn try_acquire(part: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
-    part.clone().try_acquire_many_owned(bytes as u32).ok()
+fn try_acquire(semaphore: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    semaphore.clone().try_acquire_many_owned(bytes as u32).ok()
 }
 
-async fn acquire(part: &Arc<Semaphore>, bytes: usize) -> OwnedSemaphorePermit {
-    part.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
+async fn acquire(semaphore: &Arc<Semaphore>, bytes: usize) -> OwnedSemaphorePermit {
+    semaphore.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
 }
 
 #[cfg(test)]

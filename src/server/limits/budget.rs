@@ -1,7 +1,7 @@
 //! A node's memory budget and its shares (protocol M1).
 //!
 //! Everything that clients can grow has a share, and all shares together fit into the budget. A
-//! fixed amount is [`RESERVED`] first, and the rest is divided into [`PARTS`].
+//! fixed amount is [`FIXED_BYTES`] first, and the rest is divided into [`PARTS`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +17,7 @@ pub const BUDGET_DEFAULT: usize = 1_024 * MIB;
 pub const BUDGET_MIN: usize = 192 * MIB;
 
 /// Memory that does not grow with the data: the program, sled, queues and the first connections.
-const RESERVED: usize = 144 * MIB;
+const FIXED_BYTES: usize = 144 * MIB;
 
 /// The rest of the budget is divided into this many equal parts:
 /// - two for the table of `cp`, which exists twice while a snapshot is written or received;
@@ -27,6 +27,9 @@ const RESERVED: usize = 144 * MIB;
 ///   cache of the Raft log;
 /// - one for request bodies and connections, which also get whatever the histories do not use.
 const PARTS: usize = 6;
+
+/// A history gets a quarter of a part, and so do request bodies.
+const SHARES_PER_PART: usize = 4;
 
 /// Minimum share of request bodies. One credential gets only half of the share, and that half must
 /// hold the longest page or batch.
@@ -39,10 +42,10 @@ const HISTORY_MAX: usize = 40 * MIB;
 /// cost.
 const LOG_CACHE_MAX: usize = 4 * MIB;
 
-/// The part of [`RESERVED`] for authenticated connections.
-const CONNECTIONS_RESERVED: usize = 24 * MIB;
+/// The part of [`FIXED_BYTES`] for authenticated connections.
+const FIXED_CONNECTION_BYTES: usize = 24 * MIB;
 
-/// The part of [`RESERVED`] that only unauthenticated connections may use.
+/// The part of [`FIXED_BYTES`] that only unauthenticated connections may use.
 pub const UNAUTHENTICATED_BYTES: usize = 8 * MIB;
 
 /// The memory of a connection whose buffers have not grown. An idle watch over TLS was measured at
@@ -74,7 +77,8 @@ impl Default for ConnectionLimits {
 
 /// Returns the memory for this many connections. A fifth of it is for buffers that have grown.
 pub fn bytes_for_connections(connections: usize) -> usize {
-    connections.saturating_mul(CONNECTION_BYTES / 4 * 5)
+    let buffer_allowance = CONNECTION_BYTES / 4;
+    connections.saturating_mul(CONNECTION_BYTES + buffer_allowance)
 }
 
 /// Returns the number of connections that fit into this many bytes.
@@ -85,7 +89,7 @@ pub fn connections_in(bytes: usize) -> usize {
 /// The memory that a node may use, in bytes. Clones share the other members' budgets.
 ///
 /// - `own` and `smallest` are at least [`BUDGET_MIN`], whatever a flag or a peer says, so that
-///   something is left after [`RESERVED`].
+///   something is left after [`FIXED_BYTES`].
 /// - `smallest` is at most `own`, so that the tables fit at this node too.
 /// - Only the share of the tables changes while the node runs.
 #[derive(Clone, Debug)]
@@ -95,7 +99,7 @@ pub struct Budget {
     /// The smallest budget of any member. It limits the tables, because every node holds all data.
     smallest: Arc<AtomicUsize>,
     /// A further limit of the tables. See [`Self::limit_tables`].
-    table_max: Arc<AtomicUsize>,
+    table_override: Arc<AtomicUsize>,
 }
 
 impl Default for Budget {
@@ -111,7 +115,7 @@ impl Budget {
         Self {
             own,
             smallest: Arc::new(AtomicUsize::new(own)),
-            table_max: Arc::new(AtomicUsize::new(usize::MAX)),
+            table_override: Arc::new(AtomicUsize::new(usize::MAX)),
         }
     }
 
@@ -133,32 +137,34 @@ impl Budget {
         let offered = offered.max(BUDGET_MIN);
         let smallest = self.smallest.load(Ordering::Relaxed);
         let lowers_limit = offered < smallest;
-        let holds_tables = table_bytes as u64 <= without_reserve(part(offered) as u64);
+        let holds_tables = table_bytes as u64 <= without_reserve(part_of(offered) as u64);
         if !lowers_limit || holds_tables {
             return None;
         }
 
         // The data has to fit below the reserve, which is the last fifth of a table.
-        let table_share = table_bytes.div_ceil(4) * 5;
-        let needed = RESERVED + PARTS * table_share;
+        let fifth = table_bytes.div_ceil(4);
+        let needed = FIXED_BYTES + PARTS * (5 * fifth);
+
+        // The smallest current budget is accepted above, so never ask for more than that.
         Some(needed.min(smallest))
     }
 
     /// Lowers the share of the tables, so that a simulation can fill them quickly.
     pub fn limit_tables(&self, bytes: usize) {
-        self.table_max.store(bytes, Ordering::Relaxed);
+        self.table_override.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the room for the live entries and leases of each registry (protocol M2).
     pub fn table(&self) -> usize {
         let smallest = self.smallest.load(Ordering::Relaxed);
-        part(smallest).min(self.table_max.load(Ordering::Relaxed))
+        part_of(smallest).min(self.table_override.load(Ordering::Relaxed))
     }
 
     /// Returns the limit for a registry's events, and for the operations and the conflict records
     /// of `ap`.
     pub fn history(&self) -> usize {
-        (part(self.own) / 4).min(HISTORY_MAX)
+        (part_of(self.own) / SHARES_PER_PART).min(HISTORY_MAX)
     }
 
     /// Returns the limit for the entries of the Raft log that are in memory.
@@ -169,15 +175,17 @@ impl Budget {
     /// Returns the limit for request bodies. Unsent responses have a separate limit of the same
     /// size.
     pub fn bodies(&self) -> usize {
-        (part(self.own) / 4).max(BODY_BYTES_MIN)
+        (part_of(self.own) / SHARES_PER_PART).max(BODY_BYTES_MIN)
     }
 
     /// Returns the limits for connections. Unsent responses count as part of their connections.
     pub fn connections(&self) -> ConnectionLimits {
         // Two parts are for histories, bodies and connections, and connections get what is left.
         // The conflict records of `ap` are not subtracted here: see `PARTS`.
-        let histories = 3 * self.history() + self.log_cache();
-        let bytes = CONNECTIONS_RESERVED + 2 * part(self.own) - histories - self.bodies();
+        let cp_histories = self.history() + self.log_cache(); // events, and the log's cache
+        let ap_histories = 2 * self.history(); // events, and operations
+        let histories = cp_histories + ap_histories;
+        let bytes = FIXED_CONNECTION_BYTES + 2 * part_of(self.own) - histories - self.bodies();
 
         ConnectionLimits {
             admitted: connections_in(bytes).min(CONNECTIONS_MAX),
@@ -188,9 +196,9 @@ impl Budget {
 }
 
 /// Returns the size of one of the [`PARTS`] of a budget.
-fn part(budget: usize) -> usize {
+fn part_of(budget: usize) -> usize {
     debug_assert!(budget >= BUDGET_MIN, "budget {budget} below the minimum {BUDGET_MIN}");
-    (budget - RESERVED) / PARTS
+    (budget - FIXED_BYTES) / PARTS
 }
 
 /// The estimated memory usage of one registry's parts, in bytes.

@@ -24,6 +24,13 @@ use crate::metrics::Meter;
 /// The number of evicted connections that may still be open before all others wait for them.
 const CLOSING_MAX: usize = 4;
 
+/// The weight of every stream in its table, because streams are limited by number.
+const STREAM_WEIGHT: usize = 1;
+
+/// The opening time of admitted connections and of streams. A table reads that time only to find an
+/// unauthenticated connection to replace.
+const UNUSED_TIME_MS: u64 = 0;
+
 /// The open connections and streams of a server.
 ///
 /// - Unauthenticated connections have a reserve, so that a probe or a new client gets in however
@@ -41,7 +48,7 @@ pub struct OpenConnections {
     /// The number of evicted connections that are still open.
     closing: AtomicUsize,
     /// Wakes the listener when there may be room for another unauthenticated connection.
-    room: Notify,
+    slot_freed: Notify,
     /// The origin of the times in the tables.
     epoch: Instant,
     meter: Meter,
@@ -83,7 +90,7 @@ impl Tables {
 
     /// Returns whether more buffers for a client would soon evict its own connections, or those of
     /// its equals. A rejection is better then, because the transfers that have begun can finish.
-    fn would_evict_itself(&self, tenant: &Tenant, address: Option<IpAddr>) -> bool {
+    fn should_reject_stream(&self, tenant: &Tenant, address: Option<IpAddr>) -> bool {
         if !self.is_nearly_full() {
             return false;
         }
@@ -98,12 +105,13 @@ impl Tables {
     }
 
     fn has_larger_tenant_than(&self, tenant: &Tenant) -> bool {
-        self.admitted.victim_for(tenant, 0).is_some()
+        let added_bytes = 0;
+        self.admitted.victim_for(tenant, added_bytes).is_some()
     }
 
     /// Returns the table in which a connection is, unless it has been evicted.
-    fn table_of(&mut self, place: &Place) -> &mut TenantTable {
-        if place.tenant.is_some() { &mut self.admitted } else { &mut self.unauthenticated }
+    fn table_of(&mut self, row: &TableRow) -> &mut TenantTable {
+        if row.tenant.is_some() { &mut self.admitted } else { &mut self.unauthenticated }
     }
 }
 
@@ -123,7 +131,7 @@ impl OpenConnections {
         Arc::new(Self {
             tables: Mutex::default(),
             closing: AtomicUsize::new(0),
-            room: Notify::new(),
+            slot_freed: Notify::new(),
             epoch: Instant::now(),
             meter,
         })
@@ -153,7 +161,7 @@ impl OpenConnections {
             };
 
             // Room may appear sooner, when a connection closes or authenticates.
-            let _ = timeout(grace_left, self.room.notified()).await;
+            let _ = timeout(grace_left, self.slot_freed.notified()).await;
         }
     }
 
@@ -176,10 +184,10 @@ impl OpenConnections {
         let evicted = Arc::new(Notify::new());
         let source = Tenant::at(from);
         let id = tables.unauthenticated.insert(source, CONNECTION_BYTES, now_ms, evicted.clone());
-        self.enforce_bytes(&mut tables);
+        self.evict_excess(&mut tables);
 
-        let place = Mutex::new(Place { id, tenant: None, bytes: CONNECTION_BYTES });
-        Ok(ConnectionTicket { all: self.clone(), address: from, place, evicted })
+        let row = Mutex::new(TableRow { id, tenant: None, bytes: CONNECTION_BYTES });
+        Ok(ConnectionTicket { connections: self.clone(), address: from, row, evicted })
     }
 
     /// Adds one of at most `max` streams. Returns `None` if the client has used up its share.
@@ -190,20 +198,27 @@ impl OpenConnections {
         max: usize,
     ) -> Option<StreamTicket> {
         let mut tables = self.tables();
-        if tables.would_evict_itself(tenant, address) {
+        if tables.should_reject_stream(tenant, address) {
             return None;
         }
 
         // At the limit, the stream replaces one of a larger tenant or address, if there is any.
         if tables.streams.len() >= max {
-            let victim = victim_for(&tables.streams, tenant, address, 1)?;
-            tables.streams.remove(victim)?.notify_one();
+            let victim = victim_for(&tables.streams, tenant, address, STREAM_WEIGHT)?;
+            let victim_evicted = tables.streams.remove(victim)?;
+            victim_evicted.notify_one();
             self.meter.connections_evicted.inc();
         }
 
         let evicted = Arc::new(Notify::new());
-        let id = tables.streams.insert_from(tenant.clone(), address, 1, 0, evicted.clone());
-        Some(StreamTicket { all: self.clone(), id, evicted })
+        let id = tables.streams.insert_from(
+            tenant.clone(),
+            address,
+            STREAM_WEIGHT,
+            UNUSED_TIME_MS,
+            evicted.clone(),
+        );
+        Some(StreamTicket { connections: self.clone(), id, evicted })
     }
 
     /// Returns whether connections have to pause until evicted ones have released their memory.
@@ -289,7 +304,7 @@ impl OpenConnections {
     }
 
     /// Evicts connections until the rest fit. Every change of a connection ends with this call.
-    fn enforce_bytes(&self, tables: &mut Tables) {
+    fn evict_excess(&self, tables: &mut Tables) {
         while tables.admitted.weight() > tables.limits.bytes
             && let Some(victim) = tables.admitted.victim()
         {
@@ -312,7 +327,8 @@ impl OpenConnections {
 
     /// Removes a connection from its table, and notifies its task to close it.
     fn evict(&self, table: &mut TenantTable, victim: ConnectionId) {
-        table.remove(victim).expect("a victim is in its table").notify_one();
+        let evicted = table.remove(victim).expect("a victim is in its table");
+        evicted.notify_one();
         self.closing.fetch_add(1, Ordering::Relaxed);
         self.meter.connections_evicted.inc();
     }
@@ -325,16 +341,16 @@ impl OpenConnections {
 /// A permit for one open connection. Its owner must drop it as soon as it is evicted, because other
 /// connections wait for that.
 pub struct ConnectionTicket {
-    all: Arc<OpenConnections>,
+    connections: Arc<OpenConnections>,
     address: Option<IpAddr>,
     /// Only the connection's task takes this lock, so it is never contended. It is always taken
     /// before the lock of the tables.
-    place: Mutex<Place>,
+    row: Mutex<TableRow>,
     evicted: Arc<Notify>,
 }
 
 /// A connection's row in the tables.
-struct Place {
+struct TableRow {
     id: ConnectionId,
     /// None until a request has authenticated and found room.
     tenant: Option<Tenant>,
@@ -347,63 +363,73 @@ impl ConnectionTicket {
     /// uses one connection for many credentials. Returns false if the client has used up its share.
     pub fn admit(&self, tenant: &Tenant) -> bool {
         // Most requests come from the same client as the previous one, and skip the shared lock.
-        let mut place = self.place();
-        if place.tenant.as_ref() == Some(tenant) {
+        let mut row = self.row();
+        if row.tenant.as_ref() == Some(tenant) {
             return true;
         }
 
         // Another thread may just have evicted this connection, and then nobody has to make room.
-        let mut tables = self.all.tables();
-        if !tables.table_of(&place).contains(place.id) {
+        let mut tables = self.connections.tables();
+        if !tables.table_of(&row).contains(row.id) {
             return false;
         }
 
         // At the limit, a newly authenticated connection replaces one of a larger tenant or
         // address. A connection that only changes its tenant is already counted.
-        if place.tenant.is_none() && tables.admitted.len() >= tables.limits.admitted {
-            let victim = victim_for(&tables.admitted, tenant, self.address, place.bytes);
+        if row.tenant.is_none() && tables.admitted.len() >= tables.limits.admitted {
+            let victim = victim_for(&tables.admitted, tenant, self.address, row.bytes);
             let Some(victim) = victim else {
-                self.all.meter.connections_rejected.inc();
+                self.connections.meter.connections_rejected.inc();
                 return false;
             };
-            self.all.evict(&mut tables.admitted, victim);
+            self.connections.evict(&mut tables.admitted, victim);
         }
 
-        let evicted = tables.table_of(&place).remove(place.id).expect("its own row is no victim");
-        place.id =
-            tables.admitted.insert_from(tenant.clone(), self.address, place.bytes, 0, evicted);
-        place.tenant = Some(tenant.clone());
-        self.all.enforce_bytes(&mut tables);
+        let evicted = tables.table_of(&row).remove(row.id).expect("its own row is no victim");
+        row.id = tables.admitted.insert_from(
+            tenant.clone(),
+            self.address,
+            row.bytes,
+            UNUSED_TIME_MS,
+            evicted,
+        );
+        row.tenant = Some(tenant.clone());
+        self.connections.evict_excess(&mut tables);
 
         // The listener may be waiting for this connection to leave the unauthenticated ones.
-        self.all.room.notify_one();
+        self.connections.slot_freed.notify_one();
         true
     }
 
     /// Returns whether no address of a tenant holds more connections than this one, by their bytes.
     pub fn is_from_largest_address(&self, tenant: &Tenant) -> bool {
-        self.all.tables().admitted.victim_within(tenant, self.address, 0).is_none()
+        let added_bytes = 0;
+        self.connections
+            .tables()
+            .admitted
+            .victim_within(tenant, self.address, added_bytes)
+            .is_none()
     }
 
     pub fn is_admitted(&self) -> bool {
-        self.place().tenant.is_some()
+        self.row().tenant.is_some()
     }
 
     /// Sets the bytes that the connection holds beyond those of an idle one. That may evict any
     /// connection, including this one. An address loses its stalled streams first, because a stream
     /// can resume, while a command would be left with an unknown outcome.
     pub fn set_buffered(&self, bytes: usize, is_stalled_stream: bool) {
-        let mut place = self.place();
-        let mut tables = self.all.tables();
+        let mut row = self.row();
+        let mut tables = self.connections.tables();
 
         // Cap the charge, because an event cannot be split, and its watcher would otherwise be
         // evicted on every attempt to resume.
-        place.bytes = CONNECTION_BYTES + bytes.min(tables.limits.bytes / 2);
+        row.bytes = CONNECTION_BYTES + bytes.min(tables.limits.bytes / 2);
 
         // These calls do nothing if the connection has been evicted.
-        tables.table_of(&place).set_weight(place.id, place.bytes);
-        tables.table_of(&place).set_expendable(place.id, is_stalled_stream);
-        self.all.enforce_bytes(&mut tables);
+        tables.table_of(&row).set_weight(row.id, row.bytes);
+        tables.table_of(&row).set_expendable(row.id, is_stalled_stream);
+        self.connections.evict_excess(&mut tables);
     }
 
     /// Waits until the connection is evicted.
@@ -411,31 +437,31 @@ impl ConnectionTicket {
         self.evicted.notified().await;
     }
 
-    fn place(&self) -> MutexGuard<'_, Place> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+    fn row(&self) -> MutexGuard<'_, TableRow> {
+        self.row.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for ConnectionTicket {
     fn drop(&mut self) {
-        let place = self.place();
-        let mut tables = self.all.tables();
+        let row = self.row();
+        let mut tables = self.connections.tables();
 
         // An evicted connection has already left its table, and has counted as closing since then.
-        let was_evicted = tables.table_of(&place).remove(place.id).is_none();
+        let was_evicted = tables.table_of(&row).remove(row.id).is_none();
         if was_evicted {
-            let closing = self.all.closing.fetch_sub(1, Ordering::Relaxed);
-            debug_assert!(closing > 0, "{:?} is neither in its table nor closing", place.id);
+            let closing = self.connections.closing.fetch_sub(1, Ordering::Relaxed);
+            debug_assert!(closing > 0, "{:?} is neither in its table nor closing", row.id);
         }
 
-        self.all.enforce_bytes(&mut tables);
-        self.all.room.notify_one();
+        self.connections.evict_excess(&mut tables);
+        self.connections.slot_freed.notify_one();
     }
 }
 
 /// A permit for one open stream.
 pub struct StreamTicket {
-    all: Arc<OpenConnections>,
+    connections: Arc<OpenConnections>,
     id: ConnectionId,
     /// Notified when the stream is evicted.
     pub evicted: Arc<Notify>,
@@ -443,7 +469,7 @@ pub struct StreamTicket {
 
 impl Drop for StreamTicket {
     fn drop(&mut self) {
-        self.all.tables().streams.remove(self.id);
+        self.connections.tables().streams.remove(self.id);
     }
 }
 
@@ -553,7 +579,7 @@ mod tests {
         }
 
         let late = all.accept(None).await;
-        all.evict(&mut all.tables().unauthenticated, late.place().id);
+        all.evict(&mut all.tables().unauthenticated, late.row().id);
 
         assert!(!late.admit(&small));
         assert!(!full.iter().any(is_evicted));

@@ -16,12 +16,12 @@ impl Growth {
     /// `by` is the client's credential, or `None` if the client may use any lease.
     pub fn of<'a, T: SizedTable>(
         actions: impl IntoIterator<Item = &'a Action>,
-        by: Option<&CredentialName>,
+        client: Option<&CredentialName>,
         table: &T,
     ) -> Self {
         let mut growth = Self::default();
         for action in actions {
-            if let Some((account, bytes)) = action_growth(action, by, table)
+            if let Some((account, bytes)) = action_growth(action, client, table)
                 && bytes > 0
             {
                 *growth.0.entry(account).or_default() += bytes;
@@ -38,15 +38,15 @@ impl Growth {
 
     /// Takes back a growth that was added before.
     pub(super) fn subtract(&mut self, other: &Self) {
-        self.0.retain(|account, bytes| {
-            let released = other.of_account(account);
+        for (account, bytes) in &mut self.0 {
+            let released = other.bytes_of(account);
             debug_assert!(released <= *bytes, "{account:?} releases {released} of {bytes} bytes");
             *bytes -= released;
-            *bytes > 0
-        });
+        }
+        self.0.retain(|_, bytes| *bytes > 0);
     }
 
-    pub(super) fn of_account(&self, account: &TableAccount) -> usize {
+    pub(super) fn bytes_of(&self, account: &TableAccount) -> usize {
         self.0.get(account).copied().unwrap_or(0)
     }
 
@@ -59,18 +59,18 @@ impl Growth {
 /// `None` for a command that cannot add anything.
 fn action_growth<T: SizedTable>(
     action: &Action,
-    by: Option<&CredentialName>,
+    client: Option<&CredentialName>,
     table: &T,
 ) -> Option<(TableAccount, usize)> {
     match action {
         Action::Register { name, owner, meta, lease, .. } => {
             let holder = Holder::Owner(name.clone(), owner.clone());
-            Some(entry_growth(&holder, meta, lease.as_ref(), by, table))
+            Some(entry_growth(&holder, meta, lease.as_ref(), client, table))
         }
 
         Action::Join { group, member, meta, lease } => {
             let holder = Holder::Member(group.clone(), member.clone());
-            Some(entry_growth(&holder, meta, lease.as_ref(), by, table))
+            Some(entry_growth(&holder, meta, lease.as_ref(), client, table))
         }
 
         Action::CreateLease { lease, credential, .. } => {
@@ -92,20 +92,21 @@ fn entry_growth<T: SizedTable>(
     holder: &Holder,
     meta: &Meta,
     lease: Option<&LeaseId>,
-    by: Option<&CredentialName>,
+    client: Option<&CredentialName>,
     table: &T,
 ) -> (TableAccount, usize) {
-    let account = account_of(lease, by, table);
+    let account = account_of(lease, client, table);
     let bytes = T::entry_bytes(holder, meta, lease);
 
     // An overwrite is charged only for what it adds, provided that the entry stays in its account.
     // Otherwise a tenant could move its entries to the account without leases, and use its own
     // share repeatedly.
-    if let Some(old) = table.replaced_entry(holder)
-        && account_of(old.lease.as_ref(), None, table) == account
-    {
-        let old_bytes = T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref());
-        return (account, bytes.saturating_sub(old_bytes));
+    if let Some(old) = table.replaced_entry(holder) {
+        let old_writer = None; // not recorded, so the table looks up the lease's credential
+        if account_of(old.lease.as_ref(), old_writer, table) == account {
+            let old_bytes = T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref());
+            return (account, bytes.saturating_sub(old_bytes));
+        }
     }
 
     (account, bytes + table.new_group_bytes(holder))
@@ -114,14 +115,14 @@ fn entry_growth<T: SizedTable>(
 /// Returns the account of an entry that has this lease.
 fn account_of(
     lease: Option<&LeaseId>,
-    by: Option<&CredentialName>,
+    client: Option<&CredentialName>,
     table: &impl SizedTable,
 ) -> TableAccount {
     let Some(lease) = lease else { return TableAccount::Unleased };
 
     // Prefer the client's credential, because the command that creates the lease may still be in
     // progress.
-    let credential = match by {
+    let credential = match client {
         Some(credential) => Some(credential.clone()),
         None => table.credential_of(lease).flatten(),
     };
@@ -197,7 +198,7 @@ mod tests {
         let delete = Action::Unregister { name: text("held"), token: None };
         // Each row has commands, the client's credential, and the growth of two accounts: that of
         // the entries without a lease, and that of the team.
-        for (actions, by, expected) in [
+        for (actions, client, expected) in [
             (vec![register("new", 10, None)], Some(&team), [110, 0]),
             (vec![register("new", 10, Some("live"))], None, [0, 110]),
             (vec![register("new", 10, Some("on-its-way"))], Some(&team), [0, 110]),
@@ -213,7 +214,7 @@ mod tests {
         ] {
             let accounts = [TableAccount::Unleased, TableAccount::Leases(Some(team.clone()))];
             let growing = accounts.into_iter().zip(expected).filter(|(_, bytes)| *bytes > 0);
-            let growth = Growth::of(&actions, by, &FixedTable);
+            let growth = Growth::of(&actions, client, &FixedTable);
             assert_eq!(growth.0, BTreeMap::from_iter(growing), "{actions:?}");
         }
     }

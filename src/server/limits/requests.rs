@@ -91,13 +91,13 @@ impl Permit {
         // both amounts.
         self.taken.add(resource, amount);
         let max = self.limits.max[resource as usize];
-        let all = self.limits.taken.add(resource, amount);
+        let total = self.limits.taken.add(resource, amount);
         let own = match &self.tenant {
             Some(tenant) => tenant.add(resource, amount),
             None => 0,
         };
 
-        all <= max && own <= share_of(max, all, own)
+        total <= max && own <= tenant_share(max, total, own)
     }
 
     /// Returns whether the tenant has begun to use the last eighth of its share.
@@ -105,8 +105,8 @@ impl Permit {
         let Some(tenant) = &self.tenant else { return false };
 
         let own = tenant.get(resource);
-        let (all, max) = self.limits.usage(resource);
-        let share = share_of(max, all, own);
+        let (total, max) = self.limits.usage(resource);
+        let share = tenant_share(max, total, own);
         own > share - share / 8
     }
 
@@ -114,14 +114,6 @@ impl Permit {
     pub fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(PermittedBytes { bytes, _permit: self })
     }
-}
-
-/// Returns how much a tenant may use, given the limit, the total usage and its own usage.
-fn share_of(max: usize, all: usize, own: usize) -> usize {
-    // The two usages are not read atomically, so `own` may exceed `all`. The others may be over the
-    // limit, because an amount is charged even if it does not fit.
-    let others = all.saturating_sub(own);
-    max.saturating_sub(others).div_ceil(2)
 }
 
 impl Drop for Permit {
@@ -139,6 +131,14 @@ impl Drop for Permit {
             }
         }
     }
+}
+
+/// Returns how much a tenant may use, given the limit, the total usage and its own usage.
+fn tenant_share(max: usize, total: usize, own: usize) -> usize {
+    // The two usages are not read atomically, so `own` may exceed `all`. The others may be over the
+    // limit, because an amount is charged even if it does not fit.
+    let others = total.saturating_sub(own);
+    max.saturating_sub(others).div_ceil(2)
 }
 
 /// A response with its permit. The connection drops both after the last byte.

@@ -16,7 +16,7 @@ use quorate_api::{FailureReason, without_reserve};
 use super::growth::Growth;
 
 /// The guaranteed growth is the limit divided by this number.
-const GUARANTEED_PARTS: usize = 100;
+const GUARANTEE_DIVISOR: usize = 100;
 
 /// A shrinking disk does not lower the guaranteed growth below this many bytes.
 const GUARANTEED_BYTES_MIN: usize = 64 * 1024;
@@ -39,12 +39,12 @@ pub struct TableLimits {
 impl TableLimits {
     /// Returns the limits for a share of the memory budget, which allows for twice that share.
     pub fn of_memory(share: usize) -> Self {
-        Self { shared: share, ceiling: 2 * share, guaranteed: share / GUARANTEED_PARTS }
+        Self { shared: share, ceiling: 2 * share, guaranteed: share / GUARANTEE_DIVISOR }
     }
 
     /// Returns these limits, lowered to those of a disk.
     pub fn lowered_to(self, shared: usize, ceiling: usize) -> Self {
-        let guaranteed = (shared / GUARANTEED_PARTS).max(GUARANTEED_BYTES_MIN);
+        let guaranteed = (shared / GUARANTEE_DIVISOR).max(GUARANTEED_BYTES_MIN);
         Self {
             shared: self.shared.min(shared),
             ceiling: self.ceiling.min(ceiling),
@@ -57,13 +57,18 @@ impl TableLimits {
         without_reserve(self.shared as u64) as usize
     }
 
-    fn reserve(self) -> usize {
+    fn reserve_bytes(self) -> usize {
         self.shared - self.unreserved()
     }
 
     /// Returns the room that is free after some growth, or `None` if the table is overfull then.
     /// `unleased_growth` is the part of `growth` that is for entries without a lease.
-    fn free(self, usage: &TableUsage, growth: usize, unleased_growth: usize) -> Option<usize> {
+    fn free_after(
+        self,
+        usage: &TableUsage,
+        growth: usize,
+        unleased_growth: usize,
+    ) -> Option<usize> {
         // Entries without a lease can exceed their limit through their last batch, a merge, or a
         // lowered limit. The excess must not use up the reserve.
         let unleased = (usage.unleased() + unleased_growth).min(self.unreserved());
@@ -76,7 +81,8 @@ impl TableLimits {
     }
 
     fn is_reserve_free(self, usage: &TableUsage) -> bool {
-        self.free(usage, 0, 0).is_some_and(|free| free >= self.reserve())
+        let growth = 0;
+        self.free_after(usage, growth, growth).is_some_and(|free| free >= self.reserve_bytes())
     }
 }
 
@@ -89,21 +95,21 @@ pub struct TableAdmission(Arc<Mutex<AdmissionState>>);
 /// - `pending` is the sum of all live [`Reservation`]s. Each one is added under the same lock as
 ///   its check, so that two concurrent batches cannot both take the last free room.
 /// - `baseline` is empty only before the first observation, because every observation includes
-///   the account without leases. After that, `unobserved` is empty.
-/// - `inherited` rises only when the ceiling falls. If it followed the table upwards, guaranteed
+///   the account without leases. After that, `startup_growth` is empty.
+/// - `inherited_bytes` rises only when the ceiling falls. If it followed the table upwards, guaranteed
 ///   growth would keep raising its own bound.
 #[derive(Default)]
 struct AdmissionState {
     /// Each account's lowest observed usage since the reserve was last free, or since startup. A
     /// node that starts with a full table cannot tell who has leaked, so it blames nobody.
-    baseline: BTreeMap<TableAccount, usize>,
+    baselines: BTreeMap<TableAccount, usize>,
     /// What this node has admitted before its first observation. That is growth since startup, so
     /// it must not become part of the baseline.
-    unobserved: Growth,
+    startup_growth: Growth,
     /// The ceiling at the last observation or reservation.
     ceiling: Option<usize>,
     /// The table's lowest observed size since its ceiling last fell, or since startup.
-    inherited: usize,
+    inherited_bytes: usize,
     /// True if at most one credential can create leases, so that it competes with nobody.
     has_one_tenant: bool,
     /// The sum of all reservations.
@@ -125,8 +131,8 @@ impl TableAdmission {
     pub fn observe(&self, usage: &TableUsage, limits: TableLimits, tenants: usize) {
         let mut state = self.state();
         state.has_one_tenant = tenants <= 1;
-        state.follow_ceiling(usage, limits);
-        state.follow_baseline(usage, limits);
+        state.update_ceiling(usage, limits);
+        state.update_baselines(usage, limits);
     }
 
     /// Reserves room for some growth, or fails with [`FailureReason::Full`]. `usage` is called
@@ -139,7 +145,7 @@ impl TableAdmission {
     ) -> Result<Reservation, FailureReason> {
         let mut state = self.state();
         let usage = usage();
-        state.follow_ceiling(&usage, limits);
+        state.update_ceiling(&usage, limits);
 
         // A batch is rejected as a whole if one of its accounts lacks room.
         let fits = growth.0.keys().all(|account| state.may_grow(account, &growth, &usage, limits));
@@ -149,7 +155,7 @@ impl TableAdmission {
 
         state.pending.add(&growth);
         if !state.has_observed() {
-            state.unobserved.add(&growth);
+            state.startup_growth.add(&growth);
         }
         Ok(Reservation { admission: self.clone(), growth })
     }
@@ -166,35 +172,36 @@ impl TableAdmission {
 
 impl AdmissionState {
     fn has_observed(&self) -> bool {
-        !self.baseline.is_empty()
+        !self.baselines.is_empty()
     }
 
-    /// Records the current ceiling, and updates `inherited`.
-    fn follow_ceiling(&mut self, usage: &TableUsage, limits: TableLimits) {
+    /// Records the current ceiling, and updates `inherited_bytes`.
+    fn update_ceiling(&mut self, usage: &TableUsage, limits: TableLimits) {
         let previous = self.ceiling.replace(limits.ceiling);
-        if previous.is_none_or(|previous| limits.ceiling < previous) {
-            self.inherited = usage.bytes;
+        let is_new_or_lower = previous.is_none_or(|previous| limits.ceiling < previous);
+        if is_new_or_lower {
+            self.inherited_bytes = usage.bytes;
         } else {
-            self.inherited = self.inherited.min(usage.bytes);
+            self.inherited_bytes = self.inherited_bytes.min(usage.bytes);
         }
     }
 
     /// Updates the usage from which each account's gain is measured.
-    fn follow_baseline(&mut self, usage: &TableUsage, limits: TableLimits) {
+    fn update_baselines(&mut self, usage: &TableUsage, limits: TableLimits) {
         // While the reserve is free, nobody has taken any of it, so all gains begin at zero again.
         if !self.has_observed() || limits.is_reserve_free(usage) {
             let leased = usage
                 .leases
                 .iter()
                 .map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
-            self.baseline = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
+            self.baselines = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
         }
 
         // The baseline follows an account that shrinks. Otherwise the account could grow back
         // into the reserve without any gain being counted.
-        let unobserved = mem::take(&mut self.unobserved);
-        for (account, baseline) in &mut self.baseline {
-            let lowest = usage.of(account).saturating_sub(unobserved.of_account(account));
+        let startup_growth = mem::take(&mut self.startup_growth);
+        for (account, baseline) in &mut self.baselines {
+            let lowest = usage.of(account).saturating_sub(startup_growth.bytes_of(account));
             *baseline = lowest.min(*baseline);
         }
     }
@@ -209,16 +216,16 @@ impl AdmissionState {
     ) -> bool {
         // The commands that are in progress count as if they had been applied.
         let total_growth = self.pending.total() + growth.total();
-        let held_before = usage.of(account) + self.pending.of_account(account);
-        let held_after = held_before + growth.of_account(account);
-        let baseline = self.baseline.get(account).copied().unwrap_or(0);
+        let held_before = usage.of(account) + self.pending.bytes_of(account);
+        let held_after = held_before + growth.bytes_of(account);
+        let baseline = self.baselines.get(account).copied().unwrap_or(0);
         let gained = held_after.saturating_sub(baseline);
 
         // Leases may always grow a little. Locks must be able to pass to their next holders even
         // if the limit has fallen below the data.
         let is_leased = matches!(account, TableAccount::Leases(_));
         if is_leased && gained <= limits.guaranteed {
-            let raised_ceiling = self.inherited + GUARANTEES_ABOVE_LIMIT * limits.guaranteed;
+            let raised_ceiling = self.inherited_bytes + GUARANTEES_ABOVE_LIMIT * limits.guaranteed;
             return usage.bytes + total_growth <= raised_ceiling.max(limits.ceiling);
         }
 
@@ -229,8 +236,10 @@ impl AdmissionState {
 
         // All other growth has to fit into the table.
         let unleased = &TableAccount::Unleased;
-        let unleased_growth = self.pending.of_account(unleased) + growth.of_account(unleased);
-        let Some(free) = limits.free(usage, total_growth, unleased_growth) else { return false };
+        let unleased_growth = self.pending.bytes_of(unleased) + growth.bytes_of(unleased);
+        let Some(free) = limits.free_after(usage, total_growth, unleased_growth) else {
+            return false;
+        };
 
         // A single tenant need not leave room for anybody.
         if is_leased && self.has_one_tenant {
@@ -239,7 +248,7 @@ impl AdmissionState {
 
         // The account must leave as much of the reserve as it has taken. It has taken no more than
         // it has gained, and no more than is missing from the reserve.
-        let missing_from_reserve = limits.reserve().saturating_sub(free);
+        let missing_from_reserve = limits.reserve_bytes().saturating_sub(free);
         gained.min(missing_from_reserve) <= free
     }
 }

@@ -88,7 +88,7 @@ impl TenantWindows {
         deadline: Instant,
     ) -> Option<WindowPermit> {
         let amount = amount.min(kind.charge_max()) as u32;
-        let window = self.window(kind, tenant);
+        let window = self.get_or_create(kind, tenant);
 
         // Usually there is room, and the request needs no timer.
         if let Ok(permit) = window.clone().try_acquire_many_owned(amount) {
@@ -97,8 +97,10 @@ impl TenantWindows {
 
         // The wait is boxed, so that the future of a request that does not wait stays small.
         let wait_max = deadline.saturating_duration_since(Instant::now()) / 4;
-        let acquired = Box::pin(timeout(wait_max, window.acquire_many_owned(amount))).await.ok()?;
-        acquired.ok()
+        match Box::pin(timeout(wait_max, window.acquire_many_owned(amount))).await {
+            Ok(acquired) => acquired.ok(),
+            Err(_timed_out) => None,
+        }
     }
 
     /// Returns the number of windows in which a request has room, or waits for it.
@@ -108,7 +110,7 @@ impl TenantWindows {
     }
 
     /// Returns a tenant's window, and creates it if no request is using it.
-    fn window(&self, kind: WindowKind, tenant: Tenant) -> Arc<Semaphore> {
+    fn get_or_create(&self, kind: WindowKind, tenant: Tenant) -> Arc<Semaphore> {
         let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (kind, tenant);
         if let Some(window) = windows.get(&key).and_then(Weak::upgrade) {

@@ -52,14 +52,38 @@ pub struct HttpLoad {
     pub streams_max: usize,
 }
 
+impl Collector for Scrape {
+    fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
+        let page = &mut Page(encoder);
+
+        self.write_cluster(page)?;
+        write_overview(page, &self.status.release, self.status.quorum)?;
+        self.write_leadership(page)?;
+        self.write_replication(page)?;
+        self.write_peers(page)?;
+
+        self.write_registries(page)?;
+        self.write_storage(page)?;
+        self.write_disk(page)?;
+        self.write_memory(page)?;
+
+        self.write_http_requests(page)?;
+        self.write_http_connections(page)?;
+        self.write_http_streams_and_bodies(page)?;
+
+        write_files(page, &self.meter)?;
+        write_process(page, &self.meter)
+    }
+}
+
 impl Scrape {
     /// Returns the metrics in Prometheus' text format.
     pub fn text(self) -> String {
-        text_of(self)
+        encode_text(self)
     }
 
     /// Writes what should be the same on all servers of a cluster.
-    fn cluster(&self, page: &mut Page) -> fmt::Result {
+    fn write_cluster(&self, page: &mut Page) -> fmt::Result {
         // The label is not called `cluster`, because many installations give targets that label.
         let cluster_id = ("cluster_id", self.status.cluster.as_str());
         page.metric("quorate_cluster_info", "The id of the cluster that this server belongs to")
@@ -77,7 +101,7 @@ impl Scrape {
     }
 
     /// Writes who leads `cp`, and how stable that leadership is.
-    fn leadership(&self, page: &mut Page) -> fmt::Result {
+    fn write_leadership(&self, page: &mut Page) -> fmt::Result {
         let Self { status, meter, .. } = self;
 
         page.metric("quorate_cp_has_leader", "1 while this server knows a leader")
@@ -103,7 +127,7 @@ impl Scrape {
     }
 
     /// Writes how far the Raft log has got, at this node and at its followers.
-    fn replication(&self, page: &mut Page) -> fmt::Result {
+    fn write_replication(&self, page: &mut Page) -> fmt::Result {
         let status = &self.status;
 
         page.metric(
@@ -136,7 +160,7 @@ impl Scrape {
     }
 
     /// Writes how this node sees the other nodes, and the links between them.
-    fn peers(&self, page: &mut Page) -> fmt::Result {
+    fn write_peers(&self, page: &mut Page) -> fmt::Result {
         let status = &self.status;
         let peers = status.nodes.iter().filter(|node| node.state != PeerState::Me);
 
@@ -171,7 +195,7 @@ impl Scrape {
     }
 
     /// Writes what the two registries hold, and how fast they respond.
-    fn registries(&self, page: &mut Page) -> fmt::Result {
+    fn write_registries(&self, page: &mut Page) -> fmt::Result {
         let Self { status: ClusterStatus { cp, ap, .. }, meter, .. } = self;
 
         page.metric("quorate_names", "Registered names").gauges(per_mode(cp.names, ap.names))?;
@@ -212,16 +236,17 @@ impl Scrape {
     }
 
     /// Writes the state of the files of `cp`: its log and its snapshot.
-    fn storage(&self, page: &mut Page) -> fmt::Result {
+    fn write_storage(&self, page: &mut Page) -> fmt::Result {
         let Self { status, meter, .. } = self;
 
-        let me = status.nodes.iter().find(|node| node.id == status.node);
-        let stalled_seconds = me.and_then(|me| me.disk_stalled_ms).unwrap_or(0) / 1_000;
         page.metric(
             "quorate_cp_log_sync_duration_seconds",
             "How long it took to make log entries durable (fdatasync); every cp write waits for it",
         )
         .histogram(&meter.log_syncs)?;
+
+        let me = status.nodes.iter().find(|node| node.id == status.node);
+        let stalled_seconds = me.and_then(|me| me.disk_stalled_ms).unwrap_or(0) / 1_000;
         page.metric(
             "quorate_disk_stalled_seconds",
             "How long the current write to the Raft log has taken",
@@ -242,7 +267,7 @@ impl Scrape {
     }
 
     /// Writes the space on the disk of the data directory.
-    fn disk(&self, page: &mut Page) -> fmt::Result {
+    fn write_disk(&self, page: &mut Page) -> fmt::Result {
         let disk = &self.status.disk;
 
         if let Some(limit) = disk.table_limit_bytes {
@@ -259,7 +284,7 @@ impl Scrape {
     }
 
     /// Writes the memory budget, and the usage and the limit of each of its shares (protocol M1).
-    fn memory(&self, page: &mut Page) -> fmt::Result {
+    fn write_memory(&self, page: &mut Page) -> fmt::Result {
         // All fields are named, so that a new share does not compile until it is listed below.
         let MemoryStatus {
             budget_bytes,
@@ -310,7 +335,7 @@ impl Scrape {
     }
 
     /// Writes the HTTP requests that have completed, and those in progress.
-    fn http_requests(&self, page: &mut Page) -> fmt::Result {
+    fn write_http_requests(&self, page: &mut Page) -> fmt::Result {
         let completed = self.requests.all().map(|count| {
             let labels = [
                 ("route", count.route.to_owned()),
@@ -331,7 +356,7 @@ impl Scrape {
 
     /// Writes the number of connections, their memory, and their waits for the CPU (protocol M5
     /// and M6).
-    fn http_connections(&self, page: &mut Page) -> fmt::Result {
+    fn write_http_connections(&self, page: &mut Page) -> fmt::Result {
         let meter = &self.meter;
 
         page.metric("quorate_http_connections", "Open connections of clients")
@@ -369,7 +394,7 @@ impl Scrape {
     }
 
     /// Writes the streams and the bodies that clients hold, each with its limit.
-    fn http_streams_and_bodies(&self, page: &mut Page) -> fmt::Result {
+    fn write_http_streams_and_bodies(&self, page: &mut Page) -> fmt::Result {
         let load = &self.load;
 
         let streams = [([("kind", "watch")], load.watches), ([("kind", "inbox")], load.inboxes)];
@@ -389,30 +414,6 @@ impl Scrape {
     }
 }
 
-impl Collector for Scrape {
-    fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
-        let page = &mut Page(encoder);
-
-        self.cluster(page)?;
-        overview(page, &self.status.release, self.status.quorum)?;
-        self.leadership(page)?;
-        self.replication(page)?;
-        self.peers(page)?;
-
-        self.registries(page)?;
-        self.storage(page)?;
-        self.disk(page)?;
-        self.memory(page)?;
-
-        self.http_requests(page)?;
-        self.http_connections(page)?;
-        self.http_streams_and_bodies(page)?;
-
-        files(page, &self.meter)?;
-        process(page, &self.meter)
-    }
-}
-
 /// The metrics of a node that is waiting for its cluster. They report no quorum, so that the quorum
 /// alert fires.
 #[derive(Debug)]
@@ -421,7 +422,7 @@ pub struct WaitingScrape(pub Meter);
 impl WaitingScrape {
     /// Returns the metrics in Prometheus' text format.
     pub fn text(self) -> String {
-        text_of(self)
+        encode_text(self)
     }
 }
 
@@ -431,14 +432,14 @@ impl Collector for WaitingScrape {
         let page = &mut Page(encoder);
         let has_quorum = false;
 
-        overview(page, env!("CARGO_PKG_VERSION"), has_quorum)?;
-        files(page, meter)?;
-        process(page, meter)
+        write_overview(page, env!("CARGO_PKG_VERSION"), has_quorum)?;
+        write_files(page, meter)?;
+        write_process(page, meter)
     }
 }
 
 /// Encodes a collector's metrics. The encoder accepts only a registry, so each call builds one.
-fn text_of(collector: impl Collector) -> String {
+fn encode_text(collector: impl Collector) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(collector));
 
@@ -448,7 +449,7 @@ fn text_of(collector: impl Collector) -> String {
 }
 
 /// Writes the version and the quorum, which a node reports even before it has a cluster.
-fn overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Result {
+fn write_overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Result {
     page.metric("quorate_build_info", "The version of this server")
         .gauges([([("version", version)], 1)])?;
     page.metric("quorate_cp_has_quorum", "1 while this server reaches a majority of the voters")
@@ -456,7 +457,7 @@ fn overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Result {
 }
 
 /// Writes the state of the certificates, credentials and keys, for which a node may be waiting.
-fn files(page: &mut Page, meter: &Meter) -> fmt::Result {
+fn write_files(page: &mut Page, meter: &Meter) -> fmt::Result {
     page.metric(
         "quorate_reload_failed",
         "1 while a file has changed and cannot be used; the label is the flag that names the file",
@@ -472,7 +473,7 @@ fn files(page: &mut Page, meter: &Meter) -> fmt::Result {
 
 /// Writes the facts of the process. The `process_` names are the standard ones of Prometheus'
 /// client libraries.
-fn process(page: &mut Page, meter: &Meter) -> fmt::Result {
+fn write_process(page: &mut Page, meter: &Meter) -> fmt::Result {
     page.metric(
         "quorate_log_lines_dropped",
         "Log lines that were dropped, because standard error was full or closed",

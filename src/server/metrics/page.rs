@@ -9,7 +9,8 @@ use prometheus_client::metrics::exemplar::Exemplar;
 use super::histogram::Histogram;
 
 /// The labels of a series that has none.
-const NO_LABELS: [(&str, &str); 0] = [];
+type NoLabels = [(&'static str, &'static str); 0];
+const NO_LABELS: NoLabels = [];
 
 /// A response to `/metrics`, to which one metric is written after the other.
 pub(super) struct Page<'p>(pub DescriptorEncoder<'p>);
@@ -47,12 +48,12 @@ impl Metric<'_, '_> {
         self.optional_gauge((seconds > 0).then_some(seconds))
     }
 
-    pub fn gauges<L: EncodeLabelSet, V: Value>(
+    pub fn gauges<Labels: EncodeLabelSet, V: Value>(
         self,
-        series: impl IntoIterator<Item = (L, V)>,
+        series: impl IntoIterator<Item = (Labels, V)>,
     ) -> fmt::Result {
         self.write(MetricType::Gauge, series, |mut encoder, value| {
-            encoder.encode_gauge(&value.number())
+            encoder.encode_gauge(&value.to_f64())
         })
     }
 
@@ -61,12 +62,12 @@ impl Metric<'_, '_> {
     }
 
     /// Writes counters. The encoder appends `_total` to their name.
-    pub fn counters<L: EncodeLabelSet, V: Value>(
+    pub fn counters<Labels: EncodeLabelSet, V: Value>(
         self,
-        series: impl IntoIterator<Item = (L, V)>,
+        series: impl IntoIterator<Item = (Labels, V)>,
     ) -> fmt::Result {
         self.write(MetricType::Counter, series, |mut encoder, value| {
-            encoder.encode_counter(&value.number(), None::<&Exemplar<[(&str, &str); 0], f64>>)
+            encoder.encode_counter(&value.to_f64(), None::<&Exemplar<NoLabels, f64>>)
         })
     }
 
@@ -74,18 +75,18 @@ impl Metric<'_, '_> {
         self.histograms([(NO_LABELS, histogram)])
     }
 
-    pub fn histograms<'h, L: EncodeLabelSet>(
+    pub fn histograms<'h, Labels: EncodeLabelSet>(
         self,
-        series: impl IntoIterator<Item = (L, &'h Histogram)>,
+        series: impl IntoIterator<Item = (Labels, &'h Histogram)>,
     ) -> fmt::Result {
         self.write(MetricType::Histogram, series, |encoder, histogram| histogram.encode(encoder))
     }
 
     /// Writes the name, the help text and the type, and then each series.
-    fn write<L: EncodeLabelSet, V>(
+    fn write<Labels: EncodeLabelSet, V>(
         self,
         kind: MetricType,
-        series: impl IntoIterator<Item = (L, V)>,
+        series: impl IntoIterator<Item = (Labels, V)>,
         write_value: impl Fn(MetricEncoder, V) -> fmt::Result,
     ) -> fmt::Result {
         let Page(descriptors) = self.page;
@@ -99,13 +100,13 @@ impl Metric<'_, '_> {
 
 /// A value of a gauge or a counter. In Prometheus, every such value is a float.
 pub(super) trait Value {
-    fn number(self) -> f64;
+    fn to_f64(self) -> f64;
 }
 
 macro_rules! impl_value {
     ($($type:ty),*) => {$(
         impl Value for $type {
-            fn number(self) -> f64 {
+            fn to_f64(self) -> f64 {
                 self as f64
             }
         }
@@ -115,7 +116,7 @@ macro_rules! impl_value {
 impl_value!(i32, i64, u64, usize, f64);
 
 impl Value for bool {
-    fn number(self) -> f64 {
+    fn to_f64(self) -> f64 {
         f64::from(u8::from(self))
     }
 }

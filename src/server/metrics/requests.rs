@@ -31,11 +31,11 @@ struct RouteCounts {
     route: String,
     /// The counters of each of the [`METHODS`]. They are allocated by the first such request,
     /// because most routes have only one or two methods.
-    by_method: [OnceLock<Responses>; METHODS.len()],
+    by_method: [OnceLock<ResponseCounters>; METHODS.len()],
 }
 
 /// The counters of one route and method, in the order of [`response_labels`].
-type Responses = Box<[AtomicU64]>;
+type ResponseCounters = Box<[AtomicU64]>;
 
 /// The number of requests with the same labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,9 +62,12 @@ impl RequestCounts {
     /// Counts a response. `route` is an index into the routes that [`RequestCounts::new`] got, and
     /// `code` is the error code, if the request has failed.
     pub fn count(&self, route: Option<usize>, method: &str, status: u16, code: Option<Code>) {
-        let route = &self.routes[route.map_or(0, |route| route + 1)];
+        let route = match route {
+            Some(index) => &self.routes[index + 1],
+            None => &self.routes[0], // `NO_ROUTE`
+        };
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(OTHER_METHOD);
-        let responses = route.by_method[method].get_or_init(new_responses);
+        let responses = route.by_method[method].get_or_init(new_response_counters);
         responses[response_index(status, code)].fetch_add(1, Ordering::Relaxed);
     }
 
@@ -87,7 +90,7 @@ impl RequestCounts {
     }
 }
 
-fn new_responses() -> Responses {
+fn new_response_counters() -> ResponseCounters {
     let len = SUCCESSES.len() + STATUSES_PER_CODE * CODE_TABLE.len();
     (0..len).map(|_| AtomicU64::new(0)).collect()
 }

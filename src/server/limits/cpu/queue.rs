@@ -39,15 +39,15 @@ pub type Seniority = (Instant, u64);
 /// - A class or a tenant is ready exactly as long as it has a waiter, so whichever is chosen has a
 ///   waiter for the turn.
 /// - `waiters` has no empty flows, so the queue is empty when that map is.
-pub struct FairQueue<W> {
+pub struct FairQueue<Waiter> {
     /// The competition among the classes.
     classes: FairShares<WorkClass>,
     /// The competition among the tenants within each class.
     tenants: BTreeMap<WorkClass, FairShares<Tenant>>,
-    waiters: BTreeMap<Flow, BTreeMap<Seniority, W>>,
+    waiters: BTreeMap<Flow, BTreeMap<Seniority, Waiter>>,
 }
 
-impl<W> FairQueue<W> {
+impl<Waiter> FairQueue<Waiter> {
     pub fn new() -> Self {
         Self { classes: FairShares::new(), tenants: BTreeMap::new(), waiters: BTreeMap::new() }
     }
@@ -61,12 +61,12 @@ impl<W> FairQueue<W> {
     }
 
     /// Returns the waiters of a flow, beginning with the next one.
-    pub fn waiters_of(&self, flow: &Flow) -> impl Iterator<Item = &W> {
+    pub fn waiters_of(&self, flow: &Flow) -> impl Iterator<Item = &Waiter> {
         self.waiters.get(flow).into_iter().flat_map(BTreeMap::values)
     }
 
     /// Adds a waiter, whose seniority must be unique within its flow.
-    pub fn push(&mut self, flow: &Flow, seniority: Seniority, waiter: W) {
+    pub fn push(&mut self, flow: &Flow, seniority: Seniority, waiter: Waiter) {
         // With its first waiter, a flow begins to compete for turns.
         if !self.waiters.contains_key(flow) {
             self.classes.set_ready(&flow.class);
@@ -78,7 +78,7 @@ impl<W> FairQueue<W> {
     }
 
     /// Removes the waiter whose turn is next.
-    pub fn pop(&mut self) -> Option<W> {
+    pub fn pop(&mut self) -> Option<Waiter> {
         let class = self.classes.choose()?;
         let tenant = self.tenants_of(class).choose().expect("a ready class has a ready tenant");
         let flow = Flow { class, tenant };
@@ -88,7 +88,7 @@ impl<W> FairQueue<W> {
     }
 
     /// Removes a waiter. Returns `None` if the waiter has already left the queue.
-    pub fn remove(&mut self, flow: &Flow, seniority: Seniority) -> Option<W> {
+    pub fn remove(&mut self, flow: &Flow, seniority: Seniority) -> Option<Waiter> {
         let waiters = self.waiters.get_mut(flow)?;
         let waiter = waiters.remove(&seniority)?;
         if waiters.is_empty() {
@@ -139,54 +139,54 @@ impl<W> FairQueue<W> {
 /// - Each element of `ready` has the same time as its competitor has in `used`, because that time
 ///   is the key by which the element is found again.
 /// - `virtual_time` never decreases.
-struct FairShares<K> {
+struct FairShares<Competitor> {
     /// The usage of the competitor that was chosen last. A newcomer starts here, so that it goes
     /// first, but has saved nothing up while it was idle.
     virtual_time: Duration,
-    used: BTreeMap<K, Duration>,
+    used: BTreeMap<Competitor, Duration>,
     /// The competitors that have waiters, ordered by the time that they have used.
-    ready: BTreeSet<(Duration, K)>,
+    ready: BTreeSet<(Duration, Competitor)>,
 }
 
-impl<K: Clone + Ord> FairShares<K> {
+impl<Competitor: Clone + Ord> FairShares<Competitor> {
     fn new() -> Self {
         Self { virtual_time: Duration::ZERO, used: BTreeMap::new(), ready: BTreeSet::new() }
     }
 
     /// Lets a competitor be chosen, unless it is already ready.
-    fn set_ready(&mut self, key: &K) {
-        let used = self.used.entry(key.clone()).or_default();
-        if self.ready.contains(&(*used, key.clone())) {
+    fn set_ready(&mut self, competitor: &Competitor) {
+        let used = self.used.entry(competitor.clone()).or_default();
+        if self.ready.contains(&(*used, competitor.clone())) {
             return;
         }
 
         // Time that the competitor left to the others while it was idle cannot be claimed later.
         *used = self.virtual_time.max(*used);
-        self.ready.insert((*used, key.clone()));
+        self.ready.insert((*used, competitor.clone()));
     }
 
     /// Stops a competitor from being chosen, and returns whether it was ready.
-    fn set_idle(&mut self, key: &K) -> bool {
-        let Some(used) = self.used.get(key) else { return false };
-        self.ready.remove(&(*used, key.clone()))
+    fn set_idle(&mut self, competitor: &Competitor) -> bool {
+        let Some(used) = self.used.get(competitor) else { return false };
+        self.ready.remove(&(*used, competitor.clone()))
     }
 
     /// Returns the competitor whose turn is next, and advances the virtual time to its usage.
-    fn choose(&mut self) -> Option<K> {
-        let (used, key) = self.ready.first()?;
+    fn choose(&mut self) -> Option<Competitor> {
+        let (used, competitor) = self.ready.first()?;
         self.virtual_time = self.virtual_time.max(*used);
-        Some(key.clone())
+        Some(competitor.clone())
     }
 
     /// Adds the time of a turn to the usage of a competitor.
-    fn charge(&mut self, key: &K, time: Duration) {
+    fn charge(&mut self, competitor: &Competitor, time: Duration) {
         // The usage is part of the key in `ready`, so the competitor has to be inserted again.
-        let was_ready = self.set_idle(key);
-        let used = self.used.entry(key.clone()).or_insert(self.virtual_time);
+        let was_ready = self.set_idle(competitor);
+        let used = self.used.entry(competitor.clone()).or_insert(self.virtual_time);
         *used += time;
 
         if was_ready {
-            self.ready.insert((*used, key.clone()));
+            self.ready.insert((*used, competitor.clone()));
         } else {
             // A newcomer starts at the virtual time. If that stood still, an endless series of
             // newcomers with one turn each would starve everybody else.
@@ -201,8 +201,8 @@ impl<K: Clone + Ord> FairShares<K> {
         }
 
         // An idle competitor that is not ahead of the virtual time would resume there anyway.
-        self.used.retain(|key, used| {
-            *used > self.virtual_time || self.ready.contains(&(*used, key.clone()))
+        self.used.retain(|competitor, used| {
+            *used > self.virtual_time || self.ready.contains(&(*used, competitor.clone()))
         });
         debug_assert!(
             self.ready.len() <= self.used.len(),

@@ -28,7 +28,7 @@ pub const BURST_ROUNDS: u32 = 5;
 const TURNS_PER_WORKER: usize = 2;
 
 /// Maximum charge for one turn. A longer turn was probably preempted, which is nobody's fault.
-const CHARGE_MAX: Duration = Duration::from_millis(20);
+const TURN_CHARGE_MAX: Duration = Duration::from_millis(20);
 
 /// Maximum number of yields between two rounds, so that other tasks cannot starve connections.
 const YIELDS_MAX: usize = 64;
@@ -61,9 +61,9 @@ pub struct CpuScheduler {
 struct SchedulerState {
     queue: FairQueue<TurnWaiter>,
     /// The number of turns that have been granted and have not ended.
-    granted: usize,
+    running_turns: usize,
     /// The number that makes the next [`Seniority`] unique.
-    next_number: u64,
+    next_sequence: u64,
 }
 
 /// An element of the queue: whom to wake for the turn, and since when it has waited.
@@ -76,7 +76,7 @@ impl CpuScheduler {
     /// Creates a scheduler for the current runtime. A task has to call [`Self::run_rounds`].
     pub fn new(waits: Arc<Histogram>) -> Arc<Self> {
         let workers = Handle::current().metrics().num_workers();
-        let state = SchedulerState { queue: FairQueue::new(), granted: 0, next_number: 0 };
+        let state = SchedulerState { queue: FairQueue::new(), running_turns: 0, next_sequence: 0 };
         Arc::new(Self {
             budget_ns: ROUND_BUDGET.as_nanos() as u64 * workers as u64,
             turns_max: TURNS_PER_WORKER * workers,
@@ -123,8 +123,8 @@ impl CpuScheduler {
 
     /// Returns whether a connection has to queue for its turn.
     pub(super) fn is_busy(&self) -> bool {
-        self.has_waiters.load(Relaxed)
-            || self.spent_ns.load(Relaxed) >= u64::from(BURST_ROUNDS) * self.budget_ns
+        let burst_ns = u64::from(BURST_ROUNDS) * self.budget_ns;
+        self.has_waiters.load(Relaxed) || self.spent_ns.load(Relaxed) >= burst_ns
     }
 
     /// Counts the time of a poll against the round.
@@ -164,8 +164,8 @@ impl CpuScheduler {
         let waiter = TurnWaiter { wakers, since: Instant::now() };
 
         let mut state = self.state();
-        let seniority = (first_wait, state.next_number);
-        state.next_number += 1;
+        let seniority = (first_wait, state.next_sequence);
+        state.next_sequence += 1;
         state.queue.push(&flow, seniority, waiter);
 
         // If a turn is free and the round has time left, the ticket may be granted immediately.
@@ -175,11 +175,9 @@ impl CpuScheduler {
 
     /// Wakes the next waiters. Every change of the state ends with this call.
     fn grant_turns(&self, state: &mut SchedulerState) {
-        while state.granted < self.turns_max
-            && self.spent_ns.load(Relaxed) < self.budget_ns
-            && let Some(waiter) = state.queue.pop()
-        {
-            state.granted += 1;
+        while state.running_turns < self.turns_max && self.spent_ns.load(Relaxed) < self.budget_ns {
+            let Some(waiter) = state.queue.pop() else { break };
+            state.running_turns += 1;
             self.waits.record(waiter.since.elapsed());
             waiter.wakers.into_iter().for_each(Waker::wake);
         }
@@ -210,7 +208,8 @@ impl TurnTicket {
 
     /// Ends the turn, and charges its time to its flow.
     pub fn finish(mut self, time: Duration) {
-        self.used = time.min(CHARGE_MAX);
+        self.used = time.min(TURN_CHARGE_MAX);
+        drop(self);
     }
 }
 
@@ -221,8 +220,12 @@ impl Drop for TurnTicket {
         // A ticket leaves the queue only here, or when its turn is granted.
         let was_granted = state.queue.remove(&self.flow, self.seniority).is_none();
         if was_granted {
-            debug_assert!(state.granted > 0, "{:?} ends a turn that is not counted", self.flow);
-            state.granted -= 1;
+            debug_assert!(
+                state.running_turns > 0,
+                "{:?} ends a turn that is not counted",
+                self.flow
+            );
+            state.running_turns -= 1;
             state.queue.charge(&self.flow, self.used);
         }
 

@@ -29,7 +29,7 @@ pub struct ConnectionTurns {
 /// A connection's places in the queue, and the facts of its current poll.
 ///
 /// - A ticket whose turn is granted is given up by the next poll of the connection, or by
-///   [`LeaveQueue`]. Only a few turns exist, so a forgotten ticket would slow down the server.
+///   [`TicketGuard`]. Only a few turns exist, so a forgotten ticket would slow down the server.
 /// - One granted poll lets one step of a job run, because that step takes `granted`.
 struct TurnState {
     /// The flow to which the connection's own turns are charged.
@@ -37,12 +37,12 @@ struct TurnState {
     /// Wakes the connection's task.
     waker: Waker,
     /// The connection's own place in the queue.
-    ticket: Option<TurnTicket>,
+    own_ticket: Option<TurnTicket>,
     /// The place of the connection's [`CpuJob`], if that is waiting.
     job_ticket: Option<TurnTicket>,
-    poll_began: Instant,
+    poll_started_at: Instant,
     /// The class for which the current poll was granted, until a job has used that turn.
-    granted: Option<WorkClass>,
+    granted_class: Option<WorkClass>,
 }
 
 impl ConnectionTurns {
@@ -50,25 +50,25 @@ impl ConnectionTurns {
         let state = TurnState {
             flow: Flow { class: WorkClass::Opening, tenant: source },
             waker: Waker::noop().clone(),
-            ticket: None,
+            own_ticket: None,
             job_ticket: None,
-            poll_began: Instant::now(),
-            granted: None,
+            poll_started_at: Instant::now(),
+            granted_class: None,
         };
         Arc::new(Self { scheduler, state: Mutex::new(state) })
     }
 
     /// Runs a connection, which is polled only in its turns.
-    pub async fn run(&self, mut serving: Pin<&mut impl Future<Output = ()>>) {
-        let _leave = LeaveQueue(self);
-        poll_fn(|cx| self.poll_in_turn(cx, serving.as_mut())).await;
+    pub async fn run(&self, mut connection: Pin<&mut impl Future<Output = ()>>) {
+        let _guard = TicketGuard(self);
+        poll_fn(|cx| self.poll_in_turn(cx, connection.as_mut())).await;
     }
 
     /// Polls a connection once and measures the time, or queues it if the server is busy.
     fn poll_in_turn(
         &self,
         cx: &mut Context<'_>,
-        serving: Pin<&mut impl Future<Output = ()>>,
+        connection: Pin<&mut impl Future<Output = ()>>,
     ) -> Poll<()> {
         let now = Instant::now();
         let mut state = self.state();
@@ -77,23 +77,23 @@ impl ConnectionTurns {
         // At a busy server, a connection without a turn has to queue. It keeps its place if it is
         // woken again meanwhile.
         if turn.is_none() && self.scheduler.is_busy() {
-            if state.ticket.is_none() {
+            if state.own_ticket.is_none() {
                 let wakers = vec![cx.waker().clone()];
-                state.ticket = Some(self.scheduler.enqueue(state.flow.clone(), now, wakers));
+                state.own_ticket = Some(self.scheduler.enqueue(state.flow.clone(), now, wakers));
             }
             return Poll::Pending;
         }
 
         // One poll does everything for which the connection has been woken, so the connection
         // gives up any place that it still has in the queue.
-        state.ticket = None;
+        state.own_ticket = None;
         state.waker.clone_from(cx.waker());
-        state.poll_began = now;
-        state.granted = turn.as_ref().map(|turn| turn.flow.class);
+        state.poll_started_at = now;
+        state.granted_class = turn.as_ref().map(|turn| turn.flow.class);
 
         // Handlers and jobs take the lock during the poll.
         drop(state);
-        let served = serving.poll(cx);
+        let served = connection.poll(cx);
 
         // Every poll counts against the round, but only a turn is charged to a tenant.
         let time = now.elapsed();
@@ -110,7 +110,7 @@ impl ConnectionTurns {
         if state.flow.class != WorkClass::Request || state.flow.tenant != *tenant {
             state.flow = Flow { class: WorkClass::Request, tenant: tenant.clone() };
             // The request must not run in a turn that another flow has waited for.
-            state.granted = None;
+            state.granted_class = None;
         }
     }
 
@@ -147,10 +147,13 @@ impl ConnectionTurns {
 impl TurnState {
     /// Takes a ticket whose turn has come, preferably that of the job.
     fn take_granted_turn(&mut self) -> Option<TurnTicket> {
-        if let Some(turn) = self.job_ticket.take_if(|ticket| ticket.is_granted()) {
-            return Some(turn);
+        if self.job_ticket.as_ref().is_some_and(TurnTicket::is_granted) {
+            self.job_ticket.take()
+        } else if self.own_ticket.as_ref().is_some_and(TurnTicket::is_granted) {
+            self.own_ticket.take()
+        } else {
+            None
         }
-        self.ticket.take_if(|ticket| ticket.is_granted())
     }
 
     /// Returns the flow of this connection's tenant in a class.
@@ -161,12 +164,12 @@ impl TurnState {
 
 /// A guard that gives up the tickets of a connection that is no longer polled. Such a connection
 /// would never end its turn.
-struct LeaveQueue<'a>(&'a ConnectionTurns);
+struct TicketGuard<'a>(&'a ConnectionTurns);
 
-impl Drop for LeaveQueue<'_> {
+impl Drop for TicketGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state();
-        state.ticket = None;
+        state.own_ticket = None;
         state.job_ticket = None;
     }
 }
@@ -193,8 +196,11 @@ impl CpuJob {
         // The job runs if this poll was granted for its class. It also runs at a server that is not
         // busy, unless this poll has lasted too long: one poll can cover many pages, or many
         // pipelined requests.
-        let is_granted = state.granted.take_if(|class| *class == self.class).is_some();
-        if is_granted || (!scheduler.is_busy() && state.poll_began.elapsed() < ROUND_BUDGET) {
+        let is_granted = state.granted_class == Some(self.class);
+        if is_granted {
+            state.granted_class = None;
+        }
+        if is_granted || (!scheduler.is_busy() && state.poll_started_at.elapsed() < ROUND_BUDGET) {
             state.job_ticket = None;
             return Poll::Ready(());
         }
