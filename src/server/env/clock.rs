@@ -1,4 +1,7 @@
-//! The machine's clocks, other than tokio's monotonic clock.
+//! The wall clock and the time since boot, behind a trait so that a simulation can control them.
+//!
+//! Ordinary timeouts use tokio's monotonic clock instead, which may stop while the machine is
+//! suspended.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

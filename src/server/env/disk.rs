@@ -1,7 +1,13 @@
-//! Files and databases. Every call blocks its thread, and any of them may hang.
+//! The traits through which a node uses its disk, and the classification of their errors.
 //!
-//! After a power failure, a file has the content of its last sync, and a directory has the names of
-//! its last sync. Any part of the later changes may also survive.
+//! A [`Disk`] opens [`DiskFile`]s and [`Database`]s. Production uses the operating system's files
+//! and sled, and the simulation uses a disk that it can crash. Every call blocks its thread, and
+//! any of them may hang.
+//!
+//! A change is *durable* if it survives a power failure. A file's content is durable after a sync
+//! of the file, but its name only after a sync of its directory. Of the changes since the last
+//! sync, any part may survive. [`Disk::replace`] shows how to write a file safely under these
+//! rules.
 
 use std::any::Any;
 use std::io;
@@ -46,8 +52,9 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens or creates the database in a directory that exists. Its data is in the file `db`.
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError>;
 
-    /// Identifies the file or directory at a path. By default all files have the same id, which is
-    /// enough for a disk that no other program changes.
+    /// Identifies the file or directory at a path, so that a caller can notice if it was replaced.
+    /// By default all files have the same id, which is enough for a disk that no other program
+    /// changes.
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
         match self.len(path) {
             Some(_) => Ok(FileId::default()),
@@ -55,7 +62,8 @@ pub trait Disk: Send + Sync + 'static {
         }
     }
 
-    /// Returns whether a file or directory exists. Only "not found" means that it does not.
+    /// Returns whether a file or directory exists. Any error other than "not found" is returned, so
+    /// that an unreadable file is not mistaken for a missing one.
     fn exists(&self, path: &Path) -> io::Result<bool> {
         match self.file_id(path) {
             Ok(_) => Ok(true),
@@ -110,7 +118,8 @@ pub type DatabaseRow = (Vec<u8>, Vec<u8>);
 pub trait Database: Send {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
-    /// Returns the rows from `start` on. The database may be changed meanwhile.
+    /// Returns the rows from the key `start` on. The caller may change the database while it
+    /// iterates.
     fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>>;
 
     /// Returns the keys from `start` on.
@@ -149,8 +158,9 @@ pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Returns whether an error is about the content of a file. The operating system never reports
-/// these kinds, and its errors say nothing about whether the data is intact.
+/// Returns whether an error means that the content of a file is invalid. These kinds come from the
+/// code that decodes a file. An error of the operating system, such as a denied permission, says
+/// nothing about whether the data is intact.
 pub fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, Other, UnexpectedEof};
     matches!(error.kind(), InvalidData | Other | UnexpectedEof)

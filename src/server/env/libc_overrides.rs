@@ -1,9 +1,12 @@
-//! Three functions of the C library that this crate replaces for sled, in the whole program.
+//! Replaces three functions of the C library in the whole program, to work around faults of sled,
+//! the database that stores the Raft log. sled's data file consists of *segments*, and its *index*
+//! is a separate file that says where each page is.
 //!
-//! Two of them make sled's files durable where sled assumes that they are (protocol S2). sled 0.34
-//! overwrites old segments as soon as it believes that their replacement is durable. On Linux that
-//! belief is wrong in two places, and a power failure can then destroy data that was synced long
-//! before. Both places are within a call to sled, so a sync by its caller is too late.
+//! `sync_file_range` and `rename` make sled's files durable where sled assumes that they are
+//! (protocol S2). sled 0.34 overwrites old segments as soon as it believes that their replacement
+//! is durable. On Linux that belief is wrong in two places, and a power failure can then destroy
+//! data that was synced long before. Both places are within a call to sled, so a sync by its caller
+//! is too late.
 //!
 //! - After a write, sled calls `sync_file_range`, which writes no metadata and does not flush the
 //!   cache of the device. The new segments at the end of the file can be lost.
@@ -102,7 +105,7 @@ mod glibc {
 
     const RETRY_PERIOD: Duration = Duration::from_millis(100);
 
-    /// Writes as the original function does, but waits for room if the file is in one of the
+    /// Writes as the original function does, but waits for free space if the file is in one of the
     /// [`WAITING_DIRECTORIES`]. Returns the number of bytes written, or -1 with an `errno`.
     ///
     /// # Safety

@@ -5,8 +5,10 @@
 //! crate. Timeouts use tokio's clock, which the simulation controls.
 //!
 //! - [`network`]: TCP streams between addresses
-//! - [`disk`]: files and databases. In production they are [`system_disk`] and [`sled`], which
-//!   needs `libc_overrides` on Linux
+//! - [`disk`]: the traits for files and databases
+//! - [`system_disk`]: the real files
+//! - [`sled`]: the real database
+//! - `libc_overrides`: the C functions that are replaced on Linux, to make sled durable
 //! - [`clock`]: the wall clock, and the time since boot
 //! - [`threads`]: blocking work, and how it waits
 
@@ -50,7 +52,7 @@ pub struct Env {
     pub threads: Arc<dyn Threads>,
     /// Returns 64 random bits, which are unpredictable in production.
     pub random: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Called with a message when the disk or Raft has failed. It must not return in production,
+    /// Called with a message when the disk or Raft has failed. In production it ends the process,
     /// because this node's responses cannot be trusted after a failed `fsync`.
     pub fatal: Arc<dyn Fn(&str) + Send + Sync>,
 }

@@ -1,4 +1,15 @@
-//! TCP streams between addresses.
+//! The traits through which a node uses the network, and their implementation with TCP.
+//!
+//! A node has two ports, which a [`Transport`] opens. The simulation has its own transport.
+//!
+//! | port | opened by | accepts with | a connection is |
+//! |---|---|---|---|
+//! | HTTP clients | [`Transport::listen`] | [`ClientListener`] | a [`ClientStream`] |
+//! | other nodes (*peers*) | [`Transport::bind`] | [`StreamListener`] | an [`IncomingStream`] |
+//!
+//! [`SystemTransport`] also sets socket options, because TCP's defaults do not suit a cluster. The
+//! options for peers make a dead connection fail within seconds instead of minutes. Those for
+//! clients mainly bound the kernel's buffers, which count against the node's memory.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -41,6 +52,7 @@ pub trait Transport: Send + Sync + 'static {
 /// An address that a node listens on. Clones share the socket, and only one accepts streams.
 #[derive(Clone)]
 pub struct BoundAddress {
+    /// The actual address, with the port that was picked for port 0.
     pub at: SocketAddr,
     pub streams: Arc<tokio::sync::Mutex<dyn StreamListener>>,
 }
@@ -92,14 +104,15 @@ pub struct SystemTransport;
 #[cfg(target_os = "linux")]
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same timeout for a client. Watches and inboxes send heartbeats, so this closes them when the
-/// client's machine has lost power. TCP would otherwise keep them for a quarter of an hour.
+/// The time after which a client's connection is closed if data stays unacknowledged. Watches and
+/// inboxes send heartbeats, so this closes them when the client's machine has lost power. TCP would
+/// otherwise keep them for a quarter of an hour.
 #[cfg(target_os = "linux")]
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The idle time before the first TCP keep-alive probe, and the interval between probes. The peer
-/// or a firewall may drop a connection silently, and the next election relies on the idle ones
-/// (protocol C19).
+/// The idle time before the first TCP keep-alive probe, and the interval between probes. A peer or
+/// a firewall may drop an idle connection silently, and the next election relies on those
+/// connections (protocol C19).
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(5);
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(2);
 
@@ -194,8 +207,9 @@ fn tune_and_split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
 
-    // Pings are too sparse to trigger fast retransmit, and three rounds of exponential backoff
-    // would get a peer marked as down. Ignore errors, because some sandboxes lack this option.
+    // Retransmit a lost packet at constant intervals. Pings are too sparse to trigger TCP's fast
+    // retransmit, and three rounds of exponential backoff would get a peer marked as down. Ignore
+    // errors, because some sandboxes lack this option.
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_thin_linear_timeouts(true);
 
@@ -203,6 +217,7 @@ fn tune_and_split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     Ok((Box::new(reader), Box::new(writer)))
 }
 
+/// The peer port of [`SystemTransport`].
 struct SystemListener(TcpListener);
 
 #[async_trait]

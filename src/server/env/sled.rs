@@ -1,4 +1,18 @@
-//! sled as a [`Database`], and what it takes to open it after a crash.
+//! Implements [`Database`] with sled, an embedded key-value store, and works around its faults.
+//!
+//! sled keeps a tree of *pages*, which it writes to *segments* of the file `db`. Its directory
+//! holds:
+//!
+//! | name | content |
+//! |---|---|
+//! | `db` | the data |
+//! | `conf` | sled's settings |
+//! | `snap.<position>` | the *index*: where each page is in `db` |
+//! | `blobs/` | pages that are too large for a segment, which we avoid |
+//!
+//! While the database is open, [`SledTree`] flushes often enough that sled does not deadlock, and
+//! keeps sled's cache small. After a crash, `open` removes the half-written files that sled would
+//! reject, and has a damaged index rebuilt. `libc_overrides.rs` makes sled's writes durable.
 
 use std::cell::Cell;
 use std::io::BufReader;
@@ -24,8 +38,8 @@ const CACHE_LEN: u64 = 4 * 1024 * 1024;
 /// The number of extra reads for each access to a key. See [`provoke_eviction`].
 const EVICTING_READS: usize = 8;
 
-/// The weight of a change is its value's size divided by this number, plus one because sled may
-/// rewrite the page that has the key.
+/// The unit of a change's *weight*, which estimates how much sled has to write for it. A change
+/// weighs one for each started 4 KiB of its value, plus one for the page that has the key.
 const BYTES_PER_WEIGHT: usize = 4 * 1024;
 
 /// The total weight of unflushed changes that forces a flush. It corresponds to 48 full rows of the
@@ -43,14 +57,18 @@ const SETTINGS_FILE: &str = "conf";
 #[cfg(any(test, feature = "injected-bugs"))]
 pub static KEEPS_RANGE_SYNCS: AtomicBool = AtomicBool::new(false);
 
-/// A database of one tree. The tree's handle is dropped first.
+/// An open database with one tree.
 ///
-/// Only a few of its segments wait to be written at any time, because sled can deadlock otherwise.
-/// All databases of a process share seven threads, each of which needs a lock after it has written
-/// a segment. A caller holds that lock while it waits for one of the same threads to truncate the
-/// file. sled applies no back pressure of its own, so [`Database::set`] does. sled's batches are
-/// not used, because nothing can slow them down, and because each one occupies two more threads.
+/// [`Database::set`] flushes whenever a few segments are waiting to be written, because sled has no
+/// back pressure of its own, and can deadlock as follows. All databases of a process share seven
+/// threads, each of which needs a lock after it has written a segment. A caller may hold that lock
+/// while it waits for one of the same threads to truncate the file. If all seven are writing
+/// segments, none is left to do so.
+///
+/// sled's batches are not used, because a flush cannot slow them down, and because each one
+/// occupies two more threads.
 struct SledTree {
+    /// Declared before `db`, so that it is dropped first.
     tree: sled::Tree,
     db: sled::Db,
     /// The weight of the changes since the last flush.
@@ -193,8 +211,8 @@ fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
     opened.map_err(to_open_error)
 }
 
-/// Reads a whole file, if it exists. sled's recovery takes a failed read for the end of its data,
-/// so the database would look damaged, and sled would overwrite the rest.
+/// Checks that a whole file can be read, if it exists. sled's recovery mistakes a failed read for
+/// the end of its data, so the database would look damaged, and sled would overwrite the rest.
 fn check_readable(path: &Path) -> io::Result<()> {
     let file = match fs::File::open(path) {
         Ok(file) => file,

@@ -1,4 +1,8 @@
-//! The operating system's files.
+//! The [`Disk`] of production: the operating system's files, with sled as the database.
+//!
+//! Most methods are thin wrappers of `std::fs`. Creating a directory takes more care: its name is
+//! stored in its parent, so a power failure can lose the directory with all its synced files unless
+//! the parent is synced too.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -9,7 +13,6 @@ use rustix::fs::statvfs;
 
 use super::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileId};
 
-/// The operating system's files, and sled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemDisk;
 
@@ -95,14 +98,14 @@ impl Disk for SystemDisk {
 
 /// Makes the name of a directory durable, by syncing its parent.
 fn sync_parent_of(directory: &Path) -> io::Result<()> {
-    // A parent that we may not read cannot be synced, and is not ours to take care of.
+    // A parent that we may not read cannot be synced. Its owner is responsible for that.
     let parent = match File::open(directory.join("..")) {
         Ok(parent) => parent,
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
         Err(error) => return Err(error),
     };
 
-    // Neither is the parent of a mount point, which is on another file system.
+    // The name of a mount point is on another file system, and was not created by this node.
     let is_mount_point = parent.metadata()?.dev() != fs::metadata(directory)?.dev();
     if is_mount_point {
         return Ok(());

@@ -1,8 +1,10 @@
-//! Blocking work.
+//! Runs work that blocks, such as disk I/O, outside the async runtime, and lets it wait for
+//! futures.
 //!
-//! In a simulation, blocking work shares one thread with everything else, and yields only in
-//! [`Threads::wait`] and in disk operations. It must therefore not hold a `std` lock across those
-//! calls.
+//! Production uses the operating system's threads. In a simulation, blocking work shares one thread
+//! with everything else, and is suspended only in [`Threads::wait`] and in disk operations. It must
+//! not hold a `std` lock across those calls, because other work that needs the lock would then
+//! block the only thread.
 
 use std::io;
 use std::sync::Arc;

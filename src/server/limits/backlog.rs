@@ -1,8 +1,17 @@
-//! Limits the bytes that a leader has proposed and not applied yet (protocol C17).
+//! Limits the leader's *backlog*: the bytes of the commands that it has proposed to Raft, but not
+//! applied yet (protocol C17).
 //!
-//! A request times out at its deadline, but its log entry remains. Heartbeats need no disk, so
-//! without this limit a leader whose followers' disks hang would keep appending until it runs out
-//! of memory.
+//! A request times out at its deadline, but its log entry remains. If the followers' disks hang,
+//! nothing commits, yet the leader stays in office, because heartbeats need no disk. Without a
+//! limit, it would keep appending the clients' retries until it runs out of memory.
+//!
+//! A proposal therefore reserves its bytes first, and waits if the backlog is full. So that a lock
+//! does not wait behind a flood of bulk writes, *large* proposals (above 2 KiB) may fill only 1.5
+//! of the 2 MiB. For example, while a batch of 1 MiB is in flight, a second one waits, and a small
+//! command passes it.
+//!
+//! The exception is a single proposal above 1.5 MiB. It is admitted when no other large one is in
+//! flight, and also takes space that is kept for small ones, which may then have to wait.
 
 use std::sync::Arc;
 
@@ -10,27 +19,26 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::table::Reservation;
 
-/// The size of the backlog. It fits the largest log command, or two group commits: one that is
-/// being collected while the other is written.
+/// The size of the backlog. It fits the largest log command, or two groups of commands: one that is
+/// being collected while the other is written to disk.
 pub const BACKLOG_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The part of the backlog that is kept for small commands. It holds the small commands that one
 /// tenant may have in progress at one node (see `windows.rs`).
 const SMALL_HEADROOM_BYTES: usize = 512 * 1024;
 
-/// The part of the backlog that large commands may fill. The rest is reserved for small ones, and
-/// has the size of a tenant's window.
+/// The part of the backlog that large commands may fill.
 const LARGE_BYTES_MAX: usize = BACKLOG_BYTES_MAX - SMALL_HEADROOM_BYTES;
 
-/// One node's proposals whose outcome is not known yet.
+/// The space for one node's proposals, as two semaphores with one permit for each byte.
 ///
 /// Every proposal needs space in `all`. A large one first needs space in `large`, so a flood of
-/// large proposals queues there, and small ones pass it.
+/// large proposals queues there, and leaves the queue of `all` short.
 ///
 /// - Space is held only by permits, which release it when they are dropped. A request that is
 ///   cancelled while it waits therefore leaks none.
 /// - `large` is always acquired before `all`, so two proposals cannot wait for each other.
-/// - A proposal is charged at most the size of a semaphore, or else it would wait forever.
+/// - A proposal never asks a semaphore for more than its total size, or else it would wait forever.
 pub struct Backlog {
     all: Arc<Semaphore>,
     large: Arc<Semaphore>,
@@ -42,8 +50,9 @@ pub struct BacklogPermit {
     _large: Option<OwnedSemaphorePermit>,
 }
 
-/// The space reserved for one proposal in the backlog, and also in the table if that is nearly
-/// full.
+/// Everything that is reserved for one proposal: its space in the backlog, and the memory that it
+/// will add to the registry's table. The latter is `None` if the leader did not need to count it,
+/// for example because the table is far from full.
 pub type ProposalPermit = (BacklogPermit, Option<Reservation>);
 
 impl Default for Backlog {
@@ -56,7 +65,7 @@ impl Default for Backlog {
 }
 
 impl Backlog {
-    /// Returns the reserved bytes, and those of large proposals among them.
+    /// Returns the bytes that are reserved in `all` and in `large`, in that order.
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn reserved(&self) -> (usize, usize) {
         let all = BACKLOG_BYTES_MAX - self.all.available_permits();

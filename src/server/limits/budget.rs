@@ -1,7 +1,26 @@
-//! A node's memory budget and its shares (protocol M1).
+//! Divides a node's memory budget (`--memory`) among everything that clients can grow (protocol
+//! M1).
 //!
-//! Everything that clients can grow has a share, and all shares together fit into the budget. A
-//! fixed amount is [`FIXED_BYTES`] first, and the rest is divided into [`PARTS`].
+//! Every node holds all data, so a client that could grow something without bound would make all
+//! nodes run out of memory together. Each such thing therefore has a limit, called its *share*.
+//! [`FIXED_BYTES`] are set aside first, and the rest is cut into six equal *parts*, from which the
+//! shares are computed. For the default budget of 1 GiB, a part is 147 MiB:
+//!
+//! | use | formula | MiB |
+//! |---|---|---|
+//! | the program, sled, queues, unauthenticated connections | fixed | 120 |
+//! | the table of `cp` | 1 part, twice | 293 |
+//! | the table of `ap` | 1 part, twice | 293 |
+//! | histories: `cp` events, `ap` events, `ap` operations | 1/4 part each | 110 |
+//! | the cache of the Raft log | at most 4 MiB | 4 |
+//! | request bodies | 1/4 part | 37 |
+//! | connections, with their unsent responses | the rest | 167 |
+//!
+//! A *table* holds the entries and leases of one registry, `cp` (Raft) or `ap` (gossip). A
+//! *history* holds recent changes for watchers or peers that lag behind. A table's limit is one
+//! part, but memory is set aside for two. The table of `cp` exists twice while a snapshot is
+//! written or received. In `ap`, healing a partition may merge two full tables, or leave conflict
+//! records.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,16 +35,11 @@ pub const BUDGET_DEFAULT: usize = 1_024 * MIB;
 /// The smallest budget that leaves something for data.
 pub const BUDGET_MIN: usize = 192 * MIB;
 
-/// Memory that does not grow with the data: the program, sled, queues and the first connections.
+/// Memory that does not grow with the budget: the program, sled, queues and the first connections.
 const FIXED_BYTES: usize = 144 * MIB;
 
-/// The rest of the budget is divided into this many equal parts:
-/// - two for the table of `cp`, which exists twice while a snapshot is written or received;
-/// - two for the table of `ap`, because healing a partition may merge two full tables, or leave
-///   conflict records;
-/// - one for the four histories: the events of each registry, the operations of `ap`, and the
-///   cache of the Raft log;
-/// - one for request bodies and connections, which also get whatever the histories do not use.
+/// The number of equal parts of the rest: two for each table, and two for histories, request bodies
+/// and connections together.
 const PARTS: usize = 6;
 
 /// A history gets a quarter of a part, and so do request bodies.
@@ -42,17 +56,17 @@ const HISTORY_MAX: usize = 40 * MIB;
 /// cost.
 const LOG_CACHE_MAX: usize = 4 * MIB;
 
-/// The part of [`FIXED_BYTES`] for authenticated connections.
+/// The amount within [`FIXED_BYTES`] that is for authenticated connections.
 const FIXED_CONNECTION_BYTES: usize = 24 * MIB;
 
-/// The part of [`FIXED_BYTES`] that only unauthenticated connections may use.
+/// The amount within [`FIXED_BYTES`] that only unauthenticated connections may use.
 pub const UNAUTHENTICATED_BYTES: usize = 8 * MIB;
 
 /// The memory of a connection whose buffers have not grown. An idle watch over TLS was measured at
 /// 24 KiB. The rest is for the kernel's socket and for a request in progress.
 pub const CONNECTION_BYTES: usize = 36 * 1024;
 
-/// Maximum number of connections for any budget, unless a flag raises it.
+/// Maximum number of connections for any budget, unless `--max-connections` raises it.
 const CONNECTIONS_MAX: usize = 16_384;
 
 /// The default of [`ConnectionLimits::spare`].
@@ -61,9 +75,9 @@ const SPARE_CONNECTIONS: usize = 256;
 /// The limits for the connections of clients.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
-    /// The number of authenticated connections.
+    /// Maximum number of authenticated connections.
     pub admitted: usize,
-    /// The number of additional connections that are reserved for probes and new clients.
+    /// The number of further connections, so that health probes and new clients can always connect.
     pub spare: usize,
     /// The memory of authenticated connections, with their streams and unsent responses.
     pub bytes: usize,
@@ -75,7 +89,7 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// Returns the memory for this many connections. A fifth of it is for buffers that have grown.
+/// Returns the memory for this many connections, with an allowance for buffers that have grown.
 pub fn bytes_for_connections(connections: usize) -> usize {
     let buffer_allowance = CONNECTION_BYTES / 4;
     connections.saturating_mul(CONNECTION_BYTES + buffer_allowance)
@@ -86,19 +100,19 @@ pub fn connections_in(bytes: usize) -> usize {
     bytes / bytes_for_connections(1)
 }
 
-/// The memory that a node may use, in bytes. Clones share the other members' budgets.
+/// The memory that a node may use. Its methods return the shares, in bytes.
 ///
 /// - `own` and `smallest` are at least [`BUDGET_MIN`], whatever a flag or a peer says, so that
 ///   something is left after [`FIXED_BYTES`].
 /// - `smallest` is at most `own`, so that the tables fit at this node too.
-/// - Only the share of the tables changes while the node runs.
+/// - Only the share of the tables changes while the node runs, and all clones see the change.
 #[derive(Clone, Debug)]
 pub struct Budget {
     /// This node's budget.
     own: usize,
     /// The smallest budget of any member. It limits the tables, because every node holds all data.
     smallest: Arc<AtomicUsize>,
-    /// A further limit of the tables. See [`Self::limit_tables`].
+    /// The limit from [`Self::limit_tables`], or `usize::MAX` if there is none.
     table_override: Arc<AtomicUsize>,
 }
 
@@ -119,20 +133,24 @@ impl Budget {
         }
     }
 
+    /// Returns this node's whole budget.
     pub fn bytes(&self) -> usize {
         self.own
     }
 
     /// Sets the budgets that the other members report.
     pub fn set_members(&self, budgets: impl Iterator<Item = usize>) {
-        // A peer could report any number. The minimum keeps `part` from underflowing.
+        // A peer could report any number. The minimum keeps `part_of` from underflowing.
         let smallest = budgets.fold(self.own, usize::min).max(BUDGET_MIN);
         self.smallest.store(smallest, Ordering::Relaxed);
     }
 
-    /// Returns the budget that a new member needs for tables of this size, if `offered` is too
-    /// small. A budget that does not lower the tables' limit is always enough, so that a server of
-    /// a full cluster can be replaced.
+    /// Checks the budget `offered` of a node that wants to join a cluster whose table holds
+    /// `table_bytes`. Returns `None` if that budget is enough, and otherwise the budget to ask for.
+    ///
+    /// The smallest member sets the limit of the tables, so a small newcomer could make them full.
+    /// A newcomer that is no smaller than the smallest member is always accepted, so that a server
+    /// of a full cluster can be replaced.
     pub fn needed_instead_of(&self, offered: usize, table_bytes: usize) -> Option<usize> {
         let offered = offered.max(BUDGET_MIN);
         let smallest = self.smallest.load(Ordering::Relaxed);
@@ -142,7 +160,8 @@ impl Budget {
             return None;
         }
 
-        // The data has to fit below the reserve, which is the last fifth of a table.
+        // The last fifth of a table's share is its reserve (see `table.rs`), so the data has to fit
+        // into four fifths.
         let fifth = table_bytes.div_ceil(4);
         let needed = FIXED_BYTES + PARTS * (5 * fifth);
 
@@ -155,14 +174,14 @@ impl Budget {
         self.table_override.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the room for the live entries and leases of each registry (protocol M2).
+    /// Returns the limit for the live entries and leases of each registry (protocol M2).
     pub fn table(&self) -> usize {
         let smallest = self.smallest.load(Ordering::Relaxed);
         part_of(smallest).min(self.table_override.load(Ordering::Relaxed))
     }
 
-    /// Returns the limit for a registry's events, and for the operations and the conflict records
-    /// of `ap`.
+    /// Returns the limit for each history. The conflict records of `ap` have a limit of this size
+    /// too.
     pub fn history(&self) -> usize {
         (part_of(self.own) / SHARES_PER_PART).min(HISTORY_MAX)
     }
@@ -172,16 +191,16 @@ impl Budget {
         self.history().min(LOG_CACHE_MAX)
     }
 
-    /// Returns the limit for request bodies. Unsent responses have a separate limit of the same
-    /// size.
+    /// Returns the limit for request bodies. The same number also caps unsent responses, whose
+    /// memory comes out of the share of the connections.
     pub fn bodies(&self) -> usize {
         (part_of(self.own) / SHARES_PER_PART).max(BODY_BYTES_MIN)
     }
 
-    /// Returns the limits for connections. Unsent responses count as part of their connections.
+    /// Returns the limits for connections.
     pub fn connections(&self) -> ConnectionLimits {
-        // Two parts are for histories, bodies and connections, and connections get what is left.
-        // The conflict records of `ap` are not subtracted here: see `PARTS`.
+        // Connections get what histories and bodies leave of their two parts. Conflict records are
+        // not subtracted, because they use the second part of the `ap` table.
         let cp_histories = self.history() + self.log_cache(); // events, and the log's cache
         let ap_histories = 2 * self.history(); // events, and operations
         let histories = cp_histories + ap_histories;
@@ -201,11 +220,13 @@ fn part_of(budget: usize) -> usize {
     (budget - FIXED_BYTES) / PARTS
 }
 
-/// The estimated memory usage of one registry's parts, in bytes.
+/// The estimated memory that one registry uses of its shares, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryUsed {
     pub table: usize,
+    /// The history of events for watchers.
     pub events: usize,
+    /// The cache of the Raft log in `cp`, and the history of operations in `ap`.
     pub log: usize,
 }
 

@@ -1,9 +1,27 @@
-//! Tracks the connections and streams of all clients, and decides which to evict at a limit
+//! Limits the connections and streams (watches and inboxes) of clients, and reports who holds them
 //! (protocol M5).
 //!
-//! A new connection is *unauthenticated*, and is charged to its address. Once a request has
-//! authenticated, the connection is *admitted*, and is charged to that request's tenant. To *evict*
-//! a connection is to remove it from its table and to notify its task, which then closes it.
+//! A fixed limit for each client would waste free capacity, and would not stop an attacker with
+//! many addresses. Anybody may therefore use what is free. At a limit, the *largest* tenant, which
+//! holds the most memory or streams, loses one. For example, a node allows four streams, and tenant
+//! A has all four. B's first two streams each evict one of A's. B's third is rejected, because it
+//! would make B the largest. The same rule applies among the addresses of one tenant.
+//!
+//! A connection goes through these states:
+//!
+//! 1. *Unauthenticated*: it counts for its source address ([`OpenConnections::accept`]).
+//! 2. *Admitted*: a request has authenticated, and the connection counts for that request's tenant
+//!    ([`ConnectionTicket::admit`]).
+//! 3. *Evicted*, from either state: it is removed from its table, and its task is notified to close
+//!    it.
+//!
+//! Eviction breaks transfers that have begun, so the largest tenant is slowed down earlier:
+//!
+//! | memory used | the largest tenant gets | see |
+//! |---|---|---|
+//! | above 7/8 | no new stream | [`OpenConnections::open_stream`] |
+//! | above 15/16 | no request with a long body | [`OpenConnections::has_room_to_grow`] |
+//! | all | its connections evicted | [`ConnectionTicket::set_buffered`] |
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +39,8 @@ use super::budget::{CONNECTION_BYTES, ConnectionLimits, UNAUTHENTICATED_BYTES, c
 use super::tenant::Tenant;
 use crate::metrics::Meter;
 
-/// The number of evicted connections that may still be open before all others wait for them.
+/// Maximum number of evicted connections that are still open. Above it, all other connections
+/// pause.
 const CLOSING_MAX: usize = 4;
 
 /// The weight of every stream in its table, because streams are limited by number.
@@ -33,16 +52,17 @@ const UNUSED_TIME_MS: u64 = 0;
 
 /// The open connections and streams of a server.
 ///
-/// - Unauthenticated connections have a reserve, so that a probe or a new client gets in however
-///   much others hold. They also borrow free room, but never evict an authenticated connection.
-/// - The tables are within their limits whenever the lock is free.
+/// - Unauthenticated connections have slots and memory of their own, so that a health probe or a
+///   new client always gets in. They also borrow what is free, but never evict an admitted one.
+/// - A change of a connection restores the memory limits before it releases the lock.
 /// - Each [`ConnectionTicket`] is counted exactly once: in `unauthenticated`, in `admitted`, or
 ///   after its eviction in `closing`. It moves between them only under the lock, because an
 ///   eviction can race with the connection's own request or close.
-/// - Each connection in a table weighs at least [`CONNECTION_BYTES`], so that the limit on memory
+/// - Each connection in a table counts as at least [`CONNECTION_BYTES`], so that the memory limit
 ///   also bounds idle connections.
-/// - An evicted connection keeps its memory and its descriptor until its task has run. Others wait
-///   for that, or one long event would be copied for every watcher before the first was closed.
+/// - An evicted connection keeps its memory and its descriptor until its task has run. Above
+///   [`CLOSING_MAX`] of those, all others pause. Otherwise one long event could be copied into the
+///   buffers of every watcher before the first evicted watcher had freed its copy.
 pub struct OpenConnections {
     tables: Mutex<Tables>,
     /// The number of evicted connections that are still open.
@@ -54,7 +74,8 @@ pub struct OpenConnections {
     meter: Meter,
 }
 
-/// A table whose values notify a connection of its eviction.
+/// Connections by tenant, from which the table picks a *victim* to evict. Each has a *weight* (its
+/// cost), and a `Notify` that signals its eviction.
 type TenantTable = ConnectionTable<Tenant, Arc<Notify>>;
 
 #[derive(Default)]
@@ -64,13 +85,14 @@ struct Tables {
     unauthenticated: TenantTable,
     /// The other connections, by the tenant of their latest request. Their weights are bytes.
     admitted: TenantTable,
-    /// The open watches and inboxes, each with the weight 1.
+    /// The open watches and inboxes.
     streams: TenantTable,
     /// The client that last got 429, until the log has reported it.
     last_rejected: Option<Tenant>,
 }
 
 impl Tables {
+    /// Returns the memory for unauthenticated connections: their own, and what admitted ones leave.
     fn unauthenticated_bytes_max(&self) -> usize {
         let borrowed = self.limits.bytes.saturating_sub(self.admitted.weight());
         UNAUTHENTICATED_BYTES + borrowed
@@ -88,8 +110,8 @@ impl Tables {
         self.admitted.weight() > self.limits.bytes / 8 * 7
     }
 
-    /// Returns whether more buffers for a client would soon evict its own connections, or those of
-    /// its equals. A rejection is better then, because the transfers that have begun can finish.
+    /// Returns whether memory is so short that a new stream would soon evict its client's own
+    /// connections, or those of an equally large one. A rejection lets their transfers finish.
     fn should_reject_stream(&self, tenant: &Tenant, address: Option<IpAddr>) -> bool {
         if !self.is_nearly_full() {
             return false;
@@ -100,7 +122,8 @@ impl Tables {
             return false;
         }
 
-        // So would another address of this tenant that holds most of the tenant's memory.
+        // If another address holds most of this tenant's memory, that address would lose them
+        // first.
         !self.admitted.is_crowded_out(tenant, address)
     }
 
@@ -231,10 +254,11 @@ impl OpenConnections {
         self.tables().is_nearly_full()
     }
 
-    /// Returns whether a client's buffers can grow without evicting its own earlier requests.
+    /// Returns whether a tenant may send a long body without evicting its own earlier requests.
     ///
-    /// The threshold is above that of [`Self::is_nearly_full`], from which grown connections are
-    /// closed after their responses. Idle connections therefore do not use up the room.
+    /// The threshold is above that of [`Self::is_nearly_full`], where the server begins to close
+    /// connections with grown buffers after their responses. That frees the memory of idle
+    /// connections before any request is rejected here.
     pub fn has_room_to_grow(&self, tenant: &Tenant) -> bool {
         let tables = self.tables();
         if tables.admitted.weight() <= tables.limits.bytes / 16 * 15 {
@@ -246,7 +270,8 @@ impl OpenConnections {
             return true;
         }
 
-        // Evicting a stalled stream does little harm, because the stream can resume.
+        // The next victim may be a stalled stream, whose client is not reading. Evicting it does
+        // little harm, because a stream can resume.
         tables.admitted.victim().is_some_and(|victim| tables.admitted.is_expendable(victim))
     }
 
@@ -255,7 +280,8 @@ impl OpenConnections {
         self.tables().last_rejected = Some(tenant.clone());
     }
 
-    /// Describes the largest tenant of each table, for the log.
+    /// Describes the largest tenant of each table for the log, and takes the last rejection to
+    /// report it too.
     pub fn describe_largest(&self) -> String {
         let mut tables = self.tables();
         let mut clauses = Vec::new();
@@ -303,7 +329,7 @@ impl OpenConnections {
             .collect()
     }
 
-    /// Evicts connections until the rest fit. Every change of a connection ends with this call.
+    /// Evicts connections until the rest fit into memory, and updates the metrics.
     fn evict_excess(&self, tables: &mut Tables) {
         while tables.admitted.weight() > tables.limits.bytes
             && let Some(victim) = tables.admitted.victim()
@@ -311,7 +337,8 @@ impl OpenConnections {
             self.evict(&mut tables.admitted, victim);
         }
 
-        // Unauthenticated connections come second, because they borrow what the others leave free.
+        // Unauthenticated connections come second, because they borrow what admitted ones leave
+        // free.
         while tables.unauthenticated.weight() > tables.unauthenticated_bytes_max()
             && let Some(victim) = tables.unauthenticated.victim()
         {
@@ -352,15 +379,16 @@ pub struct ConnectionTicket {
 /// A connection's row in the tables.
 struct TableRow {
     id: ConnectionId,
-    /// None until a request has authenticated and found room.
+    /// `None` while the connection is unauthenticated.
     tenant: Option<Tenant>,
-    /// The weight of the row, which the connection keeps when it moves to another tenant.
+    /// The connection's estimated memory, which it takes along when it moves to another tenant.
     bytes: usize,
 }
 
 impl ConnectionTicket {
-    /// Attributes the connection to the authenticated client of its latest request, because a proxy
-    /// uses one connection for many credentials. Returns false if the client has used up its share.
+    /// Attributes the connection to the tenant of its latest request, because a proxy uses one
+    /// connection for many credentials. Returns false if the tenant has used up its share, or if
+    /// the connection turns out to be evicted.
     pub fn admit(&self, tenant: &Tenant) -> bool {
         // Most requests come from the same client as the previous one, and skip the shared lock.
         let mut row = self.row();
@@ -401,7 +429,7 @@ impl ConnectionTicket {
         true
     }
 
-    /// Returns whether no address of a tenant holds more connections than this one, by their bytes.
+    /// Returns whether this connection's address holds as much memory as any other of the tenant.
     pub fn is_from_largest_address(&self, tenant: &Tenant) -> bool {
         let added_bytes = 0;
         self.connections
@@ -422,8 +450,8 @@ impl ConnectionTicket {
         let mut row = self.row();
         let mut tables = self.connections.tables();
 
-        // Cap the charge, because an event cannot be split, and its watcher would otherwise be
-        // evicted on every attempt to resume.
+        // Count at most half of the limit. An event cannot be split, so the watcher of a huge event
+        // would otherwise be evicted on every attempt to resume.
         row.bytes = CONNECTION_BYTES + bytes.min(tables.limits.bytes / 2);
 
         // These calls do nothing if the connection has been evicted.

@@ -1,4 +1,16 @@
 //! Estimates how many bytes commands would add to a table, before they are applied.
+//!
+//! A node has to reject a command that does not fit before it replicates the command (see
+//! `table.rs`), so it cannot simply apply the command and measure. It estimates the growth of each
+//! *account* instead. Each credential has an account for its leases and their entries, and all
+//! entries without a lease share one.
+//!
+//! | command | growth |
+//! |---|---|
+//! | creates an entry or a lease | its size, and that of any new group |
+//! | overwrites an entry of 120 bytes with one of 125 | 5 bytes |
+//! | moves an entry to another account | its whole size, in the new account |
+//! | deletes or shrinks something | none |
 
 use std::collections::BTreeMap;
 
@@ -13,7 +25,7 @@ impl Growth {
     /// Returns the growth if all these commands succeed. Deletes among them are not subtracted,
     /// because a delete may fail.
     ///
-    /// `by` is the client's credential, or `None` if the client may use any lease.
+    /// `client` is the client's credential, or `None` if the client may use any lease.
     pub fn of<'a, T: SizedTable>(
         actions: impl IntoIterator<Item = &'a Action>,
         client: Option<&CredentialName>,
@@ -112,7 +124,8 @@ fn entry_growth<T: SizedTable>(
     (account, bytes + table.new_group_bytes(holder))
 }
 
-/// Returns the account of an entry that has this lease.
+/// Returns the account of an entry with this lease. The lease is taken to belong to `client`, or is
+/// looked up in the table if that is `None`.
 fn account_of(
     lease: Option<&LeaseId>,
     client: Option<&CredentialName>,

@@ -1,19 +1,23 @@
-//! The limits of a server on its clients. Each limit is shared among [`Tenant`]s.
+//! Keeps one client from exhausting a server, or from crowding out the other clients.
 //!
-//! A request meets the limits in this order. [`budget`] divides the memory among them.
+//! Clients are grouped into [`Tenant`]s, by credential or else by address. Normally nothing is
+//! scarce, and anybody may use what is free. When a resource runs out, the tenant that uses too
+//! much of it has to give way. [`budget`] divides a node's memory among the resources.
 //!
-//! | limit | module | who gives way | protocol |
+//! A request meets the limits in this order:
+//!
+//! | resource | module | what happens at the limit | protocol |
 //! |---|---|---|---|
-//! | connections, their memory, streams | [`connections`] | the largest tenant loses one | M5 |
+//! | connections and streams | [`connections`] | the largest tenant loses one | M5 |
 //! | requests in progress | [`requests`] | a tenant gets half of what the others leave | M5 |
 //! | CPU time | [`cpu`] | tenants take turns | M6 |
-//! | bytes of request bodies | [`requests`] | as for requests | M5 |
-//! | commands and relays in progress | [`windows`] | each tenant has its own window | M7 |
-//! | memory and disk for entries | [`table`], [`growth`] | as for requests, in the reserve | M2 |
-//! | the leader's unapplied entries | [`backlog`] | large commands wait for small ones | C17 |
-//! | bytes of unsent responses | [`requests`] | as for requests | M5 |
+//! | bytes of request bodies | [`requests`] | a tenant gets half of what the others leave | M5 |
+//! | commands and relays in progress | [`windows`] | a tenant waits for its own earlier ones | M7 |
+//! | stored entries | [`table`], [`growth`] | a tenant gets half of the last free space | M2 |
+//! | the leader's unapplied entries | [`backlog`] | commands wait, large ones separately | C17 |
+//! | bytes of unsent responses | [`requests`] | a tenant gets half of what the others leave | M5 |
 //!
-//! A full table rejects a request with 507, and all other limits with 429.
+//! A request that is rejected gets 507 from a full table, and 429 from the other limits.
 
 mod backlog;
 mod budget;

@@ -1,4 +1,12 @@
 //! Limits the requests in progress, and the memory of their bodies and responses (protocol M5).
+//!
+//! A request that is running cannot be evicted to make room for another, so room has to be kept
+//! free in advance. A tenant (here: a credential) may therefore use only half of what the other
+//! tenants leave free. With a limit of 64 requests, a tenant that floods the node gets 32, a second
+//! one gets 16, and 16 remain for everybody else.
+//!
+//! Each request counts what it uses on a [`Permit`], and is rejected if [`Permit::take`] returns
+//! false. Dropping the permit releases everything.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +27,7 @@ impl Resource {
     const ALL: [Self; 3] = [Self::Requests, Self::BodyBytes, Self::ResponseBytes];
 }
 
-/// The amounts taken of each [`Resource`].
+/// The amounts of each [`Resource`] that are in use by one permit, one tenant, or the whole node.
 #[derive(Debug, Default)]
 pub struct Usage([AtomicUsize; Resource::ALL.len()]);
 
@@ -48,7 +56,7 @@ impl Usage {
 /// - `taken` is the sum of what all live [`Permit`]s have taken, and a tenant's [`Usage`] is the
 ///   sum over that tenant's permits. Only a permit changes them, and it releases exactly what it
 ///   has taken, so a request that is rejected or cancelled leaks nothing.
-/// - `taken` may exceed `max`, because an amount is charged even if it does not fit.
+/// - `taken` may exceed `max`, because an amount is added even if it does not fit.
 #[derive(Debug)]
 pub struct RequestLimits {
     max: [usize; Resource::ALL.len()],
@@ -72,7 +80,7 @@ impl RequestLimits {
 #[derive(Debug)]
 pub struct Permit {
     limits: Arc<RequestLimits>,
-    /// The usage of the tenant, if it has to leave room for others.
+    /// The total usage of the request's tenant. If it is `None`, only the node's limit applies.
     tenant: Option<Arc<Usage>>,
     /// The amounts that this permit has added to `limits` and to `tenant`.
     taken: Usage,
@@ -83,9 +91,8 @@ impl Permit {
         Self { limits: limits.clone(), tenant, taken: Usage::default() }
     }
 
-    /// Charges an amount, even over the limit, and returns whether it is within the limit. A
-    /// running request cannot be evicted, so a tenant may use only half of what the other
-    /// tenants leave free.
+    /// Adds an amount to the usage, and returns whether the node's limit and the tenant's share
+    /// still hold. The amount is added in either case, and stays until the permit is dropped.
     pub fn take(&self, resource: Resource, amount: usize) -> bool {
         // Adding before checking needs no lock: of two concurrent requests, the later one sees
         // both amounts.
@@ -110,7 +117,8 @@ impl Permit {
         own > share - share / 8
     }
 
-    /// Keeps the permit until these bytes have been sent, or their connection has ended.
+    /// Wraps a response's bytes so that they own the permit. It is then released when they have
+    /// been sent, or when their connection has ended.
     pub fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(PermittedBytes { bytes, _permit: self })
     }
@@ -133,10 +141,10 @@ impl Drop for Permit {
     }
 }
 
-/// Returns how much a tenant may use, given the limit, the total usage and its own usage.
+/// Returns how much a tenant may use: half of what the other tenants leave of the limit `max`.
 fn tenant_share(max: usize, total: usize, own: usize) -> usize {
-    // The two usages are not read atomically, so `own` may exceed `all`. The others may be over the
-    // limit, because an amount is charged even if it does not fit.
+    // The two usages are not read atomically, so `own` may exceed `total`. The others may be over
+    // the limit, because an amount is added even if it does not fit.
     let others = total.saturating_sub(own);
     max.saturating_sub(others).div_ceil(2)
 }

@@ -1,10 +1,23 @@
-//! Decides which commands a table has room for (protocol M2).
+//! Decides whether a table, which holds the entries and leases of a registry, has room for a
+//! command (protocol M2).
 //!
-//! The last fifth of a table is its *reserve*. An account may take only as much of the reserve as
-//! it leaves for the others, so one tenant that leaks gets half of it, and the next one a quarter.
-//! These are the dynamic thresholds of Choudhury and Hahne (1998), applied to what an account has
-//! gained since the reserve was last free. A tenant that is merely large is therefore not limited
-//! any sooner than a small one.
+//! If tenants could fill a table to its limit, one that leaks entries would stop all others. Data
+//! is therefore counted in *accounts*: one for each credential's leases with their entries, and one
+//! for all entries without a lease. The last fifth of the table is its *reserve*, and an account
+//! may take only as much of the reserve as it leaves free. With a limit of 100 MB:
+//!
+//! ```text
+//!  0                                        80          90    95   100
+//!  | anybody                                | account A | B   |free|
+//!                                           |<----- reserve ------>|
+//! ```
+//!
+//! A leaks, and is stopped at 90 MB. B can still add 5 MB, even if it already holds most of the
+//! table, because only an account's *gain* counts: its growth since the reserve was last free.
+//! These are the dynamic thresholds of Choudhury and Hahne (1998), applied to gains.
+//!
+//! [`TableAdmission::observe`] records the usage from which gains are measured, and
+//! [`TableAdmission::reserve`] admits a command. All rules are in `AdmissionState::may_grow`.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -15,21 +28,23 @@ use quorate_api::{FailureReason, without_reserve};
 
 use super::growth::Growth;
 
-/// The guaranteed growth is the limit divided by this number.
+/// [`TableLimits::guaranteed`] is a hundredth of the table's limit.
 const GUARANTEE_DIVISOR: usize = 100;
 
 /// A shrinking disk does not lower the guaranteed growth below this many bytes.
 const GUARANTEED_BYTES_MIN: usize = 64 * 1024;
 
-/// The number of credentials whose guaranteed growth fits above a limit that has fallen.
+/// The number of credentials that still get their guaranteed growth if the ceiling falls below the
+/// data, for example because another program fills the disk.
 const GUARANTEES_ABOVE_LIMIT: usize = 20;
 
 /// The limits of a table, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct TableLimits {
-    /// The room that the accounts share, with the reserve.
+    /// The limit for all accounts together, including the reserve.
     pub shared: usize,
-    /// The hard limit for the whole table, including its garbage.
+    /// The hard limit for the whole table. It includes *garbage*: data that awaits collection, such
+    /// as expired leases, and belongs to no account.
     pub ceiling: usize,
     /// The bytes by which each credential's leases may grow even if nothing is free, for example
     /// after two full tables were merged.
@@ -37,7 +52,8 @@ pub struct TableLimits {
 }
 
 impl TableLimits {
-    /// Returns the limits for a share of the memory budget, which allows for twice that share.
+    /// Returns the limits for a table's share of the memory budget. The budget sets aside twice
+    /// that share (see `budget.rs`).
     pub fn of_memory(share: usize) -> Self {
         Self { shared: share, ceiling: 2 * share, guaranteed: share / GUARANTEE_DIVISOR }
     }
@@ -52,7 +68,7 @@ impl TableLimits {
         }
     }
 
-    /// Returns the size at which the reserve begins, and at which entries without a lease stop.
+    /// Returns the size at which the reserve begins. It also limits the entries without a lease.
     pub fn unreserved(self) -> usize {
         without_reserve(self.shared as u64) as usize
     }
@@ -75,7 +91,7 @@ impl TableLimits {
         let leased = usage.leases.bytes() + growth - unleased_growth;
         let free_shared = self.shared.checked_sub(unleased + leased)?;
 
-        // Garbage and that excess are charged to nobody, but they do count against the ceiling.
+        // Garbage and the excess of entries without a lease do count against the ceiling.
         let free_below_ceiling = self.ceiling.checked_sub(usage.bytes + growth)?;
         Some(free_shared.min(free_below_ceiling))
     }
@@ -90,34 +106,38 @@ impl TableLimits {
 #[derive(Clone, Default)]
 pub struct TableAdmission(Arc<Mutex<AdmissionState>>);
 
-/// What a node remembers between commands.
+/// What a node remembers between commands. An *observation* is a call of
+/// [`TableAdmission::observe`].
 ///
 /// - `pending` is the sum of all live [`Reservation`]s. Each one is added under the same lock as
 ///   its check, so that two concurrent batches cannot both take the last free room.
-/// - `baseline` is empty only before the first observation, because every observation includes
-///   the account without leases. After that, `startup_growth` is empty.
-/// - `inherited_bytes` rises only when the ceiling falls. If it followed the table upwards, guaranteed
-///   growth would keep raising its own bound.
+/// - `baselines` is empty only before the first observation, because every observation includes the
+///   account without leases. After that, `startup_growth` is empty.
+/// - `inherited_bytes` rises only when the ceiling falls. If it followed the table upwards,
+///   guaranteed growth would keep raising its own bound.
 #[derive(Default)]
 struct AdmissionState {
-    /// Each account's lowest observed usage since the reserve was last free, or since startup. A
-    /// node that starts with a full table cannot tell who has leaked, so it blames nobody.
+    /// The usage from which each account's gain is measured: its lowest since the reserve was last
+    /// free, or since startup. A node that starts with a full table cannot tell who has leaked, so
+    /// all gains begin at zero.
     baselines: BTreeMap<TableAccount, usize>,
-    /// What this node has admitted before its first observation. That is growth since startup, so
-    /// it must not become part of the baseline.
+    /// What this node has admitted before its first observation. It counts as gain, so it must not
+    /// become part of the baselines.
     startup_growth: Growth,
     /// The ceiling at the last observation or reservation.
     ceiling: Option<usize>,
-    /// The table's lowest observed size since its ceiling last fell, or since startup.
+    /// The table's lowest observed size since its ceiling last fell, or since startup. If the
+    /// ceiling is below the data, guaranteed growth is allowed on top of this size.
     inherited_bytes: usize,
     /// True if at most one credential can create leases, so that it competes with nobody.
     has_one_tenant: bool,
-    /// The sum of all reservations.
+    /// The growth of the commands that are admitted, but not applied yet.
     pending: Growth,
 }
 
-/// The room for admitted commands. It has to be kept until they are applied or discarded, because
-/// the commands that are in progress together can be larger than the whole reserve.
+/// The space that is held for admitted commands, and has nothing to do with the reserve. It has to
+/// be kept until they are applied or discarded, because concurrent commands could otherwise
+/// overfill the table together.
 pub struct Reservation {
     admission: TableAdmission,
     growth: Growth,
@@ -246,8 +266,8 @@ impl AdmissionState {
             return true;
         }
 
-        // The account must leave as much of the reserve as it has taken. It has taken no more than
-        // it has gained, and no more than is missing from the reserve.
+        // The account must leave as much of the reserve as it has taken. What it has taken is at
+        // most its gain, and at most what all accounts together have taken of the reserve.
         let missing_from_reserve = limits.reserve_bytes().saturating_sub(free);
         gained.min(missing_from_reserve) <= free
     }

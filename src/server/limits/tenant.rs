@@ -1,4 +1,8 @@
-//! The party that a limit applies to.
+//! Groups clients into tenants, among which the limits of a server are shared.
+//!
+//! A limit for each connection would protect nobody, because a client can open many connections.
+//! All clients with the same credential therefore count as one tenant. Clients without a credential
+//! are grouped by their source address.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,17 +10,18 @@ use std::net::IpAddr;
 use quorate_api::CredentialName;
 use quorate_api::connection_table::source_of;
 
-/// The clients that share one part of each limit, and are not protected from each other.
+/// A group of clients whose usage is added up. The limits protect tenants from each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tenant {
     /// All clients with this credential, whatever their addresses.
     Credential(CredentialName),
-    /// The source of clients without a credential, if it is known.
+    /// All clients without a credential at this address, or `None` if the address is unknown.
     Address(Option<IpAddr>),
 }
 
 impl Tenant {
-    /// Returns the tenant of a client without a credential. In IPv6, that is a /64 network.
+    /// Returns the tenant of a client without a credential. All addresses of an IPv6 /64 network
+    /// are one tenant, because a single machine can use all of them.
     pub fn at(address: Option<IpAddr>) -> Self {
         Self::Address(address.map(source_of))
     }

@@ -1,8 +1,14 @@
-//! Limits the commands and large keep-alives that one tenant has in progress (protocol M7).
+//! Limits the commands, large keep-alives and relayed requests that one tenant has in progress
+//! (protocol M7).
 //!
-//! The queues of the leader, and the operations that `ap` sends to a peer, are served in order of
-//! arrival and take no turns. A tenant's excess therefore has to wait here, where it delays nobody
-//! else.
+//! The leader's queues, and the operations that `ap` sends to a peer, are served in order of
+//! arrival, without regard to tenants. One tenant's flood would delay everybody there, so its
+//! excess has to wait here first.
+//!
+//! As in TCP, a *window* is the amount that may be in flight. A request takes room in its tenant's
+//! window, and gives the room back when its work is done. For example, 32 commands of 16 KiB fill a
+//! window of 512 KiB. The tenant's next large command waits for one of them, while its small
+//! commands and the commands of other tenants use other windows.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -26,7 +32,8 @@ pub enum WindowKind {
     SmallCommandBytes,
     /// All other `cp` commands.
     LargeCommandBytes,
-    /// The large writes of `ap`, which must stay available while `cp` cannot commit.
+    /// The large writes of `ap` that peers have not confirmed yet. They have their own window,
+    /// because `ap` must stay available while `cp` cannot commit.
     UnreplicatedBytes,
     /// The lease ids of large keep-alives.
     KeepAliveIds,
@@ -47,7 +54,8 @@ impl WindowKind {
             Self::SmallCommandBytes | Self::LargeCommandBytes | Self::UnreplicatedBytes => {
                 512 * 1024
             }
-            // One keep-alive round is under way while the next one is collected.
+            // Enough for the ids that are being renewed, and for those that are collected
+            // meanwhile.
             Self::KeepAliveIds => 20_000,
             Self::RelayedBytes { .. } => 128 * 1024,
         }
@@ -56,8 +64,9 @@ impl WindowKind {
     /// Returns the most room that one request takes, however large it is.
     fn charge_max(self) -> usize {
         match self {
-            // Every server sends its own writes to all peers. On a thin link, confirmations would
-            // wait behind two full batches for so long that the pushes time out and are repeated.
+            // One huge batch takes the whole window. Every server sends its writes to all peers, so
+            // on a slow link, two such batches would delay confirmations until the sender times out
+            // and repeats them.
             Self::UnreplicatedBytes => self.size(),
 
             // Any two requests fit, so that one can be parsed while the other is replicated.
@@ -72,14 +81,15 @@ impl WindowKind {
 /// The windows that are in use.
 ///
 /// - A window lives as long as a request holds room in it, or waits for room. A window that is
-///   created again is therefore empty, as its predecessor was.
-/// - Each new window removes the dead ones from the map, so that many addresses cannot grow it.
+///   created again therefore forgets no usage.
+/// - Each new window removes the unused ones from the map, so that many addresses cannot grow it.
 #[derive(Default)]
 pub struct TenantWindows(Mutex<BTreeMap<(WindowKind, Tenant), Weak<Semaphore>>>);
 
 impl TenantWindows {
-    /// Waits for room in a window, for at most a quarter of the time until the deadline. A request
-    /// that began later would time out after it has cost the leader all its work.
+    /// Waits for room in a window, and returns `None` if a quarter of the time until the deadline
+    /// has passed. A request that got its room later would probably time out after the leader has
+    /// done all its work.
     pub async fn reserve(
         &self,
         kind: WindowKind,

@@ -1,7 +1,13 @@
-//! The list of all metrics, with the source of each value.
+//! Builds the response to `/metrics`: the list of all metrics, with the source of each value.
 //!
-//! A [`Scrape`] is the response of a running node, and a [`WaitingScrape`] that of a node without a
-//! cluster. Each function writes the metrics of one subject.
+//! For each request (a *scrape*, in Prometheus' terms), the HTTP handler gathers the node's state
+//! in a [`Scrape`], which writes it as text. A node that is still waiting for its cluster has
+//! little state, and responds with a [`WaitingScrape`] instead.
+//!
+//! Each `write_` function covers one subject. A metric is written as its name, its help text, and
+//! then its type with its value. A metric with labels takes pairs of labels and a value:
+//! `([("peer", 2)], 7)` is the series `{peer="2"}` with the value 7. An `_info` metric always has
+//! the value 1, and carries its information in its labels.
 
 #![allow(
     clippy::disallowed_methods,
@@ -456,7 +462,8 @@ fn write_overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Resu
         .gauge(has_quorum)
 }
 
-/// Writes the state of the certificates, credentials and keys, for which a node may be waiting.
+/// Writes the state of the files with certificates, credentials and keys. A node without a cluster
+/// reports them too, because a bad file may be why it is waiting.
 fn write_files(page: &mut Page, meter: &Meter) -> fmt::Result {
     page.metric(
         "quorate_reload_failed",

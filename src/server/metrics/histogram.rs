@@ -1,4 +1,7 @@
-//! Histograms of durations.
+//! Histograms of durations, which many threads can update without a lock.
+//!
+//! prometheus-client's own histogram takes a lock for each value. This one has fixed buckets, each
+//! an atomic counter. For example, 3 ms is counted in the bucket above 2.5 ms and up to 5 ms.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,8 +19,7 @@ const BOUNDS_MICROS: [u64; 16] = [
 
 const MICROS_PER_SECOND: f64 = 1e6;
 
-/// A histogram of durations that takes no lock. prometheus-client's own histogram takes one for
-/// each value.
+/// The number of durations in each bucket, and their sum.
 #[derive(Debug, Default)]
 pub struct Histogram {
     /// The number of durations up to each bound, and above the previous one. The last bucket has no
@@ -41,6 +43,7 @@ impl Histogram {
         work.inspect(move |_| self.record(started_at.elapsed()))
     }
 
+    /// Writes the buckets and the sum, in seconds as Prometheus expects.
     pub(super) fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
         let bounds = BOUNDS_MICROS
             .iter()
@@ -50,7 +53,8 @@ impl Histogram {
         let buckets = bounds.zip(counts).collect::<Vec<_>>();
 
         // The count is derived from the same loads as the buckets, so the two agree even while
-        // other threads record. The sum may differ from them by those durations.
+        // other threads record. The sum is loaded separately, and may be off by what they record
+        // meanwhile.
         let count = buckets.iter().map(|(_, count)| count).sum();
         let sum = self.sum_micros.load(Ordering::Relaxed) as f64 / MICROS_PER_SECOND;
         let exemplars = None;

@@ -30,7 +30,7 @@ pub const AUDIT: &str = "audit";
 /// Counters and histograms of a node. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
-    /// The durations of the registries' commands.
+    /// The durations of the commands of each registry, `cp` and `ap`.
     pub commands: ByMode,
     /// The durations of lookups, and of the pages of lists.
     pub queries: ByMode,
@@ -39,26 +39,29 @@ pub struct Meter {
 
     /// Leases of `cp` that have expired while this node was the leader.
     pub leases_expired: Counter,
-    /// Names that `ap` has granted without a reservation (protocol A16).
+    /// Names that `ap` has granted without reserving them first, so that another node may have
+    /// granted them too (protocol A16).
     pub unreserved_grants: Counter,
 
     /// Requests that were rejected with `overloaded`.
     pub overloaded: Counter,
-    /// The time that connections have waited for their turns (protocol M6).
+    /// The time that connections have queued for the CPU at a busy server (protocol M6).
     pub cpu_waits: Arc<Histogram>,
 
     /// The open connections of clients, whether or not they have authenticated.
     pub connections: Gauge,
     /// The limit of authenticated connections.
     pub connections_max: Gauge,
-    /// Connections beyond the limit.
+    /// Connections that authenticated, but were rejected at the limit.
     pub connections_rejected: Counter,
-    /// Connections that were closed to make room for others.
+    /// Connections and streams that were closed to make room for others.
     pub connections_evicted: Counter,
     /// The estimated memory of all connections.
     pub connection_bytes: Gauge,
+    /// The limit of `connection_bytes`.
     pub connection_bytes_max: Gauge,
 
+    /// The new Raft leaders that this node has seen.
     pub leader_changes: Counter,
 
     // These three are in seconds since 1970, or 0 if the event has not happened yet.
@@ -85,11 +88,12 @@ impl ByMode {
     }
 }
 
-/// A number for each of this node's files, by the flag that names the file.
+/// A number for each certificate, key or credentials file, by the command-line flag that names it.
 #[derive(Clone, Debug, Default)]
 pub struct FileGauges(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
 impl FileGauges {
+    /// Sets the number of the file that this flag names.
     pub fn note(&self, flag: &'static str, value: u64) {
         self.0.lock().expect("no panic while held").insert(flag, value);
     }

@@ -1,4 +1,14 @@
-//! Writes metrics to the page that Prometheus scrapes.
+//! A short way to write metrics to the response of `/metrics`, which is called the *page* here.
+//!
+//! prometheus-client expects long-lived metric objects, but most of our values are read from the
+//! node's state for each request. This wrapper writes such a value directly. A *metric* has a name,
+//! a help text and a type, and one *series* for each combination of labels. For example:
+//!
+//! ```text
+//! page.metric("quorate_names", "Registered names").gauges([([("mode", "cp")], 3)])
+//! ```
+//!
+//! writes the metric `quorate_names` with one series, `quorate_names{mode="cp"}`, whose value is 3.
 
 use std::fmt;
 
@@ -38,7 +48,8 @@ impl Metric<'_, '_> {
         self.gauges([(NO_LABELS, value)])
     }
 
-    /// Writes a gauge that has its help text in any case, but a series only if there is a value.
+    /// Writes a gauge whose value may be unknown. It then has its help text and type, but no
+    /// series.
     pub fn optional_gauge(self, value: Option<impl Value>) -> fmt::Result {
         self.gauges(value.map(|value| (NO_LABELS, value)))
     }

@@ -1,6 +1,15 @@
-//! Counters of requests by route, method and response.
+//! Counts completed HTTP requests by route, method, status and error code.
 //!
-//! The cardinality is bounded, because no label contains client input.
+//! Every request is counted, so counting has to be cheap. All possible labels are known in advance,
+//! so the counters are in arrays, and are found by position instead of by a hash under a lock. Each
+//! route and method has one array:
+//!
+//! ```text
+//! | 200 | 201 | 204 | first error code: 3 statuses | second error code: 3 statuses | ...
+//! ```
+//!
+//! A route's label is its template, such as `/v1/cp/names/{name}`. No label contains client input,
+//! so a client cannot create new series.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,9 +26,7 @@ const STATUSES_PER_CODE: usize = 3;
 /// The label of requests without a route.
 const NO_ROUTE: &str = "none";
 
-/// The counts of completed requests.
-///
-/// Every request is counted, so a counter is found by its position, without a lock or a hash.
+/// The counters of all routes.
 #[derive(Debug)]
 pub struct RequestCounts {
     /// The first element is for requests without a route.
@@ -29,8 +36,8 @@ pub struct RequestCounts {
 #[derive(Debug)]
 struct RouteCounts {
     route: String,
-    /// The counters of each of the [`METHODS`]. They are allocated by the first such request,
-    /// because most routes have only one or two methods.
+    /// The counters of each of the [`METHODS`]. They are allocated by the first request with that
+    /// method, because most routes have only one or two methods.
     by_method: [OnceLock<ResponseCounters>; METHODS.len()],
 }
 
@@ -115,7 +122,8 @@ fn response_index(status: u16, code: Option<Code>) -> usize {
     first + offset
 }
 
-/// Returns the three possible statuses of an error: not applied, unknown outcome, and redirect.
+/// Returns the statuses that an error code can have: if the request was not applied, if its outcome
+/// is unknown, and if it is redirected.
 fn statuses(row: &CodeRow) -> [u16; STATUSES_PER_CODE] {
     [row.status, row.unknown.unwrap_or(row.status), REDIRECT_STATUS]
 }

@@ -1,9 +1,10 @@
 //! Divides the CPU among clients, and leaves enough of it for Raft and gossip (protocol M6).
 //!
-//! tokio runs its tasks in the order in which they became ready, so a heartbeat would wait behind
-//! thousands of connections. A connection therefore needs a *turn* each time that it is polled.
-//! Turns are measured, so that no list of expensive requests has to be complete. In the simulation,
-//! a poll takes no time, and nobody ever waits for a turn.
+//! tokio runs its tasks in the order in which they became ready, so a heartbeat could wait behind
+//! thousands of connections. At a busy server, a connection therefore has to queue for a *turn*:
+//! the permission to be polled once. The time of each turn is measured, so nobody has to predict
+//! which requests are expensive. In the simulation, a poll takes no time, and nobody ever waits for
+//! a turn.
 //!
 //! - [`queue`]: who gets the next turn
 //! - [`scheduler`]: when connections have to queue, and when they continue

@@ -1,5 +1,16 @@
-//! The order of turns: start-time fair queueing (Goyal, Vin and Cheng, 1996), first among the
-//! classes of work, and then among the tenants within a class.
+//! Decides who gets the next *turn*, which is one poll of a connection at a busy server.
+//!
+//! In order of arrival, a tenant with 1,000 waiting requests would get 1,000 times the CPU of a
+//! tenant with one. The queue instead adds up the time that each tenant's turns have taken, and
+//! serves the tenant that has used the least. If A's turns take 9 ms and B's take 1 ms, B gets nine
+//! turns for each of A's.
+//!
+//! A tenant must not save up time while it is idle, so it resumes no lower than the *virtual time*,
+//! which follows the usage of those that are being served. This is start-time fair queueing (Goyal,
+//! Vin and Cheng, 1996).
+//!
+//! The queue chooses in this way twice: first a [`WorkClass`], and then a tenant within that class.
+//! Among that tenant's waiters, the oldest goes first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,13 +24,14 @@ use crate::limits::Tenant;
 pub enum WorkClass {
     /// All requests that are in no other class, including keep-alives.
     Request,
-    /// A connection that has not been admitted yet, including its TLS handshake.
+    /// A connection that has not authenticated yet, including its TLS handshake.
     Opening,
-    /// Events, messages, the pieces of a backup, and the beginning of a watch's state.
+    /// Events, messages, the pieces of a backup, and the first entries of a watch's initial state.
     Stream,
     /// A request whose cost grows with the data, such as a long list.
     Bulk,
-    /// The rest of a watch's state. It is never rejected, so it must not delay bulk requests.
+    /// The rest of a watch's initial state. It is never rejected and can pile up, so it has its own
+    /// class, where it does not delay bulk requests.
     State,
 }
 
@@ -30,14 +42,15 @@ pub struct Flow {
     pub tenant: Tenant,
 }
 
-/// The order within a flow: the time when a job first had to wait, and a unique number. The oldest
-/// job goes first, because otherwise all jobs would advance together, and all would finish late.
+/// The order within a flow: when a piece of work first had to wait, and a number to break ties.
+/// Work that needs many turns keeps its time, so that the oldest finishes first. Otherwise all
+/// would advance together, and all would finish late.
 pub type Seniority = (Instant, u64);
 
 /// The waiters of all flows.
 ///
-/// - A class or a tenant is ready exactly as long as it has a waiter, so whichever is chosen has a
-///   waiter for the turn.
+/// - A class or a tenant is *ready* (can be chosen) exactly as long as it has a waiter, so
+///   whichever is chosen has a waiter for the turn.
 /// - `waiters` has no empty flows, so the queue is empty when that map is.
 pub struct FairQueue<Waiter> {
     /// The competition among the classes.
@@ -124,7 +137,8 @@ impl<Waiter> FairQueue<Waiter> {
         self.tenants_of(flow.class).charge(&flow.tenant, time);
     }
 
-    /// Forgets idle tenants that owe no time, so that many addresses cannot grow the queue.
+    /// Forgets the idle tenants whose usage no longer matters, so that many addresses cannot grow
+    /// the queue.
     pub fn forget_idle(&mut self) {
         self.tenants.values_mut().for_each(FairShares::forget_idle);
     }
@@ -140,8 +154,8 @@ impl<Waiter> FairQueue<Waiter> {
 ///   is the key by which the element is found again.
 /// - `virtual_time` never decreases.
 struct FairShares<Competitor> {
-    /// The usage of the competitor that was chosen last. A newcomer starts here, so that it goes
-    /// first, but has saved nothing up while it was idle.
+    /// The usage at which a new or returning competitor starts. It follows the usage of the
+    /// competitor that was chosen last, so a newcomer is served soon, but has saved nothing up.
     virtual_time: Duration,
     used: BTreeMap<Competitor, Duration>,
     /// The competitors that have waiters, ordered by the time that they have used.
@@ -188,14 +202,15 @@ impl<Competitor: Clone + Ord> FairShares<Competitor> {
         if was_ready {
             self.ready.insert((*used, competitor.clone()));
         } else {
-            // A newcomer starts at the virtual time. If that stood still, an endless series of
-            // newcomers with one turn each would starve everybody else.
+            // Choosing a newcomer does not advance the virtual time, because a newcomer starts
+            // there. An endless series of newcomers with one turn each would then starve everybody
+            // else, so advance it by this turn's time, averaged over all competitors.
             self.virtual_time += time / self.used.len() as u32;
         }
     }
 
     fn forget_idle(&mut self) {
-        // When nobody waits, nobody is owed any time.
+        // When nobody waits, there is no competition, and past usage no longer matters.
         if self.ready.is_empty() {
             self.used.clear();
         }

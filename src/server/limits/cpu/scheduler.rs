@@ -1,7 +1,23 @@
-//! Limits the time that connections get before the runtime's other tasks have run.
+//! Keeps the connections of clients from starving the other tasks, such as Raft's heartbeats.
 //!
-//! Time is divided into *rounds*. In each round, connections may use a budget of CPU time. The next
-//! round begins when the other tasks, such as those of Raft and gossip, have had a chance to run.
+//! The scheduler adds up the time for which connections are polled. A background task resets that
+//! sum whenever the other tasks have had a chance to run, and the time between two resets is a
+//! *round*. For each worker thread:
+//!
+//! | time used in the round | what happens |
+//! |---|---|
+//! | 2 ms | the background task is asked to begin the next round |
+//! | 4 ms | the *budget* is used up: queued connections wait for the next round |
+//! | 20 ms | the server is *busy*: all connections queue, until the queue is empty again |
+//!
+//! At a server that keeps up, the next round begins long before 20 ms, and nobody queues. At a busy
+//! server, a connection needs a *turn*, which is the permission to be polled once:
+//!
+//! 1. It calls `enqueue` with its [`Flow`] (its tenant and class of work), and gets a
+//!    [`TurnTicket`].
+//! 2. `grant_turns` takes it from the [`FairQueue`], and wakes its task.
+//! 3. It is polled, and calls [`TurnTicket::finish`]. That charges the time to its flow, and passes
+//!    the turn on.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -20,28 +36,31 @@ use crate::metrics::histogram::Histogram;
 /// The time that connections may use in one round, for each worker thread.
 pub const ROUND_BUDGET: Duration = Duration::from_millis(4);
 
-/// The budgets that one round may use while nobody waits. Queueing has a cost, so a burst of small
-/// requests or one preempted thread must not start it.
+/// How many budgets one round may use before connections begin to queue. Queueing has a cost, so a
+/// burst of small requests or one preempted thread must not start it.
 pub const BURST_ROUNDS: u32 = 5;
 
 /// The granted turns for each worker thread: one that runs, and one that is ready to run.
 const TURNS_PER_WORKER: usize = 2;
 
-/// Maximum charge for one turn. A longer turn was probably preempted, which is nobody's fault.
+/// Maximum time that a flow is charged for one turn. During a longer turn, the operating system has
+/// probably preempted the thread, which is not the tenant's fault.
 const TURN_CHARGE_MAX: Duration = Duration::from_millis(20);
 
 /// Maximum number of yields between two rounds, so that other tasks cannot starve connections.
 const YIELDS_MAX: usize = 64;
 
-/// The number of waiting jobs that make a backlog. Fewer could come from a pause of the process.
+/// The number of waiters from which a flow counts as having a *backlog*. A few long waits do not
+/// show that a tenant sends too much, because a pause of the process causes them too.
 const BACKLOG_LEN_MIN: usize = 16;
 
 /// The scheduler of all connections of a server.
 ///
-/// - While the round has time left and nobody waits, connections run without taking the lock.
+/// - While the server is not busy, connections run without taking the lock.
 /// - A turn is one poll, so nobody keeps a turn while waiting for a client, a peer or a disk.
-/// - While anybody waits, a turn is under way or a new round is due. Both grant further turns.
-/// - `granted` is the number of live [`TurnTicket`]s that have left the queue, and is at most
+/// - The queue cannot get stuck: while anybody waits, a turn is running or a new round is due, and
+///   the end of a turn and the start of a round each call `grant_turns`.
+/// - `running_turns` is the number of live [`TurnTicket`]s that have left the queue, and is at most
 ///   `turns_max`. A ticket ends its turn when it is dropped, so a closed connection leaks none.
 pub struct CpuScheduler {
     /// The time that connections may use in one round, on all worker threads together.
@@ -52,6 +71,7 @@ pub struct CpuScheduler {
     spent_ns: AtomicU64,
     /// True while the queue is not empty. It can be read without the lock.
     has_waiters: AtomicBool,
+    /// Wakes [`Self::run_rounds`].
     round_is_due: Notify,
     state: Mutex<SchedulerState>,
     /// The metric of how long each waiter was in the queue.
@@ -154,7 +174,8 @@ impl CpuScheduler {
         }
     }
 
-    /// Queues for a turn. `first_wait` is the time when the job first had to wait.
+    /// Queues for a turn, at which `wakers` are woken. Within the flow, the earliest `first_wait`
+    /// goes first.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         flow: Flow,
@@ -173,7 +194,8 @@ impl CpuScheduler {
         TurnTicket { scheduler: self.clone(), flow, seniority, used: Duration::ZERO }
     }
 
-    /// Wakes the next waiters. Every change of the state ends with this call.
+    /// Grants turns to the next waiters, while turns are free and the round has time left. Must be
+    /// called after a waiter arrives or leaves, a turn ends, or a round begins.
     fn grant_turns(&self, state: &mut SchedulerState) {
         while state.running_turns < self.turns_max && self.spent_ns.load(Relaxed) < self.budget_ns {
             let Some(waiter) = state.queue.pop() else { break };
@@ -206,7 +228,7 @@ impl TurnTicket {
         !self.scheduler.state().queue.contains(&self.flow, self.seniority)
     }
 
-    /// Ends the turn, and charges its time to its flow.
+    /// Ends the turn. The `Drop` below charges the time to the flow, and grants the next turn.
     pub fn finish(mut self, time: Duration) {
         self.used = time.min(TURN_CHARGE_MAX);
         drop(self);

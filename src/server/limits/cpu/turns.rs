@@ -1,4 +1,16 @@
-//! The turns of one connection, and of the handler or stream that runs within it.
+//! Makes a connection, and the handler or stream within it, wait for the CPU at a busy server.
+//!
+//! A *turn* is the scheduler's permission to poll a connection once. Whoever queues for one holds a
+//! *ticket*, and names the [`Flow`] (a tenant and a class of work) that is charged for the time.
+//! There are two ways to queue:
+//!
+//! - [`ConnectionTurns::run`] wraps the whole connection, and queues it whenever it is woken.
+//! - A handler with expensive work creates a [`CpuJob`], and awaits [`CpuJob::turn`] before each
+//!   step, such as a page of a long list.
+//!
+//! For example, a request for a long list first waits in the class `Request`, where it is parsed.
+//! Its handler then waits in the class `Bulk`. When that turn is granted, the connection is polled
+//! again, the job runs one step, and the time of the poll is charged to the tenant in `Bulk`.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,7 +24,7 @@ use super::queue::{Flow, WorkClass};
 use super::scheduler::{CpuScheduler, ROUND_BUDGET, TurnTicket};
 use crate::limits::Tenant;
 
-/// The age of a backlog from which its tenant's requests are rejected.
+/// A tenant's new requests are rejected once many of its earlier ones have waited this long.
 const CONGESTED_WAIT: Duration = Duration::from_millis(250);
 
 /// The turns of a connection.
@@ -26,19 +38,19 @@ pub struct ConnectionTurns {
     state: Mutex<TurnState>,
 }
 
-/// A connection's places in the queue, and the facts of its current poll.
+/// A connection's tickets, and what a job needs to know about the current poll.
 ///
 /// - A ticket whose turn is granted is given up by the next poll of the connection, or by
 ///   [`TicketGuard`]. Only a few turns exist, so a forgotten ticket would slow down the server.
-/// - One granted poll lets one step of a job run, because that step takes `granted`.
+/// - One turn lets only one step of a job run, because that step clears `granted_class`.
 struct TurnState {
     /// The flow to which the connection's own turns are charged.
     flow: Flow,
     /// Wakes the connection's task.
     waker: Waker,
-    /// The connection's own place in the queue.
+    /// The connection's own ticket, if it is waiting.
     own_ticket: Option<TurnTicket>,
-    /// The place of the connection's [`CpuJob`], if that is waiting.
+    /// The ticket of the connection's [`CpuJob`], if the job is waiting.
     job_ticket: Option<TurnTicket>,
     poll_started_at: Instant,
     /// The class for which the current poll was granted, until a job has used that turn.
@@ -46,6 +58,8 @@ struct TurnState {
 }
 
 impl ConnectionTurns {
+    /// Creates the turns of a new connection. They are charged to `source`, the tenant of its
+    /// address, until a request has authenticated.
     pub fn new(scheduler: Arc<CpuScheduler>, source: Tenant) -> Arc<Self> {
         let state = TurnState {
             flow: Flow { class: WorkClass::Opening, tenant: source },
@@ -58,7 +72,7 @@ impl ConnectionTurns {
         Arc::new(Self { scheduler, state: Mutex::new(state) })
     }
 
-    /// Runs a connection, which is polled only in its turns.
+    /// Runs a connection to its end. At a busy server, it is polled only in its turns.
     pub async fn run(&self, mut connection: Pin<&mut impl Future<Output = ()>>) {
         let _guard = TicketGuard(self);
         poll_fn(|cx| self.poll_in_turn(cx, connection.as_mut())).await;
@@ -129,7 +143,8 @@ impl ConnectionTurns {
         self.has_backlog(class, CONGESTED_WAIT)
     }
 
-    /// Returns whether many jobs of this class and of this connection's tenant have waited so long.
+    /// Returns whether many waiters of this class and of this connection's tenant have waited for
+    /// at least `age`.
     pub fn has_backlog(&self, class: WorkClass, age: Duration) -> bool {
         self.scheduler.is_busy() && self.scheduler.backlog_age(&self.state().flow_in(class)) >= age
     }
@@ -193,13 +208,14 @@ impl CpuJob {
         let scheduler = &self.turns.scheduler;
         let mut state = self.turns.state();
 
-        // The job runs if this poll was granted for its class. It also runs at a server that is not
-        // busy, unless this poll has lasted too long: one poll can cover many pages, or many
-        // pipelined requests.
+        // The job runs if this poll was granted for its class, which uses up the grant.
         let is_granted = state.granted_class == Some(self.class);
         if is_granted {
             state.granted_class = None;
         }
+
+        // It also runs at a server that is not busy, unless this poll has lasted too long: one poll
+        // can cover many pages, or many pipelined requests.
         if is_granted || (!scheduler.is_busy() && state.poll_started_at.elapsed() < ROUND_BUDGET) {
             state.job_ticket = None;
             return Poll::Ready(());
@@ -209,8 +225,9 @@ impl CpuJob {
         if state.job_ticket.is_none() {
             let first_wait = *self.first_wait.get_or_insert_with(Instant::now);
 
-            // The job's waker may be that of a combinator, which passes on only the first wakeup
-            // between two polls. The connection would then never learn of the turn, and keep it.
+            // Wake the connection's task directly too. The job's waker may belong to a combinator
+            // that passes on only the first wakeup between two polls. The connection would then
+            // never learn that the turn was granted, and would never end it.
             let wakers = vec![cx.waker().clone(), state.waker.clone()];
             let ticket = scheduler.enqueue(state.flow_in(self.class), first_wait, wakers);
             state.job_ticket = Some(ticket);
