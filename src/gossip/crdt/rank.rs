@@ -33,6 +33,7 @@ pub enum RankPolicy {
 }
 
 impl RankPolicy {
+    /// Returns `oldest` or `newest`.
     pub fn as_str(self) -> &'static str {
         match self {
             RankPolicy::Oldest => "oldest",

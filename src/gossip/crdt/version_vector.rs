@@ -61,7 +61,9 @@ impl fmt::Display for Incarnation {
 /// operation that added it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
+    /// The process that created the operation.
     pub incarnation: Incarnation,
+    /// The sequence number within that incarnation.
     pub number: u64,
 }
 
@@ -140,6 +142,7 @@ impl VersionVector {
         self.incarnations.get(&incarnation).copied().unwrap_or(0)
     }
 
+    /// Returns whether the vector covers no operation at all.
     pub fn is_empty(&self) -> bool {
         self.incarnations.is_empty()
     }
