@@ -245,7 +245,7 @@ impl ConflictResolver<'_> {
     /// Returns the processes that are alive and run a timer for the grant's lease, which a process
     /// does after it has received a keep-alive.
     fn timer_processes(&self, grant: &Grant) -> Vec<Incarnation> {
-        let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of(lease));
+        let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of_lease(lease));
         timers
             .map(|timer| timer.id.incarnation)
             .filter(|incarnation| self.contacts.liveness_of(*incarnation) == Liveness::Alive)

@@ -79,7 +79,7 @@ pub struct Peer {
     /// When the peer last stopped being alive or, if it never was, when this process learnt of it.
     pub down_since_ms: u64,
     /// When the peer last came back, restarted or went down.
-    pub returned_ms: u64,
+    pub liveness_changed_ms: u64,
     /// When the peer's port last began to refuse connections.
     refused_ms: Option<u64>,
     /// The operations that the peer is known to have applied, accumulated from its messages.
@@ -181,7 +181,7 @@ impl Peer {
 
         // A peer counts as alive only after this node has fetched its operations (protocol A5).
         self.liveness = if responding.is_some() { Liveness::CatchingUp } else { Liveness::Down };
-        self.returned_ms = now.ms;
+        self.liveness_changed_ms = now.ms;
         self.push_due_ms = None;
         self.timeouts = 0;
     }
@@ -558,7 +558,7 @@ impl PeerContacts {
     /// change at different times, and may choose different arbiters for a name until all have.
     pub(crate) fn is_stable(&self, now: Now) -> bool {
         self.peers.values().all(|peer| {
-            let changed_ms = peer.returned_ms.max(peer.refused_ms.unwrap_or(0));
+            let changed_ms = peer.liveness_changed_ms.max(peer.refused_ms.unwrap_or(0));
             peer.liveness != Liveness::CatchingUp && now.ms >= changed_ms + DOWN_AFTER_MS
         })
     }

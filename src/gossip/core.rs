@@ -30,7 +30,7 @@ use crate::commands::{self, CommandHandler};
 use crate::config::CoreConfig;
 use crate::conflicts::{RecordRetention, UndecidedNames};
 use crate::contacts::PeerContacts;
-use crate::crdt::lease_timers::VIEW_LEN_MAX;
+use crate::crdt::lease_timers::TIMER_BATCH_LEN_MAX;
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::queries;
 use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
@@ -47,7 +47,7 @@ use crate::reservations::{Attempt, Claims, Inquiry};
 use crate::revision::{self, EventPosition};
 use crate::startup::Startup;
 use crate::sync::Exchange;
-use crate::validate::is_plausible;
+use crate::validate::screen_message;
 
 /// After this long without a tick, the process assumes that it or its machine was paused.
 const PAUSE_THRESHOLD_MS: u64 = 1_000;
@@ -139,7 +139,7 @@ impl Core {
 
         // When a lease expires or comes back, the events for all its entries have to be produced
         // (a *recount*). A large lease is spread over several steps.
-        self.replica.map.grants.limit_recounts(VIEW_LEN_MAX);
+        self.replica.map.grants.limit_recounts(TIMER_BATCH_LEN_MAX);
 
         // After a pause, tick first. Otherwise a keep-alive that has waited in a socket could renew
         // a lease that expired during the pause.
@@ -154,7 +154,7 @@ impl Core {
         self.notify_clients(now, effects);
         self.send_to_peers(now, effects);
 
-        let are_events_behind = self.replica.map.grants.is_stale();
+        let are_events_behind = self.replica.map.grants.is_recounting();
         if self.is_unfinished || are_events_behind || self.exchange.is_merging() {
             effects.push(Effect::Unfinished);
         }
@@ -416,7 +416,7 @@ impl Core {
 
     /// Returns the revision to include in a response now.
     pub fn revision(&self) -> Revision {
-        let revision = revision::of_result(self.map(), self.position());
+        let revision = revision::for_response(self.map(), self.position());
         observe!(self.replica, Revision(&revision));
         revision
     }
@@ -569,7 +569,7 @@ impl Core {
         now: Now,
         effects: &mut Effects,
     ) {
-        let is_valid = is_plausible(from, &message, &self.replica, &mut self.contacts);
+        let is_valid = screen_message(from, &message, &self.replica, &mut self.contacts);
         if !is_valid {
             return;
         }
@@ -625,6 +625,6 @@ impl Core {
     pub fn stop_waiting_for(&mut self, node: NodeId) {
         observe!(self.replica, Dialled(node, DialProgress::Failed));
         self.startup.forget(node);
-        self.startup.note_asked(node, &mut self.contacts, &self.replica, self.last_tick_ms);
+        self.startup.stop_waiting_for(node, &mut self.contacts, &self.replica, self.last_tick_ms);
     }
 }

@@ -91,7 +91,7 @@ impl GarbageCollector {
 
         self.update_side(replica, contacts);
         if let Some(orphans) = &mut self.orphans {
-            let is_complete = orphans.round.is_complete(&replica.map.version, contacts, now);
+            let is_complete = orphans.round.poll_complete(&replica.map.version, contacts, now);
             if is_complete {
                 self.remove_orphaned_grants(replica, contacts, now, effects);
             }

@@ -136,7 +136,11 @@ impl HeartbeatTable {
 
     /// Returns whether `version` lacks awaited operations of a process: those that it made while it
     /// was silent, or before [`await_all`](Self::await_all).
-    pub fn is_ahead_of(&self, incarnation: Incarnation, version: &VersionVector) -> bool {
+    pub fn lacks_awaited_operations(
+        &self,
+        incarnation: Incarnation,
+        version: &VersionVector,
+    ) -> bool {
         self.heard
             .get(&incarnation)
             .is_some_and(|heard| version.get(incarnation) < heard.awaited_operation)

@@ -232,7 +232,7 @@ fn hide_absent_timers(map: &mut ReplicatedMap, contacts: &PeerContacts) {
         .incarnations()
         .filter(|incarnation| contacts.liveness_of(*incarnation) != Liveness::Alive);
     for incarnation in absent.collect::<Vec<_>>() {
-        map.hide_timers(incarnation, u64::MAX);
+        map.set_hidden_ttl(incarnation, u64::MAX);
     }
 }
 

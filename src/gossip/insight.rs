@@ -259,7 +259,7 @@ impl<'a> ReplicaInsight<'a> {
     }
 
     pub fn timers_of(self, lease: &LeaseId) -> &'a [Arc<LeaseTimer>] {
-        self.0.map.timers.of(lease)
+        self.0.map.timers.of_lease(lease)
     }
 
     /// Returns the timer with the shortest TTL of each incarnation that has any.

@@ -161,7 +161,7 @@ impl LeaseView<'_> {
         let map = &self.replica.map;
         let was_created =
             OpId::parse(lease.as_str()).is_some_and(|id| id.number > 0 && map.version.covers(id));
-        was_created && map.timers.of(lease).is_empty() && self.contacts.are_all_alive()
+        was_created && map.timers.of_lease(lease).is_empty() && self.contacts.are_all_alive()
     }
 
     /// Returns why a lease cannot be read, kept alive or bound to, or `None` if it is live. A
@@ -425,7 +425,7 @@ impl LeaseHandler<'_> {
             // the `StartTimer` of those timers, and would otherwise let a live lease expire.
             let others = leases
                 .into_iter()
-                .flat_map(|lease| timers.of(lease))
+                .flat_map(|lease| timers.of_lease(lease))
                 .filter(|timer| !ending.contains(&timer.id))
                 .cloned()
                 .collect();
@@ -471,7 +471,7 @@ impl LeaseHandler<'_> {
                 }
             };
 
-            let is_done = self.replica.map.hide_timers(incarnation, hidden_ttl_ms);
+            let is_done = self.replica.map.set_hidden_ttl(incarnation, hidden_ttl_ms);
             has_more |= !is_done;
         }
         has_more
@@ -483,7 +483,8 @@ impl LeaseHandler<'_> {
     /// `EndTimers`. Reactivating the timer now would revive an expired lease (protocol A2).
     fn hidden_ttl_floor_ms(&self, incarnation: Incarnation, is_catching_up: bool) -> u64 {
         let map = &self.replica.map;
-        let lacks_operations = self.contacts.heartbeats.is_ahead_of(incarnation, &map.version);
+        let lacks_operations =
+            self.contacts.heartbeats.lacks_awaited_operations(incarnation, &map.version);
 
         // This node has none of the timers yet. Those that arrive may have ended long ago, so all
         // of them start hidden.
@@ -608,7 +609,7 @@ impl LeaseHandler<'_> {
             return false;
         }
 
-        let timers = map.timers.of(lease).iter().map(|timer| timer.id).collect();
+        let timers = map.timers.of_lease(lease).iter().map(|timer| timer.id).collect();
         let grants = map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
         self.end_timers(timers);
         self.replica.remove_all(&grants, &RemoveReason::LeaseEnded, self.now);
@@ -638,7 +639,7 @@ impl LeaseHandler<'_> {
     /// entries. [`Self::continue_revoking`] removes the rest.
     fn revoke_batch(&mut self, lease: &LeaseId) -> OpId {
         let grants = self.replica.map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect();
-        let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect();
+        let timers = self.replica.map.timers.of_lease(lease).iter().map(|timer| timer.id).collect();
 
         let stamp = self.replica.next_stamp(self.now);
         self.replica.commit(Operation::EndTimers {

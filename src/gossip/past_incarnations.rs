@@ -68,7 +68,7 @@ impl IncarnationCloser {
             }
         };
 
-        let is_complete = closing.round.is_complete(version, contacts, now);
+        let is_complete = closing.round.poll_complete(version, contacts, now);
         if !is_complete {
             return;
         }

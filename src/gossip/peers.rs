@@ -204,7 +204,7 @@ impl PeerHandler<'_> {
             PullProgress::Partial => self.startup.note_progress(from, self.contacts, self.now),
             PullProgress::Ended | PullProgress::CaughtUp { .. } => {
                 self.startup.note_progress(from, self.contacts, self.now);
-                self.startup.note_asked(from, self.contacts, self.replica, self.now.ms);
+                self.startup.stop_waiting_for(from, self.contacts, self.replica, self.now.ms);
                 self.sync().start_pull(effects);
             }
         }
@@ -226,7 +226,10 @@ impl PeerHandler<'_> {
         // pull may have been served by the peer's next incarnation, which has lost them in its
         // restart.
         if let Some(incarnation) = peer.incarnation
-            && self.contacts.heartbeats.is_ahead_of(incarnation, &self.replica.map.version)
+            && self
+                .contacts
+                .heartbeats
+                .lacks_awaited_operations(incarnation, &self.replica.map.version)
         {
             return;
         }

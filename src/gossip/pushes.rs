@@ -105,7 +105,7 @@ impl PushSender<'_> {
             peer.push_due_ms = None;
         }
 
-        self.contacts.has_responded(from);
+        self.contacts.note_response(from);
         self.push_to(from, effects);
     }
 
@@ -130,7 +130,7 @@ impl PushSender<'_> {
         let is_late = |peer: &Peer| peer.push_due_ms.is_some_and(|due_ms| due_ms <= self.now.ms);
         let late = self.contacts.peers.iter().filter(|(_, peer)| is_late(peer));
         for node in late.map(|(node, _)| *node).collect::<Vec<_>>() {
-            self.contacts.has_not_responded(node);
+            self.contacts.note_timeout(node);
             self.resume(node, effects);
         }
     }

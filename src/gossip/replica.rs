@@ -63,7 +63,7 @@ impl Replica {
         // The timers of a process are hidden until it is heard from, but this process is alive.
         let mut map = ReplicatedMap::new(visibility);
         let hidden_ttl_ms = 0;
-        map.hide_timers(incarnation, hidden_ttl_ms);
+        map.set_hidden_ttl(incarnation, hidden_ttl_ms);
 
         Self {
             incarnation,

@@ -320,7 +320,7 @@ impl Inquiry {
     /// Advances the inquiry's round. Returns true if the round is complete, or none is needed.
     fn advance_round(&mut self, map: &ReplicatedMap, contacts: &PeerContacts, now: Now) -> bool {
         let Some(round) = &mut self.round else { return true };
-        round.is_complete(&map.version, contacts, now)
+        round.poll_complete(&map.version, contacts, now)
     }
 
     fn is_past_deadline(&self, now: Now) -> bool {

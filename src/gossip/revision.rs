@@ -96,13 +96,13 @@ fn parse_applied(text: &str) -> Option<VersionVector> {
 }
 
 /// Returns the revision for a response: the map's version vector, and usually `position`.
-pub fn of_result(map: &ReplicatedMap, position: EventPosition) -> Revision {
+pub fn for_response(map: &ReplicatedMap, position: EventPosition) -> Revision {
     let applied = map.revision();
 
     // When a lease with many entries is hidden or reappears, reads show that immediately, but its
     // events are produced over several steps. No position matches the response meanwhile. For
     // example, if a hidden lease reappears early, some of its entries get no events at all.
-    if map.grants.is_stale() {
+    if map.grants.is_recounting() {
         return applied;
     }
 
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_response_revision_contains_the_version_vector_and_a_watch_position() {
-        let parts = RevisionParts::of(&of_result(&map(80), POSITION));
+        let parts = RevisionParts::of(&for_response(&map(80), POSITION));
         assert_eq!(
             parts,
             RevisionParts { applied: Some(map(80).version), position: Some(POSITION) }
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_long_version_vector_is_replaced_by_a_revision_that_no_other_process_reaches() {
-        let revision = of_result(&map(200), POSITION);
+        let revision = for_response(&map(200), POSITION);
         assert_eq!(revision, Revision::Ap("0.0.0~3.abc.9".into()));
         let parts = RevisionParts::of(&revision);
         assert_eq!(parts, RevisionParts { applied: None, position: Some(POSITION) });

@@ -39,7 +39,12 @@ impl Round {
 
     /// Advances the round with the peers' latest reports, and returns whether it is complete. `own`
     /// is what this node has applied by now.
-    pub fn is_complete(&mut self, own: &VersionVector, contacts: &PeerContacts, now: Now) -> bool {
+    pub fn poll_complete(
+        &mut self,
+        own: &VersionVector,
+        contacts: &PeerContacts,
+        now: Now,
+    ) -> bool {
         let peers = contacts.peers_in_reach();
         for &node in &peers {
             if let Some(report) = &contacts.peers[&node].report {
@@ -94,7 +99,7 @@ mod tests {
             let peer = contacts.peers.get_mut(&2).unwrap();
             peer.liveness = Liveness::Alive;
             peer.report = Some(PeerReport { version, side, at_ms: now.ms });
-            assert_eq!(round.is_complete(&own, &contacts, now), is_complete);
+            assert_eq!(round.poll_complete(&own, &contacts, now), is_complete);
         }
     }
 }

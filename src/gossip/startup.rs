@@ -104,7 +104,7 @@ impl Startup {
 
     /// Stops waiting for a peer that has sent all of its state or has refused a connection. This
     /// may end the startup.
-    pub fn note_asked(
+    pub fn stop_waiting_for(
         &mut self,
         node: NodeId,
         contacts: &mut PeerContacts,

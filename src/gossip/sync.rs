@@ -386,7 +386,7 @@ impl SyncHandler<'_> {
         // The previous request has had a response without a timeout. That resets the backoff of the
         // timeouts, so that a few lost pages do not slow down all the rest.
         if pull.target.is_some() && pull.timeouts == 0 {
-            self.contacts.has_responded(pull.from);
+            self.contacts.note_response(pull.from);
         }
 
         pull.id = self.next_request_id();
@@ -412,7 +412,7 @@ impl SyncHandler<'_> {
     fn retry_late_pull(&mut self, effects: &mut Effects) {
         let is_late = |pull: &mut Pull| self.now.ms >= pull.due_ms && !pull.is_merging();
         let Some(mut pull) = self.exchange.pull.take_if(is_late) else { return };
-        self.contacts.has_not_responded(pull.from);
+        self.contacts.note_timeout(pull.from);
 
         // The id stays the same, so a response that is merely slow still counts.
         pull.timeouts += 1;
@@ -605,12 +605,12 @@ impl SyncHandler<'_> {
                 operations.len()
             );
         }
-        self.contacts.has_responded(pull.from);
+        self.contacts.note_response(pull.from);
 
         // A pull that began before the peer last came or went says nothing about the operations
         // that the peer has made since.
         let peer = self.contacts.peers.get(&pull.from);
-        let is_recent = peer.is_some_and(|peer| pull.begun_ms >= peer.returned_ms);
+        let is_recent = peer.is_some_and(|peer| pull.begun_ms >= peer.liveness_changed_ms);
         let is_covered =
             pull.target.is_some_and(|target| self.replica.map.version.covers_all(&target));
         if is_recent && is_covered {

@@ -24,7 +24,7 @@ const OPERATION_BYTES_MAX: usize = 16 << 20;
 
 /// Returns whether a message may be handled: its sender is a known peer, and it [is
 /// valid](is_valid). Logs the first invalid message of each peer, and records that it has done so.
-pub fn is_plausible(
+pub fn screen_message(
     from: NodeId,
     message: &Message,
     replica: &Replica,

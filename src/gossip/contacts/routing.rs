@@ -87,14 +87,14 @@ impl PeerContacts {
     }
 
     /// Records that a peer has responded in time, which resets its response timeout.
-    pub(crate) fn has_responded(&mut self, node: NodeId) {
+    pub(crate) fn note_response(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.timeouts = 0;
         }
     }
 
     /// Records that a response timed out. The peer may be reachable only through other nodes.
-    pub(crate) fn has_not_responded(&mut self, node: NodeId) {
+    pub(crate) fn note_timeout(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.timeouts += 1;
             peer.window.on_timeout();

@@ -200,7 +200,7 @@ impl GrantTable {
 
     /// Returns whether a lease is being recounted, so that totals and events may lag behind
     /// lookups.
-    pub fn is_stale(&self) -> bool {
+    pub fn is_recounting(&self) -> bool {
         !self.pending_recounts.is_empty()
     }
 }
@@ -578,7 +578,7 @@ impl GrantTable {
     fn assert_totals(&self) {
         let is_recounted = |slot: &GrantSlot| slot.counted() == slot.shown(&self.visibility);
         assert!(
-            self.is_stale() || self.slots().all(is_recounted),
+            self.is_recounting() || self.slots().all(is_recounted),
             "the counted entries are the shown ones"
         );
 

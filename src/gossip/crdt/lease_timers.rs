@@ -75,7 +75,7 @@ pub enum LeaseState {
 
 /// The size of a batch: how many timers one call hides or activates, and how many grants one step
 /// of the core updates after their leases have changed state.
-pub const VIEW_LEN_MAX: usize = 1_000;
+pub const TIMER_BATCH_LEN_MAX: usize = 1_000;
 
 /// All timers, by lease, incarnation and credential.
 ///
@@ -190,13 +190,13 @@ impl TimerTable {
     }
 
     /// Returns the timers of a lease, the latest last.
-    pub fn of(&self, lease: &LeaseId) -> &[Arc<LeaseTimer>] {
+    pub fn of_lease(&self, lease: &LeaseId) -> &[Arc<LeaseTimer>] {
         self.by_lease.get(lease).map_or(&[], |timers| timers)
     }
 
     /// Returns the timer that defines the lease's TTL and credential.
     pub fn terms(&self, lease: &LeaseId) -> Option<&Arc<LeaseTimer>> {
-        terms_of(self.of(lease))
+        terms_of(self.of_lease(lease))
     }
 
     pub fn credential(&self, lease: &LeaseId) -> Option<CredentialName> {
@@ -262,7 +262,7 @@ impl TimerTable {
     /// Returns the timers that count for a lease's state. A timer with another credential than that
     /// of the lease's terms does not count, because it belongs to a later lease with the same id.
     pub fn supporting(&self, lease: &LeaseId) -> impl Iterator<Item = &Arc<LeaseTimer>> {
-        let timers = self.of(lease);
+        let timers = self.of_lease(lease);
         let credential = terms_of(timers).map(|terms| &terms.credential);
         timers.iter().filter(move |timer| Some(&timer.credential) == credential)
     }
@@ -284,7 +284,7 @@ impl TimerTable {
         self.threshold(incarnation).ttl_ms
     }
 
-    /// Moves the threshold of an incarnation towards a TTL, past at most [`VIEW_LEN_MAX`] timers.
+    /// Moves the threshold of an incarnation towards a TTL, past at most [`TIMER_BATCH_LEN_MAX`] timers.
     /// Raising the threshold hides these timers, and lowering it activates them.
     pub fn move_threshold(&mut self, incarnation: Incarnation, ttl_ms: u64) -> TimerBatch {
         let former = self.threshold(incarnation);
@@ -303,16 +303,16 @@ impl TimerTable {
         let is_hiding = wanted > former;
         let batch: Vec<&TtlPosition> = if is_hiding {
             let passed = timers.by_ttl.range((Excluded(former), Included(wanted)));
-            passed.take(VIEW_LEN_MAX).collect()
+            passed.take(TIMER_BATCH_LEN_MAX).collect()
         } else {
             let passed = timers.by_ttl.range((Excluded(wanted), Included(former)));
-            passed.rev().take(VIEW_LEN_MAX).collect()
+            passed.rev().take(TIMER_BATCH_LEN_MAX).collect()
         };
 
         // After a full batch, the threshold stops as soon as it has passed the batch's last timer.
         // A timer exactly at the threshold is hidden, so to activate it the threshold stops just
         // below.
-        let reached = match batch.get(VIEW_LEN_MAX - 1) {
+        let reached = match batch.get(TIMER_BATCH_LEN_MAX - 1) {
             None => wanted,
             Some(&&last) if is_hiding => last,
             Some(&&last) => TtlPosition { number: last.number.saturating_sub(1), ..last },

@@ -138,7 +138,7 @@ impl ReplicatedMap {
 
     /// Returns whether events have yet to report changes that lookups already show.
     pub fn has_pending_events(&self) -> bool {
-        self.grants.is_stale()
+        self.grants.is_recounting()
     }
 
     /// Returns the entry of a name according to the events so far.
@@ -401,7 +401,7 @@ impl ReplicatedMap {
     /// Hides an incarnation's timers with a TTL up to `ttl_ms`, and activates the others. So 0
     /// activates all timers, and `u64::MAX` hides all. One call updates one batch of timers, and
     /// returns whether that was the last batch.
-    pub(crate) fn hide_timers(&mut self, incarnation: Incarnation, ttl_ms: u64) -> bool {
+    pub(crate) fn set_hidden_ttl(&mut self, incarnation: Incarnation, ttl_ms: u64) -> bool {
         let batch = self.timers.move_threshold(incarnation, ttl_ms);
         for lease in &batch.leases {
             self.update_lease(lease);
@@ -412,7 +412,7 @@ impl ReplicatedMap {
     /// Updates the charges and grants of a lease. This must follow every change to its timers.
     fn update_lease(&mut self, lease: &LeaseId) {
         let state = self.timers.state(lease);
-        let mut former = self.grants.charges.set_lease(lease, state, self.timers.of(lease));
+        let mut former = self.grants.charges.set_lease(lease, state, self.timers.of_lease(lease));
         if former.is_none() {
             former = self.grants.former_credentials.get(lease).cloned();
         }
@@ -518,7 +518,7 @@ impl ReplicatedMap {
             charges.move_group(None, members.charged_grant().map(Arc::as_ref));
         }
         for lease in self.timers.leases().keys() {
-            charges.set_lease(lease, self.timers.state(lease), self.timers.of(lease));
+            charges.set_lease(lease, self.timers.state(lease), self.timers.of_lease(lease));
         }
 
         self.grants.charges == charges

@@ -131,7 +131,7 @@ fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_crede
     cluster.run(40_000);
     cluster.keep(2, &live).unwrap();
     cluster.run(20_000);
-    assert_eq!(cluster.nodes[&2].map().timers.of(&live).len(), 1);
+    assert_eq!(cluster.nodes[&2].map().timers.of_lease(&live).len(), 1);
     assert_eq!(list(&cluster, None, "few".parse().ok()), (vec![live], None));
 }
 

@@ -20,7 +20,7 @@ const INCARNATIONS: usize = 3;
 fn empty_map() -> ReplicatedMap {
     let mut map = ReplicatedMap::new(Default::default());
     for node in 1..=INCARNATIONS as u64 {
-        map.hide_timers(Incarnation { node, bits: BITS }, 0);
+        map.set_hidden_ttl(Incarnation { node, bits: BITS }, 0);
     }
     map
 }
@@ -279,7 +279,7 @@ fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to
     let rest = sender.page_for(&receiver.version, first.upto.clone(), usize::MAX);
     receiver.merge_page(first);
     assert_eq!(receiver.apply(&end(stamp(1, 3), &old, &new)), ApplyResult::Now);
-    assert_eq!(receiver.timers.of(&new[1].lease), &new[1..], "b is never without a timer");
+    assert_eq!(receiver.timers.of_lease(&new[1].lease), &new[1..], "b is never without a timer");
 
     receiver.merge_page(rest);
     receiver.finish_merge(&sender.version);

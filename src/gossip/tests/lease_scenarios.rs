@@ -54,7 +54,7 @@ pub fn timers(cluster: &TestCluster, node: NodeId, lease: &LeaseId) -> Vec<NodeI
     cluster.nodes[&node]
         .map()
         .timers
-        .of(lease)
+        .of_lease(lease)
         .iter()
         .map(|timer| timer.id.incarnation.node)
         .collect()

@@ -292,7 +292,7 @@ impl Storm {
                 if self.cluster.lease_state(*node, &client.lease) == LeaseState::Live {
                     client.live_at.insert(*node);
                 }
-                if !core.map().timers.of(&client.lease).is_empty() {
+                if !core.map().timers.of_lease(&client.lease).is_empty() {
                     client.known_at.insert(core.incarnation());
                 }
             }

@@ -161,10 +161,10 @@ fn a_timeout_is_500_ms_or_two_round_trips_and_doubles_with_each_attempt_up_to_4_
 
         for timeout_ms in timeouts_ms {
             assert_eq!(contacts.response_timeout_ms(2), timeout_ms);
-            contacts.has_not_responded(2);
+            contacts.note_timeout(2);
         }
 
-        contacts.has_responded(2);
+        contacts.note_response(2);
         assert_eq!(contacts.response_timeout_ms(2), timeouts_ms[0]);
     }
 }

@@ -74,7 +74,7 @@ impl Watchers {
         }
 
         // The events lag behind the lists while a large lease is being recounted (protocol A10).
-        if core.map().grants.is_stale() { Ok(()) } else { view.compare(&listed(core, now)) }
+        if core.map().grants.is_recounting() { Ok(()) } else { view.compare(&listed(core, now)) }
     }
 }
 

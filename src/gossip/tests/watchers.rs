@@ -345,7 +345,7 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
 
     // Take lists before, during and after the recount in which node 2 hides the lease.
     list(&cluster);
-    while !cluster.nodes[&2].map().grants.is_stale() {
+    while !cluster.nodes[&2].map().grants.is_recounting() {
         cluster.keep(1, &lease).unwrap();
         cluster.run(1);
     }
