@@ -13,7 +13,7 @@ const SINGLE_REQUESTS_MAX: usize = 3;
 pub struct BatchTimer {
     interval_ms: u64,
     /// The start of the interval in which requests are counted.
-    counted_from_ms: u64,
+    interval_start_ms: u64,
     /// The number of requests in that interval.
     requests: usize,
     /// The time at which the open batch is sent.
@@ -22,7 +22,7 @@ pub struct BatchTimer {
 
 impl BatchTimer {
     pub fn new(interval_ms: u64) -> Self {
-        Self { interval_ms, counted_from_ms: 0, requests: 0, batch_due_ms: None }
+        Self { interval_ms, interval_start_ms: 0, requests: 0, batch_due_ms: None }
     }
 
     /// Counts a new request, and returns the time at which to send it.
@@ -31,28 +31,31 @@ impl BatchTimer {
             return due_ms.max(now_ms);
         }
 
-        if now_ms >= self.counted_from_ms + self.interval_ms {
-            self.counted_from_ms = now_ms;
+        if now_ms >= self.interval_start_ms + self.interval_ms {
+            self.interval_start_ms = now_ms;
             self.requests = 0;
         }
 
         debug_assert!(self.requests <= SINGLE_REQUESTS_MAX, "{} requests, no batch", self.requests);
         self.requests += 1;
         if self.requests > SINGLE_REQUESTS_MAX {
-            self.batch_due_ms = Some(self.counted_from_ms + self.interval_ms);
+            self.batch_due_ms = Some(self.interval_start_ms + self.interval_ms);
         }
         self.batch_due_ms.unwrap_or(now_ms)
     }
 
     /// Records that a batch of `count` requests has been sent.
     pub fn end_batch(&mut self, count: usize, now_ms: u64) {
-        if self.batch_due_ms.is_some() {
-            self.counted_from_ms = now_ms;
-            self.requests = 0;
-
-            // A client that sends requests sequentially must not wait for a batch of one.
-            self.batch_due_ms = (count > 1).then_some(now_ms + self.interval_ms);
+        if self.batch_due_ms.is_none() {
+            return;
         }
+
+        self.interval_start_ms = now_ms;
+        self.requests = 0;
+
+        // A batch of one suggests a client that awaits each response before it sends again. Another
+        // batch would only delay that client.
+        self.batch_due_ms = if count > 1 { Some(now_ms + self.interval_ms) } else { None };
     }
 }
 

@@ -48,7 +48,7 @@ impl ClusterKeys {
     }
 
     /// Returns whether the author of a statement has one of the keys.
-    pub(super) fn is_proved(&self, statement: &[u8], proof: &KeyProof) -> bool {
+    pub(super) fn accepts_proof(&self, statement: &[u8], proof: &KeyProof) -> bool {
         self.0
             .iter()
             .any(|key| hmac::verify(&hmac::Key::new(HMAC_SHA256, key), statement, proof).is_ok())

@@ -21,6 +21,8 @@ use crate::env::network::{ReadHalf, WriteHalf};
 /// command was rejected, and each rejection returns an entry with the largest possible metadata.
 pub const FRAME_LEN_MAX: usize = 32 * 1024 * 1024;
 const HEADER_LEN: usize = 8;
+/// The number of bytes by which a full read buffer grows at least.
+const BUFFER_GROWTH_LEN: usize = 64 * 1024;
 /// Maximum number of bytes that a connection buffers while its link is partitioned or delayed.
 /// Beyond that the connection breaks, as a real one with a full socket buffer eventually would.
 const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -59,7 +61,7 @@ pub async fn read_frame(
     let mut frame = buffer.split_to(HEADER_LEN + len);
     let payload = frame.split_off(HEADER_LEN).freeze();
     if crc32c::crc32c(&payload) != crc {
-        return Err(invalid("a frame's checksum does not match its payload".to_owned()));
+        return Err(invalid_data("a frame's checksum does not match its payload".to_owned()));
     }
     Ok(payload)
 }
@@ -72,10 +74,12 @@ async fn fill(
 ) -> io::Result<()> {
     while buffer.len() < len {
         // Grow the buffer gradually, because a peer can claim any length without sending the bytes.
-        if buffer.capacity() - buffer.len() == 0 {
-            buffer.reserve(64 * 1024);
+        if buffer.len() == buffer.capacity() {
+            buffer.reserve(BUFFER_GROWTH_LEN);
         }
-        if reader.read_buf(buffer).await? == 0 {
+
+        let read_len = reader.read_buf(buffer).await?;
+        if read_len == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
@@ -83,10 +87,10 @@ async fn fill(
 }
 
 fn too_long(len: usize, max: usize) -> io::Error {
-    invalid(format!("a frame of {len} bytes; at most {max} are allowed"))
+    invalid_data(format!("a frame of {len} bytes; at most {max} are allowed"))
 }
 
-pub(super) fn invalid(reason: String) -> io::Error {
+pub(super) fn invalid_data(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
@@ -97,7 +101,7 @@ pub fn to_payload<T: Serialize>(message: &T) -> Vec<u8> {
 
 /// Decodes a message that [`to_payload`] has encoded.
 pub fn from_payload<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> io::Result<T> {
-    postcard::from_bytes(payload).map_err(|e| invalid(format!("an unreadable handshake: {e}")))
+    postcard::from_bytes(payload).map_err(|e| invalid_data(format!("an unreadable handshake: {e}")))
 }
 
 /// A connection after its handshake.
@@ -127,15 +131,15 @@ pub struct ConnectionReader {
     /// The longest payload that the peer may send.
     len_max: usize,
     /// Notified when a newer connection replaces this one.
-    replaced: Arc<Notify>,
+    stop: Arc<Notify>,
     faults: FaultTable,
     guard: ConnectionGuard,
     /// Frames that were read and that a fault holds back, in order of arrival.
-    held: VecDeque<DelayedFrame>,
+    held: VecDeque<HeldRead>,
 }
 
 /// The result of a read, and the time until which a fault holds it back.
-struct DelayedFrame {
+struct HeldRead {
     result: io::Result<Bytes>,
     due: Instant,
 }
@@ -155,7 +159,7 @@ impl ConnectionReader {
             reader,
             buffer,
             len_max,
-            replaced: Arc::default(),
+            stop: Arc::default(),
             faults,
             guard,
             held: VecDeque::new(),
@@ -163,17 +167,17 @@ impl ConnectionReader {
     }
 
     /// Makes the reader stop when `replaced` is notified.
-    pub(super) fn until(self, replaced: Arc<Notify>) -> Self {
-        Self { replaced, ..self }
+    pub(super) fn with_stop_signal(self, stop: Arc<Notify>) -> Self {
+        Self { stop, ..self }
     }
 
     /// Returns the signal that makes the reader stop.
     pub(super) fn stop_signal(&self) -> Weak<Notify> {
-        Arc::downgrade(&self.replaced)
+        Arc::downgrade(&self.stop)
     }
 
     /// Replaces the guard of the handshake with that of the established connection.
-    pub(super) fn guarded_by(self, guard: ConnectionGuard) -> Self {
+    pub(super) fn with_guard(self, guard: ConnectionGuard) -> Self {
         Self { guard, ..self }
     }
 
@@ -192,10 +196,10 @@ impl ConnectionReader {
         // Read ahead so that frames are delayed concurrently, as on a link with high latency.
         // Otherwise their delays would add up.
         let due = self.held[0].due;
-        while self.has_room()
-            && let Ok(frame) = timeout_at(due, self.read()).await
-        {
-            self.hold(frame, self.faults.effect(self.peer, Direction::Incoming));
+        while self.may_read_ahead() {
+            let Ok(result) = timeout_at(due, self.read()).await else { break };
+            let effect = self.faults.effect(self.peer, Direction::Incoming);
+            self.hold(result, effect);
         }
 
         // The frame leaves the queue only after the last await, so cancelling cannot lose it.
@@ -209,7 +213,7 @@ impl ConnectionReader {
         let payload = tokio::select! {
             biased;
             payload = read_frame(&mut self.reader, &mut self.buffer, self.len_max) => payload?,
-            () = self.replaced.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
+            () = self.stop.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
         };
 
         // The peer may have been removed, or lost this node's trust, since the handshake.
@@ -218,13 +222,13 @@ impl ConnectionReader {
     }
 
     fn hold(&mut self, result: io::Result<Bytes>, effect: FaultEffect) {
-        let delay = if let FaultEffect::Delay(by) = effect { by } else { Duration::ZERO };
-        self.held.push_back(DelayedFrame { result, due: Instant::now() + delay });
+        let delay = if let FaultEffect::Delay(delay) = effect { delay } else { Duration::ZERO };
+        self.held.push_back(HeldRead { result, due: Instant::now() + delay });
     }
 
     /// Returns whether to keep reading while the first frame is delayed. Reading stops after an
     /// error.
-    fn has_room(&self) -> bool {
+    fn may_read_ahead(&self) -> bool {
         let mut bytes = 0;
         for frame in &self.held {
             let Ok(payload) = &frame.result else { return false };
@@ -289,7 +293,7 @@ impl ConnectionWriter {
     pub async fn send(&mut self, payload: &[u8]) -> io::Result<()> {
         self.out.clear();
         encode_frame(payload, &mut self.out)?;
-        self.flush().await
+        self.write_or_hold().await
     }
 
     /// Writes several frames to the socket in one write. If this fails or is cancelled, some of the
@@ -299,11 +303,11 @@ impl ConnectionWriter {
         for payload in payloads {
             encode_frame(payload, &mut self.out)?;
         }
-        self.flush().await
+        self.write_or_hold().await
     }
 
     /// Writes the bytes in `out`, or holds them back if a fault or earlier frames are in the way.
-    async fn flush(&mut self) -> io::Result<()> {
+    async fn write_or_hold(&mut self) -> io::Result<()> {
         self.guard.check(self.peer)?;
 
         // Take the socket back from a draining task that has finished.
@@ -314,7 +318,9 @@ impl ConnectionWriter {
             }
         }
 
-        match (self.faults.effect(self.peer, Direction::Outgoing), self.writer.take()) {
+        let effect = self.faults.effect(self.peer, Direction::Outgoing);
+        let writer = self.writer.take();
+        match (effect, writer) {
             (FaultEffect::Pass, Some(mut writer)) => {
                 // Put the writer back only after a complete write, because nothing may follow a
                 // partial frame.
@@ -327,7 +333,7 @@ impl ConnectionWriter {
             (FaultEffect::Pass | FaultEffect::Partition, writer) => {
                 self.hold(writer, Instant::now())
             }
-            (FaultEffect::Delay(by), writer) => self.hold(writer, Instant::now() + by),
+            (FaultEffect::Delay(delay), writer) => self.hold(writer, Instant::now() + delay),
         }
     }
 
@@ -346,14 +352,19 @@ impl ConnectionWriter {
         if let Some(writer) = writer {
             debug_assert!(!held.is_draining, "two tasks would write to server {}", self.peer);
             held.is_draining = true;
-            tokio::spawn(drain(self.held.clone(), writer, self.peer, self.faults.clone()));
+            tokio::spawn(drain_held_frames(
+                self.held.clone(),
+                writer,
+                self.peer,
+                self.faults.clone(),
+            ));
         }
         Ok(())
     }
 }
 
 /// Sends the held frames, each when it is due.
-async fn drain(
+async fn drain_held_frames(
     held: Arc<Mutex<HeldFrames>>,
     mut writer: WriteHalf,
     peer: NodeId,

@@ -26,12 +26,12 @@ impl Dialer {
 
     /// Returns at least one address of a HOST:PORT. The caller must apply a timeout.
     pub async fn resolve(&self, name: &str) -> io::Result<Arc<[SocketAddr]>> {
-        self.host(name).addresses().await
+        self.refresh_host(name).addresses().await
     }
 
     /// Opens a stream to a HOST:PORT. The caller must apply a timeout.
     pub async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
-        let host = self.host(name);
+        let host = self.refresh_host(name);
         let (reached, stream) = self.network.connect(&host.addresses().await?).await?;
 
         // A name may have several addresses. The next dial begins with the one that worked.
@@ -40,7 +40,7 @@ impl Dialer {
     }
 
     /// Returns the host for a name, and starts to refresh its addresses.
-    fn host(&self, name: &str) -> Host {
+    fn refresh_host(&self, name: &str) -> Host {
         let host = self.get_or_insert(name);
 
         // Peers keep their connections open, so a dial usually follows a failure.

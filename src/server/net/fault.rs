@@ -89,10 +89,11 @@ impl FaultTable {
     pub(super) async fn wait_until_healed(&self, peer: NodeId, directions: &[Direction]) {
         let mut faults = self.faults.subscribe();
         let is_healed = |faults: &Arc<Faults>| {
-            !directions
-                .iter()
-                .any(|direction| faults.get(&(peer, *direction)).is_some_and(|fault| fault.drop))
+            let mut on_link =
+                directions.iter().filter_map(|&direction| faults.get(&(peer, direction)));
+            on_link.all(|fault| !fault.drop)
         };
+
         // This fails only if the table has been dropped, and `self` keeps the table alive.
         let _ = faults.wait_for(is_healed).await;
     }

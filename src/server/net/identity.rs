@@ -113,7 +113,7 @@ pub enum Purpose {
 
 impl Purpose {
     /// Returns whether all messages are short. Heartbeats are, because they carry no entries.
-    pub(super) fn is_brief(self) -> bool {
+    pub(super) fn has_only_short_messages(self) -> bool {
         match self {
             Purpose::Heartbeat | Purpose::Election | Purpose::Probe | Purpose::Bootstrap => true,
             Purpose::Replication

@@ -11,9 +11,9 @@ use super::identity::Purpose;
 
 /// Maximum number of short-message connections per purpose that are read concurrently. The limit
 /// applies to each member, and to all non-members together.
-const BRIEF_MAX: usize = 64;
+const SHORT_MESSAGE_CONNECTIONS_MAX: usize = 64;
 /// Maximum number of other connections per purpose that are read for all non-members together.
-const GUESTS_MAX: usize = 4;
+const NON_MEMBER_CONNECTIONS_MAX: usize = 4;
 
 /// Connections in order of arrival, each with the signal that closes it.
 type SignalsByArrival = BTreeMap<u64, Weak<Notify>>;
@@ -26,17 +26,17 @@ type SignalsByArrival = BTreeMap<u64, Weak<Notify>>;
 /// - Non-members share one limit per purpose, because they can claim any number of ids.
 #[derive(Default)]
 pub(super) struct IncomingConnections {
-    arrived: AtomicU64,
+    next_arrival: AtomicU64,
     /// The connections that are being read, by member and purpose. Non-members share the key
     /// `None`.
-    read: Mutex<BTreeMap<(Option<NodeId>, Purpose), SignalsByArrival>>,
+    open: Mutex<BTreeMap<(Option<NodeId>, Purpose), SignalsByArrival>>,
 }
 
 impl IncomingConnections {
     /// Returns the sequence number of a new connection. It is assigned on arrival, because the
     /// handshake of an abandoned connection may finish after that of a newer one.
-    pub(super) fn arrive(&self) -> u64 {
-        self.arrived.fetch_add(1, Ordering::Relaxed)
+    pub(super) fn number_arrival(&self) -> u64 {
+        self.next_arrival.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Adds a connection from a member, or from a non-member if `member` is `None`. Returns a
@@ -48,24 +48,24 @@ impl IncomingConnections {
         purpose: Purpose,
     ) -> Arc<Notify> {
         let max = match member {
-            _ if purpose.is_brief() => BRIEF_MAX,
+            _ if purpose.has_only_short_messages() => SHORT_MESSAGE_CONNECTIONS_MAX,
             Some(_) => 1,
-            None => GUESTS_MAX,
+            None => NON_MEMBER_CONNECTIONS_MAX,
         };
         let replaced = Arc::new(Notify::new());
 
         // A connection that has closed has dropped its signal, and no longer counts.
-        let mut all = self.read.lock().expect("no panic while held");
-        let signals = all.entry((member, purpose)).or_default();
+        let mut open = self.open.lock().expect("no panic while held");
+        let signals = open.entry((member, purpose)).or_default();
         signals.retain(|_, signal| signal.strong_count() > 0);
         signals.insert(arrival, Arc::downgrade(&replaced));
 
         // The oldest connection may be the one just added, if its handshake was slow.
-        if signals.len() > max
-            && let Some((_, oldest)) = signals.pop_first()
-            && let Some(oldest) = oldest.upgrade()
-        {
-            oldest.notify_one();
+        if signals.len() > max {
+            let oldest = signals.pop_first();
+            if let Some(signal) = oldest.and_then(|(_, signal)| signal.upgrade()) {
+                signal.notify_one();
+            }
         }
         debug_assert!(signals.len() <= max, "{} connections for {purpose:?}", signals.len());
 
@@ -75,7 +75,7 @@ impl IncomingConnections {
     /// Stops reading the connections that a member has opened for a purpose.
     pub(super) fn close(&self, member: NodeId, purpose: Purpose) {
         let key = (Some(member), purpose);
-        let signals = self.read.lock().expect("no panic while held").remove(&key);
+        let signals = self.open.lock().expect("no panic while held").remove(&key);
         for signal in signals.unwrap_or_default().values().filter_map(Weak::upgrade) {
             signal.notify_one();
         }

@@ -21,12 +21,12 @@ use super::connection::{Connection, from_payload, to_payload};
 use super::fault::Direction;
 use super::identity::Purpose;
 use super::link_responder::LARGE_LEN;
-use super::link_table::{LinkTable, Measurement, PeerLinks, ProbeControl};
+use super::link_table::{LinkTable, Measurement, PeerLinks, TrafficDuringProbe};
 use super::shared::DialError;
 use super::transport::{DIAL_TIMEOUT, PeerTransport};
 
 /// The shortest pause between two exchanges, probes or attempts to connect.
-const PAUSE: Duration = Duration::from_millis(400);
+const PAUSE_MIN: Duration = Duration::from_millis(400);
 /// The pause between two exchanges while nothing changes.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// A peer is silent, and its report is stale, when no report has been exchanged for this long.
@@ -35,19 +35,19 @@ const PROBE_PERIOD: Duration = Duration::from_secs(30);
 /// The time after which a request without a response causes a probe.
 const STALLED_AFTER: Duration = Duration::from_millis(800);
 /// The number of exchanges after which an unfinished probe begins a new round.
-const EXCHANGES_UNTIL_ROUND: u32 = 3;
+const EXCHANGES_UNTIL_NEW_ROUND: u32 = 3;
 /// The number of exchanges after which a probe has failed. A probe takes up to five round trips.
 const EXCHANGES_UNTIL_FAILURE: u32 = 6;
 
 impl PeerTransport {
     /// Returns the table of links. Do not call another method while you hold it.
     pub fn table(&self) -> watch::Ref<'_, LinkTable> {
-        self.shared.table.borrow()
+        self.shared.link_table.borrow()
     }
 
     /// Probes the link to a peer soon.
     pub fn suspect(&self, peer: NodeId) {
-        self.shared.table.send_if_modified(|table| {
+        self.shared.link_table.send_if_modified(|table| {
             let Some(peer) = table.peers.get_mut(&peer) else { return false };
             let is_new = !peer.is_suspected;
             peer.is_suspected = true;
@@ -57,7 +57,9 @@ impl PeerTransport {
 
     /// Makes all members prove their links again.
     pub fn begin_round(&self) {
-        self.shared.table.send_modify(|table| table.begin_round(table.round.saturating_add(1)));
+        self.shared
+            .link_table
+            .send_modify(|table| table.begin_round(table.round.saturating_add(1)));
     }
 
     /// Awaits a request to a peer, and probes the link if the request stalls or fails.
@@ -85,8 +87,8 @@ impl PeerTransport {
         }
 
         self.update_peer(peer, |peer| {
-            if let Some(control) = &mut peer.probe {
-                control.large_messages[direction as usize] = true;
+            if let Some(traffic) = &mut peer.probe {
+                traffic.large_messages[direction as usize] = true;
             }
         });
     }
@@ -104,7 +106,8 @@ impl PeerTransport {
         connection.writer.send(&[0; LARGE_LEN]).await?;
 
         // The peer acknowledges the large message with an empty frame, and then echoes it.
-        if connection.reader.recv().await?.is_empty() {
+        let first_frame = connection.reader.recv().await?;
+        if first_frame.is_empty() {
             *reached = Measurement::EchoLost;
             connection.reader.recv().await?;
         }
@@ -119,7 +122,7 @@ impl PeerTransport {
 
     /// Changes a peer's entry without waking the tasks that wait on the table.
     fn update_peer(&self, peer: NodeId, update: impl FnOnce(&mut PeerLinks)) {
-        self.shared.table.send_if_modified(|table| {
+        self.shared.link_table.send_if_modified(|table| {
             if let Some(peer) = table.peers.get_mut(&peer) {
                 update(peer);
             }
@@ -149,7 +152,7 @@ impl LinkMonitor {
         }
         while self.tasks.try_join_next().is_some() {}
 
-        self.transport.shared.table.send_modify(|table| table.set_peers(&addresses));
+        self.transport.shared.link_table.send_modify(|table| table.set_peers(&addresses));
         for peer in addresses.into_keys() {
             let monitor = PeerMonitor { transport: self.transport.clone(), peer };
             self.by_peer.entry(peer).or_insert_with(|| self.tasks.spawn(monitor.run()));
@@ -177,7 +180,10 @@ impl PeerMonitor {
             if silence < SILENCE_MAX {
                 sleep(SILENCE_MAX - silence).await;
             } else {
-                self.transport.shared.table.send_modify(|table| table.note_silence(self.peer));
+                self.transport
+                    .shared
+                    .link_table
+                    .send_modify(|table| table.record_silence(self.peer));
             }
         }
     }
@@ -188,7 +194,7 @@ impl PeerMonitor {
             let _ = self.exchange_reports().await;
             self.transport.update_peer(self.peer, |peer| peer.is_connected = false);
             self.transport.suspect(self.peer);
-            sleep(PAUSE).await;
+            sleep(PAUSE_MIN).await;
         }
     }
 
@@ -198,20 +204,23 @@ impl PeerMonitor {
         let mut connection = transport.dial_for_probe(*peer, &self.address()).await?;
 
         loop {
-            let changes = transport.table().changes;
-            let own = to_payload(&transport.table().report_for(*peer));
+            let change_count = transport.table().change_count;
+            let own_report = to_payload(&transport.table().report_for(*peer));
             let exchange = transport.observe(*peer, async {
-                connection.writer.send(&own).await?;
+                connection.writer.send(&own_report).await?;
                 from_payload(&connection.reader.recv().await?)
             });
-            let report = timeout(SILENCE_MAX, exchange).await.map_err(io::Error::from)??;
-            let table = &transport.shared.table;
+            let response = timeout(SILENCE_MAX, exchange).await.map_err(io::Error::from)?;
+            let report = response?;
+
+            let table = &transport.shared.link_table;
             table.send_if_modified(|table| table.receive(*peer, report, Direction::Outgoing));
 
             // Exchange sooner if the table has changed, or if a probe is counting the exchanges.
-            sleep(PAUSE).await;
-            let news = self.wait_for(|table, peer| table.changes != changes || peer.is_probed());
-            let _ = timeout(IDLE_PAUSE - PAUSE, news).await;
+            sleep(PAUSE_MIN).await;
+            let reason_to_exchange =
+                self.wait_for(|table, peer| table.change_count != change_count || peer.is_probed());
+            let _ = timeout(IDLE_PAUSE - PAUSE_MIN, reason_to_exchange).await;
         }
     }
 
@@ -223,17 +232,17 @@ impl PeerMonitor {
             self.wait_for(|_, peer| peer.is_heard).await;
             last_round = self.probe(last_round).await;
 
-            sleep(PAUSE).await;
-            let doubt =
+            sleep(PAUSE_MIN).await;
+            let reason_to_probe =
                 self.wait_for(|_, peer| peer.is_suspected || peer.measured != Measurement::Works);
-            let _ = timeout(PROBE_PERIOD - PAUSE, doubt).await;
+            let _ = timeout(PROBE_PERIOD - PAUSE_MIN, reason_to_probe).await;
         }
     }
 
     /// Probes the link once. Takes the round in which the previous probe began, and returns the
     /// round in which this probe began.
     async fn probe(&self, last_round: u64) -> u64 {
-        let table = &self.transport.shared.table;
+        let table = &self.transport.shared.link_table;
         let round = table.borrow().round;
 
         let mut may_begin_round = false;
@@ -243,15 +252,21 @@ impl PeerMonitor {
                 // begun since the previous probe. A bad link would otherwise cause endless rounds.
                 may_begin_round = round == last_round && !peer.measured.is_failure();
                 peer.is_suspected = false;
-                peer.probe = Some(ProbeControl::default());
+                peer.probe = Some(TrafficDuringProbe::default());
             }
         });
 
         // Retry until an attempt succeeds, and remember the furthest stage that any has reached.
         let mut reached = Measurement::NoConnection;
         let attempts = async {
-            while self.transport.try_link(self.peer, &self.address(), &mut reached).await.is_err() {
-                sleep(PAUSE).await;
+            loop {
+                let attempt =
+                    self.transport.try_link(self.peer, &self.address(), &mut reached).await;
+                if attempt.is_ok() {
+                    break;
+                }
+
+                sleep(PAUSE_MIN).await;
                 self.wait_for(|_, peer| peer.is_heard).await;
             }
         };
@@ -259,7 +274,9 @@ impl PeerMonitor {
         // Small messages pass while the probe hangs. The same fault may have hit idle links, so a
         // new round has all of them probed, even before this probe has failed.
         let time_limit = async {
-            if self.wait_for_exchanges(EXCHANGES_UNTIL_ROUND).await && may_begin_round {
+            self.wait_for_exchanges(EXCHANGES_UNTIL_NEW_ROUND).await;
+            let is_still_probing = self.read_peer(|peer| peer.probe.is_some()).unwrap_or(false);
+            if is_still_probing && may_begin_round {
                 table.send_modify(|table| table.begin_round(round.saturating_add(1)));
             }
             self.wait_for_exchanges(EXCHANGES_UNTIL_FAILURE).await;
@@ -275,12 +292,12 @@ impl PeerMonitor {
         round
     }
 
-    /// Waits until a connection has had this many exchanges since the probe began. Returns false if
-    /// the table has discarded the probe.
-    async fn wait_for_exchanges(&self, count: u32) -> bool {
-        let is_due = |control: ProbeControl| control.exchanges.iter().any(|done| *done >= count);
+    /// Waits until a connection has had this many exchanges since the probe began, or until the
+    /// table has discarded the probe because the peer was silent.
+    async fn wait_for_exchanges(&self, count: u32) {
+        let is_due =
+            |traffic: TrafficDuringProbe| traffic.exchanges.iter().any(|done| *done >= count);
         self.wait_for(|_, peer| peer.probe.is_none_or(is_due)).await;
-        self.read_peer(|peer| peer.probe.is_some()).unwrap_or(false)
     }
 
     /// Waits until the table and its entry for the peer meet a condition.
@@ -288,7 +305,7 @@ impl PeerMonitor {
         let holds = |table: &LinkTable| {
             table.peers.get(&self.peer).is_some_and(|peer| condition(table, peer))
         };
-        let _ = self.transport.shared.table.subscribe().wait_for(holds).await;
+        let _ = self.transport.shared.link_table.subscribe().wait_for(holds).await;
     }
 
     fn address(&self) -> String {

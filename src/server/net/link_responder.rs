@@ -18,10 +18,10 @@ pub(super) async fn respond_to_all(
     mut accepted: mpsc::Receiver<Connection>,
     table: watch::Sender<LinkTable>,
 ) {
-    let mut open = JoinSet::new();
+    let mut responders = JoinSet::new();
     while let Some(connection) = accepted.recv().await {
-        open.spawn(respond(connection, table.clone()));
-        while open.try_join_next().is_some() {}
+        responders.spawn(respond(connection, table.clone()));
+        while responders.try_join_next().is_some() {}
     }
 }
 

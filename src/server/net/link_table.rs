@@ -58,7 +58,7 @@ impl LinkReport {
 
 /// The traffic that has passed over other connections since a probe began, by [`Direction`].
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ProbeControl {
+pub(super) struct TrafficDuringProbe {
     /// The exchanges of reports, on the connection that this node has dialled and on the peer's.
     pub exchanges: [u32; 2],
     pub large_messages: [bool; 2],
@@ -75,7 +75,7 @@ pub(super) struct PeerLinks {
     /// True while the connection that this node has dialled for the reports is open.
     pub is_connected: bool,
     /// Present while this node is probing the link.
-    pub probe: Option<ProbeControl>,
+    pub probe: Option<TrafficDuringProbe>,
     /// The time of the last exchange, or else the time at which the peer was added.
     pub heard_at: Instant,
     /// False from the time that the peer is found silent until its next report.
@@ -104,7 +104,7 @@ pub struct LinkTable {
     pub(super) round: u64,
     pub(super) peers: BTreeMap<NodeId, PeerLinks>,
     /// The number of changes so far that the peers should learn soon.
-    pub(super) changes: u64,
+    pub(super) change_count: u64,
 }
 
 /// Reading the table.
@@ -121,21 +121,26 @@ impl LinkTable {
 
     /// Returns whether this node receives at least small messages from a member.
     pub fn hears(&self, node: NodeId) -> bool {
-        node == self.me || self.heard(node).is_some()
+        node == self.me || self.heard_peer(node).is_some()
     }
 
     /// Returns whether a peer hears a member that this node does not.
     pub fn has_hidden_member(&self) -> bool {
-        let heard = self.peers.values().filter(|peer| peer.is_heard);
-        let mut links = heard.flat_map(|peer| &peer.report).flat_map(|report| &report.links);
-        links.any(|(node, [outgoing, _])| {
-            *outgoing != Measurement::Silent && self.peers.contains_key(node) && !self.hears(*node)
-        })
+        for peer in self.peers.values().filter(|peer| peer.is_heard) {
+            let Some(report) = &peer.report else { continue };
+            for (&node, &[outgoing, _]) in &report.links {
+                let is_heard_by_peer = outgoing != Measurement::Silent;
+                if is_heard_by_peer && self.peers.contains_key(&node) && !self.hears(node) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Returns whether a connection that this node has dialled earlier still works.
     pub fn is_connected(&self, peer: NodeId) -> bool {
-        self.heard(peer).is_some_and(|peer| peer.is_connected)
+        self.heard_peer(peer).is_some_and(|peer| peer.is_connected)
     }
 
     /// Returns the failures among these nodes.
@@ -164,7 +169,7 @@ impl LinkTable {
         }
     }
 
-    fn heard(&self, node: NodeId) -> Option<&PeerLinks> {
+    fn heard_peer(&self, node: NodeId) -> Option<&PeerLinks> {
         self.peers.get(&node).filter(|peer| peer.is_heard)
     }
 
@@ -175,8 +180,8 @@ impl LinkTable {
             return Measurement::Works;
         }
 
-        let by_sender = self.links_of(from, to).map(|[outgoing, _]| outgoing);
-        let by_receiver = self.links_of(to, from).map(|[_, incoming]| incoming);
+        let by_sender = self.links_according_to(from, to).map(|[outgoing, _]| outgoing);
+        let by_receiver = self.links_according_to(to, from).map(|[_, incoming]| incoming);
         match (by_sender, by_receiver) {
             // Silence affects both ends. If only the sender reports it, one of the two reports is
             // a moment out of date.
@@ -188,9 +193,9 @@ impl LinkTable {
     }
 
     /// Returns what a node says about its links to and from another.
-    fn links_of(&self, node: NodeId, other: NodeId) -> Option<[Measurement; 2]> {
+    fn links_according_to(&self, node: NodeId, other: NodeId) -> Option<[Measurement; 2]> {
         if node != self.me {
-            return self.heard(node)?.report.as_ref()?.links.get(&other).copied();
+            return self.heard_peer(node)?.report.as_ref()?.links.get(&other).copied();
         }
 
         let peer = self.peers.get(&other)?;
@@ -200,7 +205,7 @@ impl LinkTable {
 
         // Only the peer can measure the link from it. If its report calls this node silent, that is
         // out of date, because the two have just exchanged reports.
-        let incoming = match self.links_of(other, self.me) {
+        let incoming = match self.links_according_to(other, self.me) {
             None | Some([Measurement::Silent, _]) => Measurement::Unknown,
             Some([reported, _]) => reported,
         };
@@ -211,7 +216,7 @@ impl LinkTable {
 /// Writing the table.
 impl LinkTable {
     pub(super) fn new(me: NodeId) -> Self {
-        Self { me, round: 0, peers: BTreeMap::new(), changes: 0 }
+        Self { me, round: 0, peers: BTreeMap::new(), change_count: 0 }
     }
 
     /// Keeps entries for exactly these peers. A new peer is presumed to be heard.
@@ -238,7 +243,7 @@ impl LinkTable {
         for (&node, peer) in &self.peers {
             // A node that has just started presumes that all peers are alive, which proves nothing.
             let is_presumed = peer.is_heard && peer.report.is_none();
-            if !is_presumed && let Some(measurements) = self.links_of(self.me, node) {
+            if !is_presumed && let Some(measurements) = self.links_according_to(self.me, node) {
                 links.insert(node, measurements);
             }
         }
@@ -253,8 +258,13 @@ impl LinkTable {
 
     /// Records a report that has arrived on a connection that was dialled in this direction.
     /// Returns whether the monitor has to react.
-    pub(super) fn receive(&mut self, node: NodeId, mut report: LinkReport, on: Direction) -> bool {
-        let changes = self.changes;
+    pub(super) fn receive(
+        &mut self,
+        node: NodeId,
+        mut report: LinkReport,
+        dialled: Direction,
+    ) -> bool {
+        let change_count_before = self.change_count;
 
         // Rounds spread with the reports of members. A report from an earlier round may contain
         // successes that predate the fault.
@@ -274,21 +284,23 @@ impl LinkTable {
             peer.measured = Measurement::Unknown;
             peer.probe = None;
             peer.is_heard = true;
-            self.changes += 1;
+            self.change_count += 1;
         }
 
         peer.heard_at = Instant::now();
-        peer.is_connected |= on == Direction::Outgoing;
         peer.report = Some(report);
-        if let Some(control) = &mut peer.probe {
-            control.exchanges[on as usize] += 1;
+        if dialled == Direction::Outgoing {
+            peer.is_connected = true;
+        }
+        if let Some(traffic) = &mut peer.probe {
+            traffic.exchanges[dialled as usize] += 1;
         }
 
-        peer.is_probed() || self.changes != changes
+        peer.is_probed() || self.change_count != change_count_before
     }
 
     /// Records that a peer has gone silent. If it is dead, its other links must not stay proven.
-    pub(super) fn note_silence(&mut self, node: NodeId) {
+    pub(super) fn record_silence(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.is_heard = false;
             self.begin_round(self.round.saturating_add(1));
@@ -302,20 +314,22 @@ impl LinkTable {
         }
 
         self.round = round;
-        self.changes += 1;
+        self.change_count += 1;
         for peer in self.peers.values_mut() {
             peer.measured.expire();
-            peer.report.iter_mut().for_each(LinkReport::expire);
+            if let Some(report) = &mut peer.report {
+                report.expire();
+            }
         }
     }
 
     /// Records the stage that a probe has reached, unless the peer has been silent meanwhile.
-    pub(super) fn end_probe(&mut self, node: NodeId, began_in: u64, reached: Measurement) {
-        debug_assert!(began_in <= self.round, "probed in round {began_in} of {}", self.round);
+    pub(super) fn end_probe(&mut self, node: NodeId, probe_round: u64, reached: Measurement) {
+        debug_assert!(probe_round <= self.round, "probed in round {probe_round} of {}", self.round);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let Some(control) = peer.probe.take() else { return };
+        let Some(traffic) = peer.probe.take() else { return };
 
-        let has_passed = |direction: Direction| control.large_messages[direction as usize];
+        let has_passed = |direction: Direction| traffic.large_messages[direction as usize];
         let mut measured = match reached {
             // A saturated link can starve a new connection. If other large messages have passed
             // in the same direction meanwhile, the link works.
@@ -325,12 +339,12 @@ impl LinkTable {
         };
 
         // The probe may have succeeded before the fault that began the present round.
-        if began_in < self.round {
+        if probe_round < self.round {
             measured.expire();
         }
 
         if measured != peer.measured {
-            self.changes += 1;
+            self.change_count += 1;
         }
         peer.measured = measured;
     }
@@ -344,7 +358,7 @@ mod tests {
     fn probing() -> LinkTable {
         let mut table = LinkTable::new(1);
         table.set_peers(&[(2, String::new())].into());
-        table.peers.get_mut(&2).unwrap().probe = Some(ProbeControl::default());
+        table.peers.get_mut(&2).unwrap().probe = Some(TrafficDuringProbe::default());
         table
     }
 
@@ -367,7 +381,7 @@ mod tests {
     #[test]
     fn a_probe_that_a_pause_has_interrupted_fails_no_link() {
         let mut table = probing();
-        table.note_silence(2);
+        table.record_silence(2);
         assert!(table.is_broken(1, 2));
         table.receive(2, report(0), Direction::Incoming);
         table.end_probe(2, 0, Measurement::NoConnection);
@@ -394,8 +408,8 @@ mod tests {
             (Measurement::EchoLost, Direction::Incoming, false),
         ] {
             let mut table = probing();
-            let control = table.peers.get_mut(&2).unwrap().probe.as_mut().unwrap();
-            control.large_messages[passed as usize] = true;
+            let traffic = table.peers.get_mut(&2).unwrap().probe.as_mut().unwrap();
+            traffic.large_messages[passed as usize] = true;
             table.end_probe(2, 0, reached);
             assert_eq!(table.is_broken(1, 2), is_broken, "{reached:?} after {passed:?}");
         }
@@ -432,7 +446,7 @@ mod tests {
     #[test]
     fn a_silent_peer_and_the_round_of_a_report_end_all_proofs_but_no_failure() {
         let causes: [fn(&mut LinkTable); 2] = [
-            |table| table.note_silence(3),
+            |table| table.record_silence(3),
             |table| _ = table.receive(3, LinkReport { from: 3, ..report(1) }, Direction::Incoming),
         ];
         for begin_round in causes {
@@ -452,9 +466,9 @@ mod tests {
     fn a_report_counts_only_while_its_sender_is_heard() {
         let mut table = with_report_about_third([Measurement::NoConnection; 2]);
         assert!(!table.has_hidden_member());
-        table.note_silence(3);
+        table.record_silence(3);
         assert!(table.is_broken(2, 3) && table.has_hidden_member());
-        table.note_silence(2);
+        table.record_silence(2);
         assert!(!table.is_broken(2, 3) && !table.has_hidden_member());
     }
 }

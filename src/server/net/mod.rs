@@ -8,7 +8,7 @@
 //! - [`dialer`]: host names, and their last known addresses
 //! - [`transport`]: all connections of a node, dialled and accepted
 //! - [`shared`]: what a node knows about its peers, which every handshake consults
-//! - [`unproven`]: the limit on unauthenticated connections
+//! - [`unauthenticated`]: the limit on unauthenticated connections
 //! - [`handshake`]: the first frames of a connection, in which two nodes identify each other
 //! - [`incoming`]: the limit on accepted connections
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
@@ -38,7 +38,7 @@ pub mod security;
 pub mod shared;
 pub mod tls;
 pub mod transport;
-mod unproven;
+mod unauthenticated;
 
 #[cfg(test)]
 pub mod tests;

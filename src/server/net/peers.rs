@@ -104,29 +104,29 @@ impl RejectionLog {
 
     /// Records that a peer has rejected this node.
     pub(super) fn add_by_peer(&self, peer: NodeId, rejection: PeerRejection) {
-        self.0.send_if_modified(|all| {
+        self.0.send_if_modified(|rejections| {
             // A node that is contacting its seeds already logs what it is waiting for.
-            if peer == NO_ID || all.by_peers.get(&peer) == Some(&rejection) {
+            if peer == NO_ID || rejections.by_peers.get(&peer) == Some(&rejection) {
                 return false;
             }
 
             tracing::error!(peer, "handshake rejected by the peer: {}", rejection.reason);
-            all.by_peers.insert(peer, rejection);
+            rejections.by_peers.insert(peer, rejection);
             true
         });
     }
 
     /// Records that this node has rejected a peer.
     pub(super) fn add_by_me(&self, peer: NodeId, reason: &str) {
-        self.0.send_if_modified(|all| {
-            match all.by_me.get(&peer) {
+        self.0.send_if_modified(|rejections| {
+            match rejections.by_me.get(&peer) {
                 Some(known) if known == reason => return false,
-                None if all.by_me.len() >= REJECTIONS_MAX => return false,
+                None if rejections.by_me.len() >= REJECTIONS_MAX => return false,
                 Some(_) | None => {}
             }
 
             tracing::warn!(peer, "handshake rejected: {reason}");
-            all.by_me.insert(peer, reason.to_owned());
+            rejections.by_me.insert(peer, reason.to_owned());
             true
         });
     }
@@ -134,23 +134,25 @@ impl RejectionLog {
     /// Records that a member of a running cluster has dialled this node, which has no cluster yet.
     /// That holds off a bootstrap (protocol T4).
     pub(super) fn set_claimed(&self, by: NodeId) {
-        self.0.send_modify(|all| all.claimed = Some((by, Instant::now())));
+        self.0.send_modify(|rejections| rejections.claimed = Some((by, Instant::now())));
     }
 
     /// Records the first node of another cluster that dials this node as a member (protocol T11).
     pub(super) fn set_foreign(&self, member: ForeignMember) {
-        self.0.send_if_modified(|all| {
-            let is_first = all.foreign.is_none();
-            all.foreign.get_or_insert(member);
-            is_first
+        self.0.send_if_modified(|rejections| {
+            if rejections.foreign.is_some() {
+                return false;
+            }
+            rejections.foreign = Some(member);
+            true
         });
     }
 
     /// Forgets a peer's rejections after a successful handshake.
     pub(super) fn clear(&self, peer: NodeId) {
-        self.0.send_if_modified(|all| {
-            let by_peer = all.by_peers.remove(&peer).is_some();
-            let by_me = all.by_me.remove(&peer).is_some();
+        self.0.send_if_modified(|rejections| {
+            let by_peer = rejections.by_peers.remove(&peer).is_some();
+            let by_me = rejections.by_me.remove(&peer).is_some();
             by_peer || by_me
         });
     }
@@ -206,35 +208,43 @@ pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Default)]
 pub(super) struct RemovedNodes {
     /// False while the set is empty, which is the usual case. Frames then avoid taking the lock.
-    is_used: Arc<AtomicBool>,
-    since: Arc<RwLock<BTreeMap<NodeId, Instant>>>,
+    has_nodes: Arc<AtomicBool>,
+    removed_at: Arc<RwLock<BTreeMap<NodeId, Instant>>>,
     /// The delay before a removal takes effect for this clone.
-    delay: Duration,
+    grace_period: Duration,
 }
 
 impl RemovedNodes {
     /// Adds a node. This also affects connections that are already open.
     pub(super) fn add(&self, node: NodeId) {
-        self.since.write().expect("no panic while held").entry(node).or_insert_with(Instant::now);
-        self.is_used.store(true, Ordering::Release);
+        self.removed_at
+            .write()
+            .expect("no panic while held")
+            .entry(node)
+            .or_insert_with(Instant::now);
+        self.has_nodes.store(true, Ordering::Release);
     }
 
     /// Returns the set as an open connection sees it. Only `ap` operations get a grace period.
     pub(super) fn for_purpose(&self, purpose: Purpose) -> Self {
         Self {
-            delay: if purpose == Purpose::Operations { LEAVE_TIMEOUT } else { Duration::ZERO },
+            grace_period: if purpose == Purpose::Operations {
+                LEAVE_TIMEOUT
+            } else {
+                Duration::ZERO
+            },
             ..self.clone()
         }
     }
 
     /// Returns whether a node was removed, and this clone's delay has passed since.
     pub(super) fn contains(&self, node: NodeId) -> bool {
-        if !self.is_used.load(Ordering::Acquire) {
+        if !self.has_nodes.load(Ordering::Acquire) {
             return false;
         }
 
-        let since = self.since.read().expect("no panic while held").get(&node).copied();
-        since.is_some_and(|since| since.elapsed() >= self.delay)
+        let removed_at = self.removed_at.read().expect("no panic while held").get(&node).copied();
+        removed_at.is_some_and(|at| at.elapsed() >= self.grace_period)
     }
 
     /// Fails if the node was removed.
@@ -252,7 +262,7 @@ impl RemovedNodes {
 pub(super) struct ConnectionGuard {
     removed: RemovedNodes,
     /// True once the peer has been rejected, or a newer incarnation of it has connected.
-    is_ended: Arc<AtomicBool>,
+    is_closed: Arc<AtomicBool>,
     /// True once the peer's CA or cluster key is no longer trusted.
     pub is_withdrawn: Option<watch::Receiver<bool>>,
 }
@@ -260,13 +270,13 @@ pub(super) struct ConnectionGuard {
 impl ConnectionGuard {
     /// Returns the guard for a handshake, which fails only if the peer is removed.
     pub(super) fn new(removed: RemovedNodes) -> Self {
-        Self { removed, is_ended: Arc::default(), is_withdrawn: None }
+        Self { removed, is_closed: Arc::default(), is_withdrawn: None }
     }
 
     /// Fails if the connection must be closed.
     pub(super) fn check(&self, peer: NodeId) -> io::Result<()> {
         let is_withdrawn = self.is_withdrawn.as_ref().is_some_and(|flag| *flag.borrow());
-        if is_withdrawn || self.is_ended.load(Ordering::Relaxed) {
+        if is_withdrawn || self.is_closed.load(Ordering::Relaxed) {
             let reason = format!("server {peer} has to dial again");
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
         }
@@ -284,14 +294,14 @@ pub(super) struct ConnectionsByPeer(Mutex<BTreeMap<NodeId, StopSignals>>);
 /// The means to close all current connections of one peer.
 #[derive(Default)]
 struct StopSignals {
-    is_ended: Arc<AtomicBool>,
+    is_closed: Arc<AtomicBool>,
     /// The signals that make the readers stop.
     readers: Vec<Weak<Notify>>,
 }
 
 impl ConnectionsByPeer {
     /// Returns the guard for a new connection, given the signal that makes its reader stop.
-    pub(super) fn guard(
+    pub(super) fn add(
         &self,
         peer: NodeId,
         removed: RemovedNodes,
@@ -300,20 +310,20 @@ impl ConnectionsByPeer {
         let mut peers = self.0.lock().expect("no panic while held");
 
         // Anybody can claim any id, so only ids with a connection are kept.
-        peers.retain(|_, signals| Arc::strong_count(&signals.is_ended) > 1);
+        peers.retain(|_, signals| Arc::strong_count(&signals.is_closed) > 1);
 
         let signals = peers.entry(peer).or_default();
         signals.readers.retain(|reader| reader.strong_count() > 0);
         signals.readers.push(stop_reader);
-        ConnectionGuard { removed, is_ended: signals.is_ended.clone(), is_withdrawn: None }
+        ConnectionGuard { removed, is_closed: signals.is_closed.clone(), is_withdrawn: None }
     }
 
     /// Closes the peer's currently open connections.
-    pub(super) fn end(&self, peer: NodeId) {
+    pub(super) fn close_all(&self, peer: NodeId) {
         let Some(signals) = self.0.lock().expect("no panic while held").remove(&peer) else {
             return;
         };
-        signals.is_ended.store(true, Ordering::Relaxed);
+        signals.is_closed.store(true, Ordering::Relaxed);
 
         // A peer that loses power does not close its connections, so no frame would wake a reader.
         for reader in signals.readers.iter().filter_map(Weak::upgrade) {

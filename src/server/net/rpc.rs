@@ -30,7 +30,7 @@ const UNREAD_BYTES_MAX: usize = 4 * FRAME_LEN_MAX;
 const IN_PROGRESS_BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
 /// The minimum size that is charged for a request, because processing it takes memory too.
 const REQUEST_COST_MIN: usize = 4 * 1_024;
-const LATE_CHECK_PERIOD: Duration = Duration::from_millis(200);
+const OVERDUE_CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// An overdue response closes the connection only after this long without any response. With a
 /// shorter time, one caller's short deadline would fail the requests of all callers.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -94,13 +94,13 @@ impl Request {
     }
 
     /// Moves the request from `QUEUED` to another state. Returns false if it is no longer `QUEUED`.
-    fn leave_queue(&self, to: u8) -> bool {
+    fn try_leave_queue(&self, to: u8) -> bool {
         self.state.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
     /// Fails the request with [`RpcError::NotSent`], if it is still queued.
     fn withdraw(&self) {
-        if self.leave_queue(WITHDRAWN) {
+        if self.try_leave_queue(WITHDRAWN) {
             self.finish(Err(RpcError::NotSent));
         }
     }
@@ -133,13 +133,13 @@ impl RpcClient {
             return Err(RpcError::Overloaded);
         }
 
-        match timeout_at(deadline, responded).await {
-            Ok(Ok(result)) => result,
-            // The deadline has passed, or the queue was dropped. The outcome is certain only if the
-            // request can still be withdrawn.
-            Ok(Err(_)) | Err(_) if request.leave_queue(WITHDRAWN) => Err(RpcError::NotSent),
-            Ok(Err(_)) | Err(_) => Err(RpcError::Lost),
+        if let Ok(Ok(result)) = timeout_at(deadline, responded).await {
+            return result;
         }
+
+        // No response came in time. The outcome is certain only if the request can be withdrawn.
+        let is_withdrawn = request.try_leave_queue(WITHDRAWN);
+        if is_withdrawn { Err(RpcError::NotSent) } else { Err(RpcError::Lost) }
     }
 }
 
@@ -184,19 +184,24 @@ impl RpcQueue {
         reading.spawn(read_responses(reader, on_response, in_flight.clone()));
 
         let mut batch = self.first.take().into_iter().collect::<Vec<_>>();
-        let mut late_check = interval(LATE_CHECK_PERIOD);
-        late_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut next_id = 0;
+        let mut overdue_check = interval(OVERDUE_CHECK_PERIOD);
+        overdue_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_id = 0;
 
-        // Send what has been queued. Then wait for more requests, for the connection to break, or
-        // for the next check of overdue responses.
-        while send(&mut writer, &mut batch, &mut next_id, &in_flight).await.is_ok() {
+        loop {
+            let sent = send_batch(&mut writer, &mut batch, &mut last_id, &in_flight).await;
+            if sent.is_err() {
+                break;
+            }
+
+            // Wait for more requests, for the connection to break, or for the next check of overdue
+            // responses. A count of 0 means that all clients have been dropped.
             let is_awaiting = !in_flight.lock().expect("no panic while held").requests.is_empty();
             tokio::select! {
                 count = self.queue.recv_many(&mut batch, BATCH_LEN_MAX) => if count == 0 { break },
                 _ = reading.join_next() => break,
-                _ = late_check.tick(), if is_awaiting => {
-                    if in_flight.lock().expect("no panic while held").has_failed(late) {
+                _ = overdue_check.tick(), if is_awaiting => {
+                    if in_flight.lock().expect("no panic while held").must_close(late) {
                         break;
                     }
                 }
@@ -209,14 +214,14 @@ impl RpcQueue {
             request.withdraw();
         }
         let lost = std::mem::take(&mut in_flight.lock().expect("no panic while held").requests);
-        for (request, _) in lost.into_values() {
-            request.finish(Err(RpcError::Lost));
+        for sent in lost.into_values() {
+            sent.request.finish(Err(RpcError::Lost));
         }
     }
 
     /// Dials a peer and sends the requests over that connection. After a dial has timed out,
     /// requests fail immediately until the peer responds.
-    async fn connect(
+    async fn dial_and_carry(
         mut self,
         transport: PeerTransport,
         peer: NodeId,
@@ -276,9 +281,9 @@ impl RpcClients {
     /// there is no connection yet, the peer is dialled at this address.
     pub fn connect(&self, peers: impl IntoIterator<Item = (NodeId, String)>) -> Vec<RpcClient> {
         let mut open = self.open.lock().expect("no panic while held");
-        let mut former = std::mem::take(&mut *open);
+        let mut previous = std::mem::take(&mut *open);
         for (peer, addr) in peers {
-            let client = match former.remove(&peer) {
+            let client = match previous.remove(&peer) {
                 Some(client) if client.is_open() => client,
                 Some(_) | None => self.spawn_client(peer, addr),
             };
@@ -290,50 +295,63 @@ impl RpcClients {
     /// Returns a new client, whose task dials the peer and ends with that one connection.
     fn spawn_client(&self, peer: NodeId, addr: String) -> RpcClient {
         let (client, queue) = client(self.queue_len_max);
-        tokio::spawn(queue.connect(self.transport.clone(), peer, addr, self.purpose, self.late));
+        tokio::spawn(queue.dial_and_carry(
+            self.transport.clone(),
+            peer,
+            addr,
+            self.purpose,
+            self.late,
+        ));
         client
     }
 }
 
 /// Requests that were sent over a connection and await a response.
 struct InFlight {
-    /// The requests by id, with the time at which each was sent.
-    requests: BTreeMap<u64, (Arc<Request>, Instant)>,
+    /// The requests by id.
+    requests: BTreeMap<u64, SentRequest>,
+    /// The time of the last response, or else the time at which the connection was put to use.
     last_response: Instant,
+}
+
+struct SentRequest {
+    request: Arc<Request>,
+    sent_at: Instant,
 }
 
 impl InFlight {
     /// Returns whether the connection must be closed because of an overdue response.
-    fn has_failed(&self, late: LateResponse) -> bool {
+    fn must_close(&self, late: LateResponse) -> bool {
         let now = Instant::now();
-        let mut overdue = self.requests.values().filter(|(request, _)| request.deadline < now);
+        let mut overdue = self.requests.values().filter(|sent| sent.request.deadline < now);
         match late {
             LateResponse::ClosesConnection => overdue.next().is_some(),
-            LateResponse::ClosesSilentConnection => {
-                overdue.any(|(_, sent)| now - self.last_response.max(*sent) > SILENCE_TIMEOUT)
-            }
+            LateResponse::ClosesSilentConnection => overdue.any(|sent| {
+                let silent_since = self.last_response.max(sent.sent_at);
+                now - silent_since > SILENCE_TIMEOUT
+            }),
         }
     }
 }
 
 /// Sends the requests of a batch that have not been withdrawn, and empties the batch.
-async fn send(
+async fn send_batch(
     writer: &mut ConnectionWriter,
     batch: &mut Vec<Arc<Request>>,
-    next_id: &mut u64,
+    last_id: &mut u64,
     in_flight: &Mutex<InFlight>,
 ) -> std::io::Result<()> {
     // From here on these requests may arrive, even if the write fails.
-    batch.retain(|request| request.leave_queue(SENT));
+    batch.retain(|request| request.try_leave_queue(SENT));
 
     // Register the requests before writing them, because a response can arrive immediately.
     let mut payloads = Vec::with_capacity(batch.len());
     {
         let mut in_flight = in_flight.lock().expect("no panic while held");
         for request in batch.drain(..) {
-            *next_id += 1;
-            payloads.push(with_id(*next_id, &request.payload));
-            in_flight.requests.insert(*next_id, (request, Instant::now()));
+            *last_id += 1;
+            payloads.push(prepend_id(*last_id, &request.payload));
+            in_flight.requests.insert(*last_id, SentRequest { request, sent_at: Instant::now() });
         }
     }
 
@@ -352,14 +370,14 @@ async fn read_responses(
 
         let mut in_flight = in_flight.lock().expect("no panic while held");
         in_flight.last_response = Instant::now();
-        if let Some((request, _)) = in_flight.requests.remove(&id) {
-            request.finish(Ok(response));
+        if let Some(sent) = in_flight.requests.remove(&id) {
+            sent.request.finish(Ok(response));
         }
     }
 }
 
 /// Returns the frame of a request or response: the id, followed by the payload.
-fn with_id(id: u64, payload: &[u8]) -> Bytes {
+fn prepend_id(id: u64, payload: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(ID_LEN + payload.len());
     bytes.put_u64_le(id);
     bytes.extend_from_slice(payload);
@@ -375,10 +393,10 @@ fn split_id(bytes: Bytes) -> Option<(u64, Bytes)> {
 /// Serves the requests that peers send over these connections. Calls `respond` in request order,
 /// and awaits the returned futures concurrently. If `respond` returns `None`, the connection is
 /// closed.
-pub async fn serve<F, A>(mut accepted: mpsc::Receiver<Connection>, respond: F)
+pub async fn serve<Respond, Responding>(mut accepted: mpsc::Receiver<Connection>, respond: Respond)
 where
-    F: Fn(NodeId, &[u8]) -> Option<A> + Clone + Send + Sync + 'static,
-    A: Future<Output = Bytes> + Send + 'static,
+    Respond: Fn(NodeId, &[u8]) -> Option<Responding> + Clone + Send + Sync + 'static,
+    Responding: Future<Output = Bytes> + Send + 'static,
 {
     let mut open = JoinSet::new();
     while let Some(connection) = accepted.recv().await {
@@ -395,7 +413,7 @@ type QueuedResponse = (Bytes, OwnedSemaphorePermit);
 struct ResponseQueue {
     sender: mpsc::Sender<QueuedResponse>,
     /// One permit for each byte that may still be queued.
-    unread_bytes: Arc<Semaphore>,
+    free_bytes: Arc<Semaphore>,
     /// Notified when a response does not fit.
     overflow: Arc<Notify>,
 }
@@ -404,24 +422,24 @@ impl ResponseQueue {
     /// Queues a response. If it does not fit, the connection is closed: waiting for room would keep
     /// the response in memory, and a peer that never reads could pile up more (protocol T7).
     async fn push(&self, response: Bytes) {
-        match self.unread_bytes.clone().try_acquire_many_owned(response.len() as u32) {
-            Ok(unread) => _ = self.sender.send((response, unread)).await,
+        match self.free_bytes.clone().try_acquire_many_owned(response.len() as u32) {
+            Ok(permit) => _ = self.sender.send((response, permit)).await,
             Err(_) => self.overflow.notify_one(),
         }
     }
 }
 
 /// Serves one connection until it breaks, or until the peer misbehaves.
-async fn serve_connection<F, A>(connection: Connection, respond: F)
+async fn serve_connection<Respond, Responding>(connection: Connection, respond: Respond)
 where
-    F: Fn(NodeId, &[u8]) -> Option<A>,
-    A: Future<Output = Bytes> + Send + 'static,
+    Respond: Fn(NodeId, &[u8]) -> Option<Responding>,
+    Responding: Future<Output = Bytes> + Send + 'static,
 {
     let Connection { peer, reader, writer, .. } = connection;
     let (sender, queued) = mpsc::channel(RESPONSES_MAX);
     let overflow = Arc::new(Notify::new());
-    let unread_bytes = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
-    let responses = ResponseQueue { sender, unread_bytes, overflow: overflow.clone() };
+    let free_bytes = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
+    let responses = ResponseQueue { sender, free_bytes, overflow: overflow.clone() };
 
     tokio::select! {
         () = write_responses(writer, queued) => {}
@@ -432,14 +450,14 @@ where
 }
 
 /// Reads requests, and spawns a task for each that queues its response.
-async fn read_requests<F, A>(
+async fn read_requests<Respond, Responding>(
     peer: NodeId,
     mut reader: ConnectionReader,
-    respond: F,
+    respond: Respond,
     responses: ResponseQueue,
 ) where
-    F: Fn(NodeId, &[u8]) -> Option<A>,
-    A: Future<Output = Bytes> + Send + 'static,
+    Respond: Fn(NodeId, &[u8]) -> Option<Responding>,
+    Responding: Future<Output = Bytes> + Send + 'static,
 {
     let in_progress_bytes = Arc::new(Semaphore::new(IN_PROGRESS_BYTES_MAX));
     while let Ok(frame) = reader.recv().await {
@@ -447,7 +465,10 @@ async fn read_requests<F, A>(
         let cost = frame.len().max(REQUEST_COST_MIN) as u32;
         let Ok(permit) = in_progress_bytes.clone().acquire_many_owned(cost).await else { return };
 
-        let request = split_id(frame).and_then(|(id, bytes)| Some((id, respond(peer, &bytes)?)));
+        let request = match split_id(frame) {
+            Some((id, payload)) => respond(peer, &payload).map(|responding| (id, responding)),
+            None => None,
+        };
         let Some((id, responding)) = request else {
             return tracing::warn!(peer, "a request cannot be read");
         };
@@ -455,7 +476,7 @@ async fn read_requests<F, A>(
         // A slow request must not delay the responses to later ones.
         let responses = responses.clone();
         tokio::spawn(contained(async move {
-            let response = with_id(id, &responding.await);
+            let response = prepend_id(id, &responding.await);
             responses.push(response).await;
             drop(permit);
         }));
@@ -466,12 +487,12 @@ async fn read_requests<F, A>(
 async fn write_responses(mut writer: ConnectionWriter, mut queued: mpsc::Receiver<QueuedResponse>) {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
-        let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) = batch.drain(..).unzip();
+        let (payloads, permits): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) = batch.drain(..).unzip();
         if writer.send_all(&payloads).await.is_err() {
             return;
         }
 
         // The bytes count until they have been written.
-        drop(unread);
+        drop(permits);
     }
 }

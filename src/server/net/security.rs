@@ -36,7 +36,7 @@ impl PeerEvidence {
 impl PeerSecurity {
     /// Returns a flag that is set when the CA or the key behind the evidence is withdrawn (protocol
     /// T1). The reader stops too, so that an idle connection is reopened before it is needed.
-    pub(super) fn watch(
+    pub(super) fn watch_for_withdrawal(
         &self,
         evidence: PeerEvidence,
         stop_reader: Weak<Notify>,
@@ -50,7 +50,7 @@ impl PeerSecurity {
                 // The connection has closed, and nobody reads the flag any more.
                 () = withdraw.closed() => return,
                 () = tls.withdrawn(|tls| tls.trusts(&certificate)) => {}
-                () = keys.withdrawn(|keys| keys.is_proved(&statement, &proof)) => {}
+                () = keys.withdrawn(|keys| keys.accepts_proof(&statement, &proof)) => {}
             }
 
             withdraw.send_replace(true);

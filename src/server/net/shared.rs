@@ -26,13 +26,13 @@ use super::security::{PeerEvidence, PeerSecurity};
 use crate::env::network::{ReadHalf, Transport, WriteHalf};
 
 /// Maximum frame length on a connection for short messages. It fits the addresses of 1,000 nodes.
-const BRIEF_LEN_MAX: usize = 256 * 1024;
+const SHORT_FRAME_LEN_MAX: usize = 256 * 1024;
 
 /// The state that all clones of `PeerTransport` share with the handshakes.
 ///
 /// - The identity never changes. A node that learns its cluster starts over with new state.
 /// - Handshakes run concurrently, even with the same peer, and no lock is held across an await. A
-///   handshake that has waited may have read an outdated incarnation, so `admit_start` lets the
+///   handshake that has waited may have read an outdated incarnation, so `admit_incarnation` lets the
 ///   admission rule compare and record it in one step.
 /// - A handshake updates `infos` and `addresses` only after it has passed all checks, so a rejected
 ///   process cannot redirect the dials to a member.
@@ -43,7 +43,7 @@ pub(super) struct Shared {
     pub faults: FaultTable,
     pub removed: RemovedNodes,
     /// The address at which this node listens.
-    pub at: SocketAddr,
+    pub local_addr: SocketAddr,
     /// The receiver of the accepted connections for each purpose.
     pub acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Connection>>>,
     /// Rejected handshakes, by peer.
@@ -53,20 +53,20 @@ pub(super) struct Shared {
     /// Peer addresses that override the addresses in the Raft log.
     pub addresses: Mutex<BTreeMap<NodeId, String>>,
     /// Until a rule is set, every peer counts as a member.
-    pub rule: OnceLock<Arc<dyn AdmissionRule>>,
+    pub admission_rule: OnceLock<Arc<dyn AdmissionRule>>,
     pub leader_source: OnceLock<Box<dyn Fn() -> Option<NodeId> + Send + Sync>>,
     /// Incarnations that ran on a copy of a running node's data directory, each with its rejection
     /// message. They must not replace the original while the original restarts.
-    pub copies: Mutex<VecDeque<(u64, String)>>,
+    pub rejected_copies: Mutex<VecDeque<(u64, String)>>,
     /// All connections, by peer.
-    pub open: ConnectionsByPeer,
+    pub connections: ConnectionsByPeer,
     /// Notified when the admission rule may give a different result than before.
     pub members_changed: watch::Sender<()>,
     pub security: Option<PeerSecurity>,
     pub incoming: IncomingConnections,
     /// Rejected connections that belong to no known node.
-    pub rejected: RejectedConnections,
-    pub table: watch::Sender<LinkTable>,
+    pub rejected_connections: RejectedConnections,
+    pub link_table: watch::Sender<LinkTable>,
     /// The listener, and the responder to probes.
     pub tasks: Mutex<Vec<AbortHandle>>,
 }
@@ -121,20 +121,21 @@ impl Shared {
     }
 
     /// Wraps the receiving half of a stream, with the frame limit of its purpose.
-    pub(super) fn reader(
+    pub(super) fn new_reader(
         &self,
         peer: NodeId,
         purpose: Purpose,
         reader: ReadHalf,
         buffer: BytesMut,
     ) -> ConnectionReader {
-        let len_max = if purpose.is_brief() { BRIEF_LEN_MAX } else { FRAME_LEN_MAX };
+        let len_max =
+            if purpose.has_only_short_messages() { SHORT_FRAME_LEN_MAX } else { FRAME_LEN_MAX };
         let guard = ConnectionGuard::new(self.removed.for_purpose(purpose));
         ConnectionReader::new(peer, reader, buffer, len_max, self.faults.clone(), guard)
     }
 
     /// Turns a stream into a [`Connection`] after a successful handshake.
-    pub(super) fn connection(
+    pub(super) fn new_connection(
         &self,
         peer: AdmittedPeer,
         purpose: Purpose,
@@ -144,10 +145,11 @@ impl Shared {
         let AdmittedPeer { id: peer, incarnation, name, memory, version, evidence } = peer;
 
         // Both halves get the same guard, so that neither outlives this node's trust in the peer.
-        let mut guard =
-            self.open.guard(peer, self.removed.for_purpose(purpose), reader.stop_signal());
+        let removed = self.removed.for_purpose(purpose);
+        let mut guard = self.connections.add(peer, removed, reader.stop_signal());
         if let (Some(security), Some(evidence)) = (&self.security, evidence) {
-            guard.is_withdrawn = Some(security.watch(evidence, reader.stop_signal()));
+            guard.is_withdrawn =
+                Some(security.watch_for_withdrawal(evidence, reader.stop_signal()));
         }
 
         let writer = ConnectionWriter::new(peer, writer, self.faults.clone(), guard.clone());
@@ -157,7 +159,7 @@ impl Shared {
             peer_name: name,
             peer_memory: memory,
             version,
-            reader: reader.guarded_by(guard),
+            reader: reader.with_guard(guard),
             writer,
         }
     }
@@ -168,8 +170,8 @@ impl Shared {
     }
 
     /// Returns the name of a member.
-    pub(super) fn name(&self, peer: NodeId) -> Option<String> {
-        self.rule.get()?.name(peer)
+    pub(super) fn member_name(&self, peer: NodeId) -> Option<String> {
+        self.admission_rule.get()?.name(peer)
     }
 
     /// Proves that this node has the cluster key. Returns `None` if the cluster has no key.
@@ -180,68 +182,77 @@ impl Shared {
     /// Checks that a peer has proved that it has the cluster key, if the cluster has one.
     pub(super) fn check_key(
         &self,
-        peer: &str,
+        label: &str,
         statement: &[u8],
         proof: Option<KeyProof>,
     ) -> Result<(), String> {
         let Some(security) = &self.security else { return Ok(()) };
         let keys = security.keys.load();
-        if proof.is_some_and(|proof| keys.is_proved(statement, &proof)) {
+        if proof.is_some_and(|proof| keys.accepts_proof(statement, &proof)) {
             return Ok(());
         }
 
         let me = self.describe_me();
         Err(format!(
-            "{peer} and {me} have different cluster keys: give all servers the same \
+            "{label} and {me} have different cluster keys: give all servers the same \
              --cluster-key-file"
         ))
     }
 
     /// Returns an error message if the node was removed from the cluster.
-    pub(super) fn removal(&self, node: NodeId) -> Option<String> {
+    pub(super) fn removal_message(&self, node: NodeId) -> Option<String> {
         self.removed.contains(node).then(|| removed_from_cluster(node))
     }
 
     /// Applies the admission rule to a peer.
     pub(super) fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
-        self.rule.get().map_or(Admission::Member, |rule| rule.admission(peer, info, purpose))
+        match self.admission_rule.get() {
+            Some(rule) => rule.admission(peer, info, purpose),
+            None => Admission::Member,
+        }
     }
 
     /// Returns whether this node's data directory lists this incarnation.
-    pub(super) fn has_start(&self, start: u64) -> bool {
-        self.rule.get().is_none_or(|rule| rule.has_start(start))
+    pub(super) fn lists_incarnation(&self, incarnation: u64) -> bool {
+        self.admission_rule.get().is_none_or(|rule| rule.has_start(incarnation))
     }
 
     /// Returns the incarnation that a peer's data directory must list. Bootstrap connections are
     /// exempt, because anybody may open one.
-    pub(super) fn last_start(&self, peer: NodeId, purpose: Purpose) -> Option<u64> {
-        if purpose == Purpose::Bootstrap { None } else { self.rule.get()?.last_start(peer) }
+    pub(super) fn known_incarnation(&self, peer: NodeId, purpose: Purpose) -> Option<u64> {
+        if purpose == Purpose::Bootstrap {
+            None
+        } else {
+            self.admission_rule.get()?.last_start(peer)
+        }
     }
 
     /// Completes the admission of a peer that has reported whether its data directory lists the
     /// incarnation `known` (protocol T9).
-    pub(super) fn admit_start(
+    pub(super) fn admit_incarnation(
         &self,
         admission: Admission,
         peer: NodeId,
         info: &NodeInfo,
         known: Option<u64>,
-        has_known: bool,
+        lists_known: bool,
     ) -> io::Result<Admission> {
-        let is_checked = match admission {
+        let needs_check = match admission {
             Admission::Member => true,
             // Do not record incarnations of unknown nodes, or anybody could lock out a node id.
             Admission::Guest | Admission::Later => known.is_some(),
             Admission::Rejected(_) => false,
         };
-        if !is_checked {
+        if !needs_check {
             return Ok(admission);
         }
-        let (Some(rule), Some(start)) = (self.rule.get(), info.start) else { return Ok(admission) };
+        let (Some(rule), Some(new)) = (self.admission_rule.get(), info.start) else {
+            return Ok(admission);
+        };
 
         // The peer's data directory was rolled back. Wiping it is good advice only if the cluster
         // has a leader other than that peer.
-        if !has_known {
+        if !lists_known {
             let reason = match self.leader_source.get().and_then(|leader| leader()) {
                 Some(leader) if leader != peer => older_copy(peer),
                 Some(_) | None => older_copy_may_lead(peer, self.identity.node),
@@ -251,11 +262,12 @@ impl Shared {
 
         // `known` may be out of date. If a concurrent handshake has already admitted this
         // incarnation, its connection must not be closed below.
-        let has_restarted = rule.last_start(peer).is_some_and(|last| last != start);
+        let has_restarted = rule.last_start(peer).is_some_and(|last| last != new);
 
         // Two copies of a directory list the same incarnations. Only the first to respond is
         // admitted.
-        if !rule.note_start(peer, known, start) {
+        let is_recorded = rule.note_start(peer, known, new);
+        if !is_recorded {
             return Err(io::Error::other(format!(
                 "another process has connected as server {peer} in the meantime"
             )));
@@ -263,7 +275,7 @@ impl Shared {
 
         // The previous incarnation may still be running on another copy of the directory.
         if has_restarted {
-            self.open.end(peer);
+            self.connections.close_all(peer);
         }
         Ok(admission)
     }

@@ -59,15 +59,15 @@ impl HttpTls {
     pub fn read(cert: &Path, key: &Path, client_ca: Option<&Path>) -> Result<Self, TlsError> {
         let client_verifier = match client_ca {
             None => WebPkiClientVerifier::no_client_auth(),
-            Some(ca) => client_verifier(roots(ca)?).map_err(|e| unfit(ca, e))?,
+            Some(ca) => new_client_verifier(read_roots(ca)?).map_err(|e| unfit_error(ca, e))?,
         };
 
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .expect("the provider knows the usual versions")
             .with_client_cert_verifier(client_verifier.clone())
-            .with_single_cert(certificates(cert)?, private_key(key)?)
-            .map_err(|e| unfit(cert, format!("{e} (its key: {})", key.display())))?;
+            .with_single_cert(read_certificates(cert)?, read_private_key(key)?)
+            .map_err(|e| unfit_error(cert, format!("{e} (its key: {})", key.display())))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Self { config: Arc::new(config), client_verifier })
     }
@@ -80,7 +80,7 @@ impl HttpTls {
 }
 
 /// Returns a verifier that requires a client certificate from one of these CAs.
-fn client_verifier(
+fn new_client_verifier(
     roots: RootCertStore,
 ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()
@@ -91,19 +91,20 @@ fn client_verifier(
 pub fn verify_http_certificate(cert: &Path) -> Result<(), TlsError> {
     // The verifier checks the certificate itself before it looks for an issuer.
     let verifier = AuthorityVerifier::new(RootCertStore::empty());
-    let Err(error) = verifier.verify_chain(&certificates(cert)?[..1], UnixTime::now()) else {
-        return Ok(());
-    };
+    let chain = read_certificates(cert)?;
+    let Err(error) = verifier.verify_chain(&chain[..1], UnixTime::now()) else { return Ok(()) };
 
-    match explain(&error, "serverAuth") {
-        Some(reason) => Err(unfit(cert, format!("clients would reject it, because {reason}"))),
+    match explain_own_defect(&error, "serverAuth") {
+        Some(reason) => {
+            Err(unfit_error(cert, format!("clients would reject it, because {reason}")))
+        }
         None => Ok(()),
     }
 }
 
 /// Explains an error that does not depend on the issuer. The verifier's own text contains the time,
 /// so it would be logged again at every check.
-fn explain(error: &rustls::Error, usage: &str) -> Option<String> {
+fn explain_own_defect(error: &rustls::Error, usage: &str) -> Option<String> {
     let rustls::Error::InvalidCertificate(error) = error else { return None };
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
@@ -120,11 +121,11 @@ fn explain(error: &rustls::Error, usage: &str) -> Option<String> {
 }
 
 /// Reads a certificate chain, which begins with the node's own certificate.
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pem = read(file)?;
+fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let pem = read_file(file)?;
     let chain = CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|e| unfit(file, e))?;
+        .map_err(|e| unfit_error(file, e))?;
     if chain.is_empty() {
         return Err(TlsError::Missing { file: file.display().to_string(), what: "certificate" });
     }
@@ -137,20 +138,20 @@ pub fn expiry(file: &Path) -> Option<u64> {
         let certificate = Certificate::from_der(&certificate).ok()?;
         Some(certificate.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
     };
-    certificates(file).ok()?.into_iter().filter_map(expires_at).min()
+    read_certificates(file).ok()?.into_iter().filter_map(expires_at).min()
 }
 
-fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     // Omit the cause, because its text might quote a part of the key.
-    PrivateKeyDer::from_pem_slice(&read(file)?)
+    PrivateKeyDer::from_pem_slice(&read_file(file)?)
         .map_err(|_| TlsError::Missing { file: file.display().to_string(), what: "private key" })
 }
 
 /// Reads the CA certificates in a file. There are several during a CA rotation.
-fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
+fn read_roots(file: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(file)? {
-        roots.add(certificate).map_err(|e| unfit(file, e))?;
+    for certificate in read_certificates(file)? {
+        roots.add(certificate).map_err(|e| unfit_error(file, e))?;
     }
     Ok(roots)
 }
@@ -159,13 +160,13 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
+fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
     #[allow(clippy::disallowed_methods, reason = "certificates are left out of the simulation")]
     fs::read(file)
         .map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })
 }
 
-fn unfit(file: &Path, reason: impl ToString) -> TlsError {
+fn unfit_error(file: &Path, reason: impl ToString) -> TlsError {
     TlsError::Unfit { file: file.display().to_string(), reason: reason.to_string() }
 }
 
@@ -198,13 +199,13 @@ pub fn certificate_name(node: &str) -> String {
 impl PeerTls {
     /// Reads this node's certificate and key, and the CA that signs its peers' certificates.
     pub fn read(cert: &Path, key: &Path, ca: &Path, me: &str) -> Result<Self, TlsError> {
-        let chain = certificates(cert)?;
-        let roots = roots(ca)?;
+        let chain = read_certificates(cert)?;
+        let roots = read_roots(ca)?;
 
         // Every peer would reject a certificate without this node's name, so report that here.
-        if !PeerCertificate::new(&chain).is_of(me) {
+        if !PeerCertificate::new(&chain).has_name_of(me) {
             let name = certificate_name(me);
-            return Err(unfit(
+            return Err(unfit_error(
                 cert,
                 format!(
                     "it does not have the DNS name {name}: use a certificate with that name, or \
@@ -213,16 +214,17 @@ impl PeerTls {
             ));
         }
 
-        let unfit_key = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
+        let unfit_key =
+            |e: rustls::Error| unfit_error(cert, format!("{e} (its key: {})", key.display()));
         let versions = [&version::TLS13];
         let has_tls13 = "the provider knows TLS 1.3";
 
-        let client_verifier = client_verifier(roots.clone()).map_err(|e| unfit(ca, e))?;
+        let client_verifier = new_client_verifier(roots.clone()).map_err(|e| unfit_error(ca, e))?;
         let mut accepting = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
             .expect(has_tls13)
             .with_client_cert_verifier(client_verifier.clone())
-            .with_single_cert(chain.clone(), private_key(key)?)
+            .with_single_cert(chain.clone(), read_private_key(key)?)
             .map_err(unfit_key)?;
 
         // The standard verifier needs the name in advance, but a node that dials a seed does not
@@ -233,7 +235,7 @@ impl PeerTls {
             .expect(has_tls13)
             .dangerous()
             .with_custom_certificate_verifier(server_verifier.clone())
-            .with_client_auth_cert(chain.clone(), private_key(key)?)
+            .with_client_auth_cert(chain.clone(), read_private_key(key)?)
             .map_err(unfit_key)?;
 
         // A resumed session would skip certificate verification, although the CA may have changed.
@@ -255,7 +257,7 @@ impl PeerTls {
         let as_server = self.server_verifier.verify_chain(&self.chain, now);
         let Err(error) = as_client.and(as_server) else { return Ok(()) };
 
-        let reason = match explain(&error, "both serverAuth and clientAuth") {
+        let reason = match explain_own_defect(&error, "both serverAuth and clientAuth") {
             Some(reason) => reason,
             None => format!(
                 "it does not verify against {} ({error}): add its CA to that file on every server, \
@@ -263,7 +265,7 @@ impl PeerTls {
                 ca.display()
             ),
         };
-        Err(unfit(cert, format!("peers would reject it, because {reason}")))
+        Err(unfit_error(cert, format!("peers would reject it, because {reason}")))
     }
 
     /// Returns whether the CA of a peer's certificate is still trusted, for either side of a
@@ -283,7 +285,8 @@ impl PeerTls {
         stream: (ReadHalf, WriteHalf),
     ) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
         let connector = TlsConnector::from(self.dialling.clone());
-        split(connector.connect(any_name(), Duplex::new(stream)).await?.into())
+        let stream = connector.connect(any_name(), Duplex::new(stream)).await?;
+        into_parts(stream.into())
     }
 
     /// Performs the TLS handshake on an accepted connection. The caller must verify the peer's
@@ -293,8 +296,20 @@ impl PeerTls {
         stream: (ReadHalf, WriteHalf),
     ) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
         let acceptor = TlsAcceptor::from(self.accepting.clone());
-        split(acceptor.accept(Duplex::new(stream)).await?.into())
+        let stream = acceptor.accept(Duplex::new(stream)).await?;
+        into_parts(stream.into())
     }
+}
+
+/// Returns the peer's certificate and the two halves of a stream, after its TLS handshake.
+fn into_parts(stream: TlsStream<Duplex>) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
+    // Both configurations require a certificate, so a successful handshake always has one.
+    let (_, session) = stream.get_ref();
+    let chain = session.peer_certificates().ok_or(io::ErrorKind::InvalidData)?;
+    let certificate = PeerCertificate::new(chain);
+
+    let (reader, writer) = split(stream);
+    Ok((certificate, reader, writer))
 }
 
 impl PeerCertificate {
@@ -304,7 +319,7 @@ impl PeerCertificate {
     }
 
     /// Returns whether the certificate has the DNS name of the node with this name.
-    pub(super) fn is_of(&self, node: &str) -> bool {
+    pub(super) fn has_name_of(&self, node: &str) -> bool {
         let Ok(cert) = ParsedCertificate::try_from(&self.chain[0]) else { return false };
         ServerName::try_from(certificate_name(node))
             .is_ok_and(|name| verify_server_name(&cert, &name).is_ok())
@@ -329,7 +344,9 @@ impl AuthorityVerifier {
 
     /// Verifies a chain that is not empty.
     fn verify_chain(&self, chain: &[CertificateDer], now: UnixTime) -> Result<(), rustls::Error> {
-        self.verify_server_cert(&chain[0], &chain[1..], &any_name(), &[], now).map(drop)
+        let ocsp_response = &[];
+        self.verify_server_cert(&chain[0], &chain[1..], &any_name(), ocsp_response, now)?;
+        Ok(())
     }
 }
 
@@ -441,14 +458,10 @@ struct Reader(Session);
 /// The sending half above TLS.
 struct Writer(Session);
 
-/// Splits a TLS stream into its two halves, and returns them with the peer's certificate.
-fn split(stream: TlsStream<Duplex>) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
-    let certificate = stream.get_ref().1.peer_certificates().map(PeerCertificate::new);
-    // Both configurations require a certificate, so a successful handshake always has one.
-    let certificate = certificate.ok_or(io::ErrorKind::InvalidData)?;
-
+/// Splits a TLS stream into halves that different tasks can use.
+pub(super) fn split(stream: TlsStream<Duplex>) -> (ReadHalf, WriteHalf) {
     let session = Arc::new(Mutex::new(stream));
-    Ok((certificate, Box::new(Reader(session.clone())), Box::new(Writer(session))))
+    (Box::new(Reader(session.clone())), Box::new(Writer(session)))
 }
 
 fn lock(session: &Session) -> MutexGuard<'_, TlsStream<Duplex>> {
@@ -486,6 +499,8 @@ impl AsyncWrite for Writer {
 /// Shuts down the sending direction when the write half is dropped, as a TCP write half does.
 impl Drop for Writer {
     fn drop(&mut self) {
-        lock(&self.0).get_mut().0.writer = None;
+        let mut session = lock(&self.0);
+        let (duplex, _) = session.get_mut();
+        duplex.writer = None;
     }
 }

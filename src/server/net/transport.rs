@@ -51,7 +51,8 @@ impl PeerTransport {
         faults: FaultTable,
     ) -> io::Result<Self> {
         let bound = network.bind(listen).await?;
-        Ok(Self::new(network, bound, identity, faults, None))
+        let security = None;
+        Ok(Self::new(network, bound, identity, faults, security))
     }
 
     /// Listens at an address that is already bound. Without `security`, traffic is not encrypted.
@@ -63,41 +64,41 @@ impl PeerTransport {
         security: Option<PeerSecurity>,
     ) -> Self {
         let shared = Arc::new(Shared {
-            table: watch::Sender::new(LinkTable::new(identity.node)),
+            link_table: watch::Sender::new(LinkTable::new(identity.node)),
             identity,
             dialer: Dialer::new(network.clone()),
             network,
             faults,
             removed: RemovedNodes::default(),
-            at: bound.at,
+            local_addr: bound.at,
             acceptors: watch::Sender::default(),
             rejections: RejectionLog::default(),
             infos: Mutex::default(),
             addresses: Mutex::default(),
-            rule: OnceLock::new(),
+            admission_rule: OnceLock::new(),
             leader_source: OnceLock::new(),
-            copies: Mutex::default(),
-            open: ConnectionsByPeer::default(),
+            rejected_copies: Mutex::default(),
+            connections: ConnectionsByPeer::default(),
             members_changed: watch::Sender::default(),
             security,
             incoming: IncomingConnections::default(),
-            rejected: RejectedConnections::default(),
+            rejected_connections: RejectedConnections::default(),
             tasks: Mutex::default(),
         });
 
         let transport = Self { shared: shared.clone() };
         let probes = transport.accept(Purpose::Probe);
-        let tasks = [
-            tokio::spawn(listener::accept_all(shared.clone(), bound.streams)).abort_handle(),
-            tokio::spawn(link_responder::respond_to_all(probes, shared.table.clone()))
-                .abort_handle(),
-        ];
+        let listening = tokio::spawn(listener::accept_all(shared.clone(), bound.streams));
+        let responding =
+            tokio::spawn(link_responder::respond_to_all(probes, shared.link_table.clone()));
+
+        let tasks = [listening.abort_handle(), responding.abort_handle()];
         shared.tasks.lock().expect("no panic while held").extend(tasks);
         transport
     }
 
     pub fn local_addr(&self) -> SocketAddr {
-        self.shared.at
+        self.shared.local_addr
     }
 
     pub fn identity(&self) -> &NodeIdentity {
@@ -139,7 +140,7 @@ impl PeerTransport {
         on_accepted: impl FnOnce(),
     ) -> Result<Connection, DialError> {
         let shared = &self.shared;
-        if let Some(reason) = shared.removal(to) {
+        if let Some(reason) = shared.removal_message(to) {
             return Err(DialError::Rejected(reason));
         }
 
@@ -198,7 +199,7 @@ impl PeerTransport {
 
     /// Sets the rule by which peers are admitted. May be called once, before any traffic.
     pub fn set_admission_rule(&self, rule: Arc<dyn AdmissionRule>) {
-        assert!(self.shared.rule.set(rule).is_ok(), "one rule, set once");
+        assert!(self.shared.admission_rule.set(rule).is_ok(), "one rule, set once");
     }
 
     /// Applies the admission rule again to the peers that wait to become members.
@@ -215,11 +216,13 @@ impl PeerTransport {
     /// Updates a peer's address to where this incarnation was found, unless the incarnation runs on
     /// a copy of the peer's data directory.
     pub async fn relocate(&self, peer: NodeId, incarnation: u64, address: &str) {
-        if let Some(known) = self.shared.last_start(peer, Purpose::Probe)
+        if let Some(known) = self.shared.known_incarnation(peer, Purpose::Probe)
             && known != incarnation
-            && self.shared.check_succession(peer, known, incarnation).await.is_err()
         {
-            return;
+            let succession = self.shared.check_succession(peer, known, incarnation).await;
+            if succession.is_err() {
+                return;
+            }
         }
 
         self.set_addresses([(peer, address.to_owned())]);
@@ -245,12 +248,12 @@ impl PeerTransport {
     /// Rejects a peer permanently, with a message for both operators, and closes its connections
     /// (protocol T9).
     pub fn reject(&self, peer: NodeId, reason: &str) {
-        if let Some(rule) = self.shared.rule.get() {
+        if let Some(rule) = self.shared.admission_rule.get() {
             rule.reject(peer, reason);
         }
 
         self.note_rejection(peer, reason);
-        self.shared.open.end(peer);
+        self.shared.connections.close_all(peer);
 
         // The peer redials immediately, and learns the reason.
         self.shared.incoming.close(peer, Purpose::Sync);
@@ -268,7 +271,7 @@ impl PeerTransport {
 
     /// Returns the connections that were rejected.
     pub fn rejected(&self) -> RejectedTraffic {
-        self.shared.rejected.traffic()
+        self.shared.rejected_connections.traffic()
     }
 
     /// Stops listening. Open connections live until they are dropped.

@@ -19,7 +19,7 @@ use crate::net::peers::{Admission, ForeignMember};
 use crate::net::security::{PeerEvidence, PeerSecurity};
 use crate::net::shared::{AdmittedPeer, DialError, Shared};
 use crate::net::tls::tls_error;
-use crate::net::unproven::UnprovenPlace;
+use crate::net::unauthenticated::UnauthenticatedSlot;
 
 /// Maximum length of the first frame, which is read before the peer is authenticated.
 const HELLO_LEN_MAX: usize = 1024;
@@ -28,7 +28,8 @@ const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
 /// The first bytes of HTTP requests.
 const HTTP_METHODS: [&[u8]; 5] = [b"GET ", b"HEAD", b"PUT ", b"POST", b"DELE"];
 /// The response to a client that has mistaken this port for the HTTP port.
-const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\n\
+const WRONG_PORT_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\n\
     Connection: close\r\n\r\n\
     {\"title\":\"This port is for servers.\",\"status\":400,\"code\":\"malformed\",\
     \"detail\":\"this port is for other servers (--peer): clients use the HTTP port \
@@ -39,10 +40,10 @@ const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: applicatio
 pub(super) async fn accept(
     shared: &Shared,
     stream: IncomingStream,
-    unproven: UnprovenPlace,
+    slot: UnauthenticatedSlot,
     permits: &Semaphore,
 ) -> io::Result<()> {
-    let arrival = shared.incoming.arrive();
+    let arrival = shared.incoming.number_arrival();
     let Some(mut handshake) = IncomingHandshake::read_hello(shared, stream).await? else {
         return Ok(());
     };
@@ -53,7 +54,7 @@ pub(super) async fn accept(
     }
 
     // An authenticated node may have to wait below, and must not be evicted meanwhile.
-    drop(unproven);
+    drop(slot);
     let Ok(_permit) = permits.try_acquire() else {
         return Err(io::Error::other("too many handshakes are in progress"));
     };
@@ -123,7 +124,7 @@ impl<'a> IncomingHandshake<'a> {
                 if shared.security.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
                     let reason = "it uses TLS, but this server does not: start all servers with \
                         --peer-cert, or none";
-                    shared.rejected.add(from, reason);
+                    shared.rejected_connections.add(from, reason);
                 }
                 close_non_peer(e, &buffer, stream.reader, stream.writer).await?;
                 return Ok(None);
@@ -164,7 +165,7 @@ impl<'a> IncomingHandshake<'a> {
         self.check_policy().map_err(AcceptError::Rejected)?;
 
         // A removal counts only within this cluster, because another cluster may use the same ids.
-        if is_same_cluster && let Some(reason) = shared.removal(hello.from.node) {
+        if is_same_cluster && let Some(reason) = shared.removal_message(hello.from.node) {
             return Err(AcceptError::Removed(reason));
         }
 
@@ -179,7 +180,8 @@ impl<'a> IncomingHandshake<'a> {
         // A peer on an older copy of its data directory may have forgotten votes and writes.
         match self.check_incarnation(admission).await? {
             Admission::Rejected(reason) => Err(AcceptError::Rejected(reason)),
-            admission => Ok(AdmissionTerms { version, is_member: admission == Admission::Member }),
+            Admission::Member => Ok(AdmissionTerms { version, is_member: true }),
+            Admission::Guest | Admission::Later => Ok(AdmissionTerms { version, is_member: false }),
         }
     }
 
@@ -230,18 +232,18 @@ impl<'a> IncomingHandshake<'a> {
     async fn check_incarnation(&mut self, admission: Admission) -> Result<Admission, AcceptError> {
         let shared = self.shared;
         let peer = self.hello.from.node;
-        let known = shared.last_start(peer, self.hello.purpose);
+        let known = shared.known_incarnation(peer, self.hello.purpose);
 
         // This costs a few round trips, but only in the first handshakes after a restart.
-        let has_known = match (known, self.hello.info.start) {
-            (Some(known), Some(start)) if start != known => {
-                self.check_succession(known, start).await?;
-                self.ask_has_start(known).await?
+        let lists_known = match (known, self.hello.info.start) {
+            (Some(known), Some(new)) if new != known => {
+                self.check_succession(known, new).await?;
+                self.ask_lists_incarnation(known).await?
             }
             _ => true,
         };
 
-        Ok(shared.admit_start(admission, peer, &self.hello.info, known, has_known)?)
+        Ok(shared.admit_incarnation(admission, peer, &self.hello.info, known, lists_known)?)
     }
 
     /// Checks that the `known` incarnation has stopped, so that the `new` one may replace it.
@@ -250,15 +252,15 @@ impl<'a> IncomingHandshake<'a> {
             Ok(()) => Ok(()),
             Err(DialError::Rejected(reason)) => Err(AcceptError::RunningTwice(reason)),
             Err(DialError::Unreachable(error)) => {
-                self.shared.rejected.add(self.from, &error.to_string());
+                self.shared.rejected_connections.add(self.from, &error.to_string());
                 Err(AcceptError::Io(error))
             }
         }
     }
 
     /// Asks the peer whether its data directory lists an incarnation.
-    async fn ask_has_start(&mut self, start: u64) -> io::Result<bool> {
-        send_message(&mut self.stream.writer, &HelloReply::HasStart(start)).await?;
+    async fn ask_lists_incarnation(&mut self, incarnation: u64) -> io::Result<bool> {
+        send_message(&mut self.stream.writer, &HelloReply::HasStart(incarnation)).await?;
         let payload = read_frame(&mut self.stream.reader, &mut self.buffer, HELLO_LEN_MAX).await?;
         from_payload(&payload)
     }
@@ -302,13 +304,14 @@ impl<'a> IncomingHandshake<'a> {
         }
 
         // The peer checks this node for a rolled-back data directory too.
-        let has_start = hello.known_start.is_none_or(|start| shared.has_start(start));
+        let has_start = hello.known_start.is_none_or(|start| shared.lists_incarnation(start));
         let reply = HelloReply::Accepted { incarnation, info, proof, has_start };
         send_message(&mut writer, &reply).await?;
 
         let replaced = shared.incoming.add(arrival, member, purpose);
-        let reader = shared.reader(peer, purpose, reader, buffer).until(replaced);
-        let _ = acceptor.send(shared.connection(admitted, purpose, reader, writer)).await;
+        let reader = shared.new_reader(peer, purpose, reader, buffer).with_stop_signal(replaced);
+        let connection = shared.new_connection(admitted, purpose, reader, writer);
+        let _ = acceptor.send(connection).await;
         Ok(())
     }
 
@@ -326,7 +329,7 @@ impl<'a> IncomingHandshake<'a> {
             }
             // The member itself may be healthy, so this rejection is not recorded under its id.
             AcceptError::RunningTwice(reason) => {
-                self.shared.rejected.add(self.from, &reason);
+                self.shared.rejected_connections.add(self.from, &reason);
                 HelloReply::Rejected { reason, removed: false }
             }
             AcceptError::Io(error) => return Err(error),
@@ -362,7 +365,7 @@ async fn accept_tls(shared: &Shared, stream: IncomingStream) -> io::Result<Optio
                 Some(reason) => format!("mutual TLS failed: {reason}"),
                 None => format!("it aborted the TLS handshake: {e}"),
             };
-            shared.rejected.add(from, &reason);
+            shared.rejected_connections.add(from, &reason);
             Err(e)
         }
     }
@@ -378,12 +381,14 @@ async fn wait_for_acceptor(shared: &Shared, purpose: Purpose) -> Option<mpsc::Se
 /// Decides whether to admit a peer. For a peer that is not a member yet, the decision is repeated
 /// after each membership change.
 async fn wait_for_admission(shared: &Shared, hello: &Hello) -> Admission {
-    let mut changed = shared.members_changed.subscribe();
+    let mut members = shared.members_changed.subscribe();
     loop {
-        match shared.admission(hello.from.node, &hello.info, hello.purpose) {
-            Admission::Later if changed.changed().await.is_ok() => {}
-            admission => return admission,
+        let admission = shared.admission(hello.from.node, &hello.info, hello.purpose);
+        if admission != Admission::Later {
+            return admission;
         }
+
+        let Ok(()) = members.changed().await else { return admission };
     }
 }
 
@@ -394,7 +399,9 @@ async fn reject_without_tls(
     mut writer: WriteHalf,
     from: SocketAddr,
 ) -> io::Result<()> {
-    shared.rejected.add(from, "it does not use TLS: start all servers with --peer-cert, or none");
+    shared
+        .rejected_connections
+        .add(from, "it does not use TLS: start all servers with --peer-cert, or none");
 
     // Read the whole frame. Closing a connection with unread bytes resets it, which could lose the
     // response.
@@ -421,10 +428,11 @@ async fn close_non_peer(
         return Err(error);
     }
 
-    writer.write_all(WRONG_PORT).await?;
+    writer.write_all(WRONG_PORT_RESPONSE).await?;
     writer.shutdown().await?;
 
     // Read until the client disconnects or the handshake times out, because a reset could lose the
     // response.
-    tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
+    tokio::io::copy(&mut reader, &mut tokio::io::sink()).await?;
+    Ok(())
 }

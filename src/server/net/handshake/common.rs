@@ -26,7 +26,7 @@ pub(super) fn check_certificate(
     name: &str,
     certificate: Option<&PeerCertificate>,
 ) -> Result<(), String> {
-    if certificate.is_none_or(|certificate| certificate.is_of(name)) {
+    if certificate.is_none_or(|certificate| certificate.has_name_of(name)) {
         return Ok(());
     }
 

@@ -11,12 +11,15 @@ use super::common::{PeerStream, check_certificate, choose_version, send_message}
 use super::hello::{Hello, HelloReply};
 use crate::env::network::{ReadHalf, WriteHalf};
 use crate::net::cluster_key::KeyProof;
-use crate::net::connection::{Connection, from_payload, invalid};
+use crate::net::connection::{Connection, from_payload, invalid_data};
 use crate::net::identity::{NO_ID, NodeInfo, Purpose, describe};
 use crate::net::peers::{Admission, PeerRejection};
 use crate::net::security::{PeerEvidence, PeerSecurity};
 use crate::net::shared::{AdmittedPeer, DialError, Shared};
 use crate::net::tls::{PeerCertificate, tls_error};
+
+/// The initial capacity of the read buffer, in bytes.
+const READ_BUFFER_LEN: usize = 64 * 1024;
 
 /// Performs the handshake on a stream that this node has opened to a peer.
 pub(in crate::net) async fn dial(
@@ -31,18 +34,19 @@ pub(in crate::net) async fn dial(
         dial_tls(shared, to, label, stream).await?;
 
     let mut hello = Hello::new(shared.identity.clone(), to, purpose, shared.own_info());
-    hello.known_start = shared.last_start(to, purpose);
+    hello.known_start = shared.known_incarnation(to, purpose);
     hello.proof = shared.prove(&hello.statement());
     send_message(&mut writer, &hello).await?;
 
     // In TLS 1.3, a client learns only on its first read that its certificate was rejected.
-    let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
-    let payload = reader.recv().await.map_err(|e| classify_error(shared, to, label, e))?;
+    let mut reader =
+        shared.new_reader(to, purpose, reader, BytesMut::with_capacity(READ_BUFFER_LEN));
+    let payload = reader.recv().await.map_err(|e| record_failure(shared, to, label, e))?;
     let mut reply = from_payload::<HelloReply>(&payload)?;
 
     // A peer that knows another incarnation of this node checks for a rolled-back data directory.
-    if let HelloReply::HasStart(start) = reply {
-        send_message(&mut writer, &shared.has_start(start)).await?;
+    if let HelloReply::HasStart(incarnation) = reply {
+        send_message(&mut writer, &shared.lists_incarnation(incarnation)).await?;
         reply = from_payload(&reader.recv().await?)?;
     }
 
@@ -50,11 +54,13 @@ pub(in crate::net) async fn dial(
     match reply {
         HelloReply::Accepted { incarnation, info, proof, has_start } => {
             let peer = handshake.admit(incarnation, info, proof, has_start)?;
-            Ok(shared.connection(peer, purpose, reader, writer))
+            Ok(shared.new_connection(peer, purpose, reader, writer))
         }
-        HelloReply::Rejected { reason, removed } => Err(handshake.note_rejection(reason, removed)),
+        HelloReply::Rejected { reason, removed } => {
+            Err(handshake.record_rejection_by_peer(reason, removed))
+        }
         HelloReply::HasStart(_) => {
-            Err(invalid("the peer asked about a second incarnation".to_owned()).into())
+            Err(invalid_data("the peer asked about a second incarnation".to_owned()).into())
         }
     }
 }
@@ -91,7 +97,8 @@ impl OutgoingHandshake<'_> {
 
         // The peer may have lost its data directory, or may run on an older copy (protocol T9).
         let admission = shared.admission(peer, &info, hello.purpose);
-        let admission = shared.admit_start(admission, peer, &info, hello.known_start, has_start)?;
+        let admission =
+            shared.admit_incarnation(admission, peer, &info, hello.known_start, has_start)?;
         if let Admission::Rejected(reason) = admission {
             return Err(reject(reason));
         }
@@ -112,7 +119,7 @@ impl OutgoingHandshake<'_> {
     }
 
     /// Records that the peer has rejected this node, and returns the error of the dial.
-    fn note_rejection(self, reason: String, removed: bool) -> DialError {
+    fn record_rejection_by_peer(self, reason: String, removed: bool) -> DialError {
         // A report of removal can make this node leave the cluster (protocol T3), so it must not
         // come from some other node that listens at the peer's address.
         let as_removed = removed && self.is_intended_peer();
@@ -125,7 +132,7 @@ impl OutgoingHandshake<'_> {
     /// Returns whether the certificate is that of the dialled member. Without TLS, that is assumed.
     fn is_intended_peer(&self) -> bool {
         let Some(certificate) = &self.certificate else { return true };
-        self.shared.name(self.hello.to).is_some_and(|name| certificate.is_of(&name))
+        self.shared.member_name(self.hello.to).is_some_and(|name| certificate.has_name_of(&name))
     }
 }
 
@@ -152,12 +159,12 @@ async fn dial_tls(
             );
             Err(reject_dialled_peer(shared, to, reason))
         }
-        Err(e) => Err(classify_error(shared, to, label, e)),
+        Err(e) => Err(record_failure(shared, to, label, e)),
     }
 }
 
 /// Distinguishes a broken connection from two nodes that do not trust each other.
-fn classify_error(shared: &Shared, to: NodeId, label: &str, error: io::Error) -> DialError {
+fn record_failure(shared: &Shared, to: NodeId, label: &str, error: io::Error) -> DialError {
     let me = shared.describe_me();
     let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
     let reason = format!("{label} and {me} do not trust each other's certificates: {cause}");

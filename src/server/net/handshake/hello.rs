@@ -6,7 +6,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::net::cluster_key::KeyProof;
-use crate::net::connection::{from_payload, invalid, to_payload};
+use crate::net::connection::{from_payload, invalid_data, to_payload};
 use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
 
 const MAGIC: [u8; 4] = *b"QRT1";
@@ -67,7 +67,7 @@ impl Hello {
     /// Decodes a hello. The magic bytes distinguish it from another program's traffic.
     pub(super) fn decode(payload: &[u8]) -> io::Result<Self> {
         if !payload.starts_with(&MAGIC) {
-            return Err(invalid("this is not a Quorate server's handshake".to_owned()));
+            return Err(invalid_data("this is not a Quorate server's handshake".to_owned()));
         }
         from_payload(payload)
     }

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::accept::accept;
 use crate::env::network::{IncomingStream, StreamListener};
 use crate::net::shared::Shared;
-use crate::net::unproven::{UnprovenConnections, UnprovenPlace};
+use crate::net::unauthenticated::{UnauthenticatedConnections, UnauthenticatedSlot};
 use crate::panics::contained;
 
 /// The time limit of an accepted handshake, including all its waits.
@@ -21,9 +21,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKES_MAX: usize = 256;
 /// Maximum number of connections that have not yet presented a node certificate and a proof of the
 /// cluster key.
-const UNPROVEN_MAX: usize = 256;
+const UNAUTHENTICATED_MAX: usize = 256;
 /// Each of the two limits above is capped at the file descriptor limit divided by this number.
-const DESCRIPTOR_PARTS: usize = 8;
+const DESCRIPTORS_DIVISOR: usize = 8;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections from peers until the task is aborted. That also ends the handshakes in
 /// progress, in which a peer would otherwise wait for its timeout.
@@ -34,9 +35,9 @@ pub(in crate::net) async fn accept_all(
     let mut streams = streams.lock().await;
 
     // A flood on the peer port must leave file descriptors for clients and for the disk.
-    let descriptors = shared.network.descriptors_max() / DESCRIPTOR_PARTS;
+    let descriptors = shared.network.descriptors_max() / DESCRIPTORS_DIVISOR;
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX.min(descriptors)));
-    let unproven = UnprovenConnections::new(UNPROVEN_MAX.min(descriptors));
+    let unauthenticated = UnauthenticatedConnections::new(UNAUTHENTICATED_MAX.min(descriptors));
 
     let mut handshakes = JoinSet::new();
     loop {
@@ -47,25 +48,26 @@ pub(in crate::net) async fn accept_all(
             // The process has probably run out of file descriptors. Wait for connections to close.
             Err(e) => {
                 tracing::warn!("cannot accept a connection: {e}");
-                sleep(Duration::from_millis(100)).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
 
-        let place = unproven.add(stream.from.ip()).await;
-        handshakes.spawn(contained(accept_in_time(shared.clone(), stream, place, permits.clone())));
+        let slot = unauthenticated.add(stream.from.ip()).await;
+        let handshake = accept_with_timeout(shared.clone(), stream, slot, permits.clone());
+        handshakes.spawn(contained(handshake));
     }
 }
 
 /// Runs [`accept`] until it ends, times out, or is evicted in favour of a newer connection.
-async fn accept_in_time(
+async fn accept_with_timeout(
     shared: Arc<Shared>,
     stream: IncomingStream,
-    place: UnprovenPlace,
+    slot: UnauthenticatedSlot,
     permits: Arc<Semaphore>,
 ) {
-    let evicted = place.evicted.clone();
-    let handshake = Box::pin(accept(&shared, stream, place, &permits));
+    let evicted = slot.evicted.clone();
+    let handshake = Box::pin(accept(&shared, stream, slot, &permits));
     let result = tokio::select! {
         biased;
         () = evicted.notified() => return,

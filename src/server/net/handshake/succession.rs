@@ -45,7 +45,7 @@ impl Shared {
             IncarnationState::Gone => Ok(()),
             IncarnationState::Running(address) => {
                 let reason = running_twice(peer, &address);
-                let mut copies = self.copies.lock().expect("no panic while held");
+                let mut copies = self.rejected_copies.lock().expect("no panic while held");
                 copies.push_front((new, reason.clone()));
                 copies.truncate(COPIES_MAX);
                 Err(DialError::Rejected(reason))
@@ -62,7 +62,7 @@ impl Shared {
 
     /// Looks for an incarnation of a peer at the peer's known address. After an ordinary restart,
     /// the new incarnation responds there, so the check causes no delay.
-    async fn find_incarnation(&self, peer: NodeId, start: u64) -> IncarnationState {
+    async fn find_incarnation(&self, peer: NodeId, incarnation: u64) -> IncarnationState {
         let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned();
         let Some(address) = address else { return IncarnationState::Gone };
 
@@ -73,7 +73,7 @@ impl Shared {
         // that have both restarted would check each other endlessly.
         let handshake = dial(self, NO_ID, &address, stream, Purpose::Bootstrap);
         match timeout(INCARNATION_TIMEOUT, handshake).await {
-            Ok(Ok(connection)) if connection.peer_incarnation == start => {
+            Ok(Ok(connection)) if connection.peer_incarnation == incarnation => {
                 IncarnationState::Running(address)
             }
             Ok(_) => IncarnationState::Gone,
@@ -83,7 +83,7 @@ impl Shared {
 
     /// Returns the message with which an incarnation was rejected as a copy, if it was.
     fn rejection_of_copy(&self, incarnation: u64) -> Option<String> {
-        let copies = self.copies.lock().expect("no panic while held");
+        let copies = self.rejected_copies.lock().expect("no panic while held");
         let (_, reason) = copies.iter().find(|(copy, _)| *copy == incarnation)?;
         Some(reason.clone())
     }

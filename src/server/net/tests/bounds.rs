@@ -18,7 +18,7 @@ fn t7_only_the_connections_that_arrived_last_are_read() {
         (None, Purpose::Election, 64),
     ] {
         let incoming = IncomingConnections::default();
-        let places = Vec::from_iter((0..100).map(|_| incoming.arrive()));
+        let places = Vec::from_iter((0..100).map(|_| incoming.number_arrival()));
 
         // The handshakes finish in the reverse order of arrival.
         let signals = places.into_iter().rev().map(|place| incoming.add(place, member, purpose));
