@@ -15,6 +15,7 @@
 //! - [`advice`]: what the operator of a rejected node should do
 //! - [`security`]: closes the connections whose CA or key is withdrawn
 //! - [`tls`]: certificates, and mutual TLS between nodes
+//! - [`tls_stream`]: TLS over the two halves of a stream
 //! - [`cluster_key`]: the key that all nodes share
 //! - [`link_table`], [`link_monitor`], [`link_responder`]: which links work, and how to tell
 //! - [`rpc`]: requests and responses, multiplexed over one connection
@@ -37,6 +38,7 @@ pub mod rpc;
 pub mod security;
 pub mod shared;
 pub mod tls;
+mod tls_stream;
 pub mod transport;
 mod unauthenticated;
 
