@@ -1,4 +1,8 @@
 //! Messages for the operator of a node that its peers reject, each with the way to recover.
+//!
+//! Most concern a data directory that was copied (protocol T9). A node that is *rolled back*, by
+//! starting it on an older copy, has forgotten votes and writes that it had acknowledged. A copy
+//! that runs beside the original would vote twice under one id.
 
 use quorate_api::NodeId;
 
@@ -24,8 +28,9 @@ pub fn older_copy(node: NodeId) -> String {
     )
 }
 
-/// Returns the message about a rolled-back node that may be the leader, or may have elected the
-/// leader. Wiping that node would cost the serving nodes their quorum.
+/// Returns the message about a rolled-back node when the node `me` has no leader other than that
+/// node. The rolled-back node may lead the others, or may have elected their leader. The message
+/// does not advise wiping it, because the nodes that still serve could lose their quorum.
 pub(super) fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
     format!(
         "server {node} runs on an older copy of its data directory, and server {me} has no leader \

@@ -1,14 +1,22 @@
 //! Decides when pending requests are sent together as one batch.
+//!
+//! A batch saves work under heavy load, but only adds latency under light load. So the first three
+//! requests of an interval are sent immediately. The fourth *opens* a batch, which collects
+//! requests until the interval ends. For example, with an interval of 50 ms:
+//!
+//! ```text
+//! request arrives at   0   10   20   30   40   70   120
+//! request is sent at   0   10   20   50   50   100  120
+//! ```
+//!
+//! The batch at 50 has two requests, so the next batch opens immediately. The batch at 100 has only
+//! one, so requests are sent individually again.
 
 /// Maximum number of requests in one interval that are sent individually.
 const SINGLE_REQUESTS_MAX: usize = 3;
 
-/// Decides when a request is sent: immediately under light load, and in a batch under heavy load.
-/// All times are milliseconds since an arbitrary epoch.
-///
-/// - While no batch is open, at most `SINGLE_REQUESTS_MAX` requests of the current interval have
-///   been counted. The next one opens a batch.
-/// - A batch is due at most one interval after it was opened, which bounds the added latency.
+/// The timer of one stream of requests. The caller keeps the requests and sends them. All times are
+/// milliseconds since an arbitrary epoch.
 #[derive(Clone, Debug)]
 pub struct BatchTimer {
     interval_ms: u64,
@@ -16,7 +24,8 @@ pub struct BatchTimer {
     interval_start_ms: u64,
     /// The number of requests in that interval.
     requests: usize,
-    /// The time at which the open batch is sent.
+    /// The time at which the open batch is sent, if one is open. It is at most one interval after
+    /// the batch was opened, which bounds the added latency.
     batch_due_ms: Option<u64>,
 }
 
@@ -44,7 +53,7 @@ impl BatchTimer {
         self.batch_due_ms.unwrap_or(now_ms)
     }
 
-    /// Records that a batch of `count` requests has been sent.
+    /// Records that `count` requests have been sent together. Does nothing unless a batch is open.
     pub fn end_batch(&mut self, count: usize, now_ms: u64) {
         if self.batch_due_ms.is_none() {
             return;

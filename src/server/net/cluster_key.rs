@@ -1,13 +1,25 @@
-//! The cluster key. Nodes prove in each handshake that they have it (protocol T1), because their
-//! certificate authority may also have signed certificates for machines outside the cluster.
+//! The cluster key: a secret that all nodes of a cluster share (protocol T1).
+//!
+//! A certificate alone does not show that a machine belongs to the cluster, because the certificate
+//! authority may also sign certificates for other machines. In each handshake, both nodes therefore
+//! send a *proof*: the HMAC, under the cluster key, of a *statement* of who they are and whom they
+//! talk to. The key itself is not sent.
+//!
+//! The key file has one or two keys. A node creates proofs with the first key, and accepts proofs
+//! of either. An operator can thus replace the key in three steps, each completed on all nodes
+//! before the next, in which all nodes keep accepting each other:
+//!
+//! ```text
+//! [old]  ->  [old, new]  ->  [new, old]  ->  [new]
+//! ```
 
 use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
 use ring::hmac::{self, HMAC_SHA256};
 
+/// The length of a key in bytes.
 const KEY_LEN: usize = 32;
 
-/// The cluster key, or two keys during a key rotation. A node creates its proofs with the first
-/// key, and accepts proofs that were created with either key.
+/// The cluster key, or two keys during a key rotation.
 pub struct ClusterKeys(Vec<[u8; KEY_LEN]>);
 
 /// An error in a cluster key file. The message never quotes the file, which is secret.

@@ -1,5 +1,20 @@
-//! One framed connection to a peer. A frame consists of a length, a CRC-32C and a payload. Injected
-//! faults are applied here.
+//! One connection to a peer, which carries messages as *frames*.
+//!
+//! TCP delivers a stream of bytes, so each message is prefixed with its length. A checksum detects
+//! the corruption that TCP's own weak checksum misses. Both numbers are little-endian:
+//!
+//! ```text
+//! | payload length: u32 | CRC-32C of the payload: u32 | payload |
+//! ```
+//!
+//! A [`Connection`] has a reader and a writer, which different tasks can use. Both consult a
+//! [`ConnectionGuard`], which fails once this node should no longer talk to the peer.
+//!
+//! Most of the remaining code applies the faults that tests inject. TCP neither loses nor reorders
+//! bytes, so a fault never drops a frame. The frame is *held* in a queue until its delay has passed
+//! or the partition has healed, and later frames queue behind it. The reader works off its queue in
+//! `recv`. The writer spawns a task to *drain* its queue, because `send` returns without waiting,
+//! as it would for a real socket's buffer. Without faults, both queues stay empty.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,8 +38,8 @@ pub const FRAME_LEN_MAX: usize = 32 * 1024 * 1024;
 const HEADER_LEN: usize = 8;
 /// The number of bytes by which a full read buffer grows at least.
 const BUFFER_GROWTH_LEN: usize = 64 * 1024;
-/// Maximum number of bytes that a connection buffers while its link is partitioned or delayed.
-/// Beyond that the connection breaks, as a real one with a full socket buffer eventually would.
+/// Maximum number of bytes that each half of a connection holds. Beyond that, the reader stops
+/// reading ahead, and the writer fails.
 const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of incoming frames that wait for an injected delay at the same time.
 const READ_AHEAD_LEN_MAX: usize = 1_000;
@@ -130,7 +145,7 @@ pub struct ConnectionReader {
     buffer: BytesMut,
     /// The longest payload that the peer may send.
     len_max: usize,
-    /// Notified when a newer connection replaces this one.
+    /// Notified to fail a pending read, for example when a newer connection replaces this one.
     stop: Arc<Notify>,
     faults: FaultTable,
     guard: ConnectionGuard,
@@ -166,7 +181,7 @@ impl ConnectionReader {
         }
     }
 
-    /// Makes the reader stop when `replaced` is notified.
+    /// Returns a reader that fails when `stop` is notified.
     pub(super) fn with_stop_signal(self, stop: Arc<Notify>) -> Self {
         Self { stop, ..self }
     }
@@ -226,8 +241,8 @@ impl ConnectionReader {
         self.held.push_back(HeldRead { result, due: Instant::now() + delay });
     }
 
-    /// Returns whether to keep reading while the first frame is delayed. Reading stops after an
-    /// error.
+    /// Returns whether to read more frames while the first held frame is delayed. Reading stops
+    /// after an error, or when the queue is full. The queue must not be empty.
     fn may_read_ahead(&self) -> bool {
         let mut bytes = 0;
         for frame in &self.held {
@@ -264,6 +279,7 @@ struct HeldFrames {
     frames: VecDeque<(Bytes, Instant)>,
     /// The size of `frames`, plus that of the frame which the draining task has taken out.
     bytes: usize,
+    /// True from the start of the draining task until it has sent all frames.
     is_draining: bool,
     /// The draining task puts the writer here after it has sent all frames.
     writer: Option<WriteHalf>,
@@ -337,7 +353,8 @@ impl ConnectionWriter {
         }
     }
 
-    /// Holds the bytes in `out` back until they are due and the link is healed.
+    /// Holds the bytes in `out` back until they are due and the link is healed. `writer` is the
+    /// socket, or `None` if the draining task has it or it was dropped.
     fn hold(&mut self, writer: Option<WriteHalf>, due: Instant) -> io::Result<()> {
         let mut held = self.held.lock().expect("no panic while held");
         let is_closed = held.is_broken || (writer.is_none() && !held.is_draining);
@@ -363,7 +380,7 @@ impl ConnectionWriter {
     }
 }
 
-/// Sends the held frames, each when it is due.
+/// Sends the held frames, each when it is due, and then hands the socket back to the writer.
 async fn drain_held_frames(
     held: Arc<Mutex<HeldFrames>>,
     mut writer: WriteHalf,

@@ -1,4 +1,9 @@
-//! Opens streams to peers by their host names.
+//! Opens streams to peers by their host names, without depending on DNS (protocol T8).
+//!
+//! An election needs new connections. If every dial waited for a name server, an outage of that
+//! name server would prevent the election. The dialer therefore remembers the addresses of each
+//! name. A dial waits only briefly for a new lookup, and then uses the last known addresses. Only a
+//! name without any known address has to wait until its lookup ends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,8 +17,7 @@ use crate::env::network::{ReadHalf, Transport, WriteHalf};
 /// Maximum number of host names that are remembered, which exceeds the size of any cluster.
 const HOSTS_MAX: usize = 4_096;
 
-/// Dials the last known addresses of a host name (protocol T8). An election needs new connections,
-/// so a dial that waited for a name server would let that name server prevent the election.
+/// The network, and the last known addresses of each HOST:PORT.
 pub(super) struct Dialer {
     network: Arc<dyn Transport>,
     hosts: Mutex<BTreeMap<String, Host>>,
@@ -39,11 +43,12 @@ impl Dialer {
         Ok(stream)
     }
 
-    /// Returns the host for a name, and starts to refresh its addresses.
+    /// Returns the entry for a name, and starts a new lookup unless the last one is recent.
     fn refresh_host(&self, name: &str) -> Host {
         let host = self.get_or_insert(name);
 
-        // Peers keep their connections open, so a dial usually follows a failure.
+        // Connections between peers stay open, so a dial usually means that one has failed. The
+        // peer may have moved to another address.
         host.refresh_after_failure();
         host
     }

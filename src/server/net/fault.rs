@@ -1,5 +1,16 @@
-//! Faults that a test has injected into this node's links, for each peer and direction. They apply
-//! equally to gossip, Raft and all other peer traffic.
+//! Network faults that a test injects into this node's links, for each peer and direction. They
+//! apply equally to gossip, Raft and all other peer traffic.
+//!
+//! A fault imitates what a program would see over TCP, which retransmits lost packets. No message
+//! is therefore ever skipped:
+//!
+//! | fault   | effect on a message                             |
+//! |---------|-------------------------------------------------|
+//! | `drop`  | waits until the fault is removed (*healed*)     |
+//! | `delay` | arrives later by that time                      |
+//! | `loss`  | with that probability, arrives 200 ms later too |
+//!
+//! This file decides the effect on each message, and `connection.rs` applies it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,6 +27,7 @@ const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 /// The fault on one direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct InjectedFault {
+    /// True if all packets are dropped, as in a partition.
     pub drop: bool,
     pub delay: Duration,
     /// The fraction of messages that are lost, from 0 to 1.
@@ -67,7 +79,8 @@ impl FaultTable {
         self.faults.borrow().as_ref().clone()
     }
 
-    /// Decides the effect on a message that is sent or received now.
+    /// Decides the effect on a message that is sent or received now. On a lossy link, each call
+    /// draws a random number.
     pub(super) fn effect(&self, peer: NodeId, direction: Direction) -> FaultEffect {
         let fault = self.faults.borrow().get(&(peer, direction)).copied().unwrap_or_default();
         if fault.drop {

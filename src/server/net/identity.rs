@@ -1,4 +1,13 @@
-//! How a node describes itself and the purpose of each connection to its peers.
+//! What two nodes tell each other about themselves when they connect.
+//!
+//! - [`NodeIdentity`]: which process of which cluster this is. It is fixed for a transport.
+//! - [`NodeInfo`]: the name, addresses and other details, which a node may update.
+//! - [`Versions`]: the protocol versions that a node supports. A connection uses the highest common
+//!   one. For example, nodes with versions 3 to 4 and 3 to 5 use version 4.
+//! - [`Purpose`]: the kind of traffic that the connection will carry.
+//!
+//! An *incarnation* is one lifetime of a node's process. A node keeps its id when it restarts, but
+//! becomes a new incarnation.
 
 use std::fmt;
 
@@ -50,8 +59,9 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Marks log entries of the next version, which exists only in test builds to test cluster
-/// upgrades. The marker encodes to zero bytes, and other builds cannot decode it.
+/// A marker in the log entries of a made-up future protocol version, with which test builds test
+/// cluster upgrades. The marker takes no space when encoded. A release build fails to decode it, as
+/// it would fail on an entry of a real newer version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "()")]
 pub struct NextVersion;
@@ -73,7 +83,8 @@ pub fn describe(node: NodeId, name: &str) -> String {
     if node == NO_ID { format!("server {}", name.escape_debug()) } else { format!("server {node}") }
 }
 
-/// The identity of a node's process. Two nodes talk only if they have the same cluster and policy.
+/// The identity of a node's process. Two nodes talk only if they have the same policy and, except
+/// for bootstrap requests, the same cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     /// Empty while the node does not know its cluster yet.
@@ -90,6 +101,7 @@ pub struct NodeIdentity {
 /// cause head-of-line blocking for other traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Purpose {
+    /// Raft log entries.
     Replication,
     Heartbeat,
     /// Votes, pre-votes, leader transfer.
@@ -97,11 +109,11 @@ pub enum Purpose {
     /// Commands and queries that are forwarded to the leader.
     Forward,
     Snapshot,
-    /// New operations of `ap`.
+    /// New writes to the `ap` (gossiped) registry.
     Operations,
-    /// Missing operations and state of `ap`.
+    /// Repair of the `ap` registry: writes or state that a node has missed.
     Sync,
-    /// Messages to names and groups.
+    /// Messages that clients send to the owner of a name, or to the members of a group.
     Messages,
     /// Tests of a link, and reports of their results.
     Probe,
@@ -132,14 +144,15 @@ impl Purpose {
 pub struct NodeInfo {
     /// The node's name. With TLS its certificate has this name.
     pub name: String,
+    /// The program's [`RELEASE`] on that node.
     pub release: String,
     /// The versions that the node supports, excluding those below the cluster version.
     pub versions: Versions,
     /// A random id that is chosen when the data directory is created. A changed id means that the
     /// node has lost its data.
     pub disk: u64,
-    /// The id of this incarnation, as listed in the data directory (protocol T9). `None` if there
-    /// is no directory.
+    /// The node's incarnation. The data directory lists every incarnation that has run on it, which
+    /// lets peers detect a rollback (protocol T9). `None` if there is no directory.
     pub start: Option<u64>,
     /// The URL for clients, or empty.
     pub http: String,

@@ -1,4 +1,17 @@
-//! The limit on how many of the connections that peers have opened are read (protocol T7).
+//! Limits the number of established connections that peers have opened to this node (protocol T7).
+//!
+//! Each connection can hold an incomplete frame of up to 32 MiB, so a peer with many connections
+//! could exhaust this node's memory. Beyond a limit, the oldest connection is closed, and not the
+//! newest: a peer that redials has given up its older connection, although this node may never see
+//! that connection close.
+//!
+//! The limits apply to each [`Purpose`] separately. Non-members share one limit, because they can
+//! claim any number of ids.
+//!
+//! | purpose                                 | each member | all non-members together |
+//! |-----------------------------------------|-------------|--------------------------|
+//! | with only short messages, such as votes | 64          | 64                       |
+//! | any other, such as log entries          | 1           | 4                        |
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,32 +22,27 @@ use tokio::sync::Notify;
 
 use super::identity::Purpose;
 
-/// Maximum number of short-message connections per purpose that are read concurrently. The limit
-/// applies to each member, and to all non-members together.
+/// Maximum number of connections for a purpose that has only short messages.
 const SHORT_MESSAGE_CONNECTIONS_MAX: usize = 64;
-/// Maximum number of other connections per purpose that are read for all non-members together.
+/// Maximum number of connections from all non-members together, for any other purpose.
 const NON_MEMBER_CONNECTIONS_MAX: usize = 4;
 
-/// Connections in order of arrival, each with the signal that closes it.
+/// The signal that stops each connection's reader, by the connection's arrival number.
 type SignalsByArrival = BTreeMap<u64, Weak<Notify>>;
 
-/// The connections that peers have opened. Each may buffer a large incomplete frame, so only a
-/// peer's newest connections are read (protocol T7).
-///
-/// - A member has one connection per purpose, except for short messages. A member that redials has
-///   given up its older connection, although this node may never see that connection close.
-/// - Non-members share one limit per purpose, because they can claim any number of ids.
+/// The connections that peers have opened.
 #[derive(Default)]
 pub(super) struct IncomingConnections {
+    /// The arrival number of the next connection.
     next_arrival: AtomicU64,
-    /// The connections that are being read, by member and purpose. Non-members share the key
-    /// `None`.
+    /// The connections by member and purpose. Non-members share the key `None`.
     open: Mutex<BTreeMap<(Option<NodeId>, Purpose), SignalsByArrival>>,
 }
 
 impl IncomingConnections {
-    /// Returns the sequence number of a new connection. It is assigned on arrival, because the
-    /// handshake of an abandoned connection may finish after that of a newer one.
+    /// Assigns the next arrival number to a connection, before its handshake. Numbering it
+    /// afterwards would be wrong, because the handshake of an abandoned connection may finish after
+    /// that of a newer one.
     pub(super) fn number_arrival(&self) -> u64 {
         self.next_arrival.fetch_add(1, Ordering::Relaxed)
     }

@@ -1,11 +1,24 @@
-//! Measures this node's links for the [`LinkTable`] (protocol T15).
+//! Measures this node's links to its peers, and records the results in the [`LinkTable`] (protocol
+//! T15). Three loops run for each peer:
 //!
-//! A node keeps one connection to each peer, over which the two exchange their reports. Those
-//! connections stay open, so that the reports still travel when new connections fail. A *probe*
-//! opens another connection, and the peer echoes a large message.
+//! - One keeps a connection open, on which the two nodes *exchange reports*: small summaries of
+//!   their links. The connection stays open so that reports still travel when new connections fail.
+//! - One marks the peer as *silent* when no report has been exchanged for 3 s.
+//! - One *probes* the link: it opens a new connection, and has the peer echo a large message. That
+//!   happens every 30 s, and sooner if the link is *suspected* because a request has stalled.
 //!
 //! The time limit of a probe is a number of exchanges, and not of seconds. Load and distance delay
-//! both alike, so a probe fails only if the network treats it worse than small messages.
+//! probes and exchanges alike, so a probe fails only if the network treats it worse than small
+//! messages. For example, the network begins to drop large packets:
+//!
+//! ```text
+//! a request stalls for 800 ms    the link is suspected, and a probe begins
+//! 3 exchanges later              a new round begins: all nodes probe all their links again
+//! 3 more exchanges later         the probe has failed, and the link is broken
+//! ```
+//!
+//! The file also has the methods of [`PeerTransport`] by which other modules read the table, and
+//! report what they see of a link.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,6 +44,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(400);
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// A peer is silent, and its report is stale, when no report has been exchanged for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// The pause between two probes of a link that works.
 const PROBE_PERIOD: Duration = Duration::from_secs(30);
 /// The time after which a request without a response causes a probe.
 const STALLED_AFTER: Duration = Duration::from_millis(800);
@@ -40,12 +54,13 @@ const EXCHANGES_UNTIL_NEW_ROUND: u32 = 3;
 const EXCHANGES_UNTIL_FAILURE: u32 = 6;
 
 impl PeerTransport {
-    /// Returns the table of links. Do not call another method while you hold it.
+    /// Returns the table of links, locked for reading. Do not call another method of the transport
+    /// while you hold it, because that could deadlock.
     pub fn table(&self) -> watch::Ref<'_, LinkTable> {
         self.shared.link_table.borrow()
     }
 
-    /// Probes the link to a peer soon.
+    /// Marks the link to a peer as suspected, so that it is probed soon.
     pub fn suspect(&self, peer: NodeId) {
         self.shared.link_table.send_if_modified(|table| {
             let Some(peer) = table.peers.get_mut(&peer) else { return false };
@@ -55,7 +70,7 @@ impl PeerTransport {
         });
     }
 
-    /// Makes all members prove their links again.
+    /// Begins a new round, in which all members forget their successful probes and probe again.
     pub fn begin_round(&self) {
         self.shared
             .link_table
@@ -80,7 +95,8 @@ impl PeerTransport {
         result
     }
 
-    /// Records that a message of this length has passed to or from a peer.
+    /// Records that a message of `len` bytes has passed to or from a peer. A large one shows that
+    /// the link carries large packets, even if a concurrent probe times out.
     pub fn note_message(&self, peer: NodeId, direction: Direction, len: usize) {
         if len < LARGE_LEN {
             return;
@@ -93,7 +109,8 @@ impl PeerTransport {
         });
     }
 
-    /// Tries a link once, and raises `reached` at each stage. The caller must apply a timeout.
+    /// Makes one attempt of a probe. `reached` is raised as the attempt progresses, so that the
+    /// caller knows how far it got, even after cancelling it. The caller must apply a timeout.
     pub async fn try_link(
         &self,
         peer: NodeId,
@@ -131,7 +148,7 @@ impl PeerTransport {
     }
 }
 
-/// The tasks that measure the links to all peers. They end when it is dropped.
+/// The tasks that measure the links to all peers. Dropping the monitor ends them.
 pub struct LinkMonitor {
     transport: PeerTransport,
     tasks: JoinSet<()>,
@@ -239,8 +256,8 @@ impl PeerMonitor {
         }
     }
 
-    /// Probes the link once. Takes the round in which the previous probe began, and returns the
-    /// round in which this probe began.
+    /// Probes the link once, and records the result. Takes the round in which the previous probe
+    /// began, and returns the round in which this probe began.
     async fn probe(&self, last_round: u64) -> u64 {
         let table = &self.transport.shared.link_table;
         let round = table.borrow().round;
@@ -271,8 +288,8 @@ impl PeerMonitor {
             }
         };
 
-        // Small messages pass while the probe hangs. The same fault may have hit idle links, so a
-        // new round has all of them probed, even before this probe has failed.
+        // If exchanges go on while the probe hangs, the link is probably faulty. The same fault may
+        // have hit idle links, so begin a new round without waiting for this probe to fail.
         let time_limit = async {
             self.wait_for_exchanges(EXCHANGES_UNTIL_NEW_ROUND).await;
             let is_still_probing = self.read_peer(|peer| peer.probe.is_some()).unwrap_or(false);

@@ -1,4 +1,12 @@
-//! Responds to the probes and reports of peers (protocol T15).
+//! The responding end of the link measurements that `link_monitor.rs` takes (protocol T15).
+//!
+//! A peer sends one of three messages on a connection for probes:
+//!
+//! | message                                 | response                           |
+//! |-----------------------------------------|------------------------------------|
+//! | a report: the state of the peer's links | this node's own report             |
+//! | a probe: [`LARGE_LEN`] bytes or more    | an empty frame, and then the probe |
+//! | anything else, such as a ping           | the same message                   |
 
 use std::io;
 
@@ -9,8 +17,8 @@ use super::connection::{Connection, from_payload, to_payload};
 use super::fault::Direction;
 use super::link_table::LinkTable;
 
-/// The length of a probe's message. It exceeds a jumbo frame, and fits into TCP's initial
-/// congestion window.
+/// The length of a probe's message. It exceeds a jumbo frame, so it needs packets of the full size
+/// on any network. It fits into TCP's initial congestion window, so it takes one round trip.
 pub(super) const LARGE_LEN: usize = 12 * 1024;
 
 /// Serves the connections of the peers' monitors.
@@ -25,7 +33,7 @@ pub(super) async fn respond_to_all(
     }
 }
 
-/// Responds to a report with this node's own, and echoes everything else.
+/// Responds to the messages on one connection, until the connection fails.
 async fn respond(mut connection: Connection, table: watch::Sender<LinkTable>) -> io::Result<()> {
     loop {
         let mut payload = connection.reader.recv().await?;

@@ -1,7 +1,29 @@
 //! The table of links: which members can work with each other (protocol T15).
 //!
-//! The link from A to B *works* if A can open a new connection to B, and a message of several
-//! packets gets through. `link_monitor.rs` takes the measurements.
+//! Networks also fail partially: in one direction, for new connections only, or for large packets
+//! only. Heartbeats may then still pass, while log entries do not. To choose a leader that can do
+//! its job, each node keeps a table of the links between all members.
+//!
+//! The *link* from A to B *works* if A can open a new connection to B, and a message of several
+//! packets gets through. A tests that with a *probe* (see `link_monitor.rs`). About once a second,
+//! each pair of nodes *exchanges* small *reports* of their results. A peer is *heard* while its
+//! reports arrive, and *silent* otherwise.
+//!
+//! A fault on one link may also have hit idle links, whose last success would then mislead. So a
+//! node that finds trouble begins a new *round*. The round's number spreads with the reports, and
+//! makes all nodes forget their successes and probe again. For example, the network begins to drop
+//! large packets from node 1 to node 2:
+//!
+//! ```text
+//!                                       link 1 -> 2    link 3 -> 2
+//! round 7                               Works          Works
+//! 1's probe hangs, 1 begins round 8     Unknown        Unknown
+//! 3's probe succeeds                    Unknown        Works
+//! 1's probe fails                       MessageLost    Works
+//! ```
+//!
+//! Two nodes' links are *proven* if both directions work, and *broken* if either has failed. While
+//! they are being measured, they can be neither.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +33,20 @@ use tokio::time::Instant;
 
 use super::fault::Direction;
 
-/// The state of the link from one node to another. The last four are the stages of a probe.
+/// The state of the link from one node to another. The last four variants are the stages of a
+/// probe, in order: a probe's result is the furthest stage that it has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Measurement {
     /// The link has not been measured in the present round.
     Unknown,
     /// Not even small messages pass, whichever node dials.
     Silent,
+    /// Reports pass, but no new connection can be opened.
     NoConnection,
+    /// A new connection opens, but the large message is not acknowledged.
     MessageLost,
-    /// The large message has arrived, so it is the opposite direction that loses large packets.
+    /// The large message has arrived, but its echo has not. It is therefore the opposite direction
+    /// that loses large packets.
     EchoLost,
     Works,
 }
@@ -38,15 +64,15 @@ impl Measurement {
     }
 }
 
-/// One node's row and column of the table. It takes about three bytes for each member, so it passes
-/// a link that drops large packets.
+/// What one node knows about its own links. It takes about three bytes for each member, so it
+/// passes a link that drops large packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkReport {
     pub from: NodeId,
     pub round: u64,
     /// True if the sender is probing the receiver, and so needs frequent exchanges.
     pub is_probing: bool,
-    /// The link to each peer, and the link from that peer.
+    /// For each peer of the sender: `[link to the peer, link from the peer]`.
     pub links: BTreeMap<NodeId, [Measurement; 2]>,
 }
 
@@ -56,11 +82,14 @@ impl LinkReport {
     }
 }
 
-/// The traffic that has passed over other connections since a probe began, by [`Direction`].
+/// The traffic with a peer that has passed over other connections since a probe began. Both arrays
+/// are indexed by [`Direction`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TrafficDuringProbe {
-    /// The exchanges of reports, on the connection that this node has dialled and on the peer's.
+    /// The number of exchanges on the connection that this node has dialled, and on the one that
+    /// the peer has dialled. They are the clock by which the probe times out.
     pub exchanges: [u32; 2],
+    /// Whether a message at least as large as the probe's has been sent, and received.
     pub large_messages: [bool; 2],
 }
 
@@ -70,7 +99,7 @@ pub(super) struct PeerLinks {
     pub address: String,
     /// The result of the last probe of the link to the peer.
     pub measured: Measurement,
-    /// True if a request has stalled since the last probe began.
+    /// True if a request has stalled or failed since the last probe began.
     pub is_suspected: bool,
     /// True while the connection that this node has dialled for the reports is open.
     pub is_connected: bool,
@@ -93,17 +122,17 @@ impl PeerLinks {
 
 /// One node's copy of the table.
 ///
-/// - Every success belongs to the present *round*. A node that finds trouble on one link begins a
-///   new round, because the same fault may have hit idle links, whose last success would mislead.
-/// - A failure stays until a probe succeeds, or until the peer has been silent.
-/// - Reports are not relayed, and count only while their sender is heard. The table therefore knows
-///   every link of which this node hears at least one end.
+/// - Every success in the table belongs to the present round.
+/// - A failure outlasts rounds. It stays until another probe ends, or a silent peer is heard again.
+/// - Reports are not relayed, and count only while their sender is heard. The table therefore
+///   covers the links of which this node hears at least one end.
 #[derive(Debug)]
 pub struct LinkTable {
     me: NodeId,
     pub(super) round: u64,
     pub(super) peers: BTreeMap<NodeId, PeerLinks>,
-    /// The number of changes so far that the peers should learn soon.
+    /// Counts the changes that the peers should learn soon. When it grows, the monitor sends its
+    /// next reports early.
     pub(super) change_count: u64,
 }
 
@@ -124,7 +153,8 @@ impl LinkTable {
         node == self.me || self.heard_peer(node).is_some()
     }
 
-    /// Returns whether a peer hears a member that this node does not.
+    /// Returns whether a member is silent to this node, but is heard by a peer. Such a member is
+    /// partitioned from this node, and not dead.
     pub fn has_hidden_member(&self) -> bool {
         for peer in self.peers.values().filter(|peer| peer.is_heard) {
             let Some(report) = &peer.report else { continue };
@@ -138,7 +168,7 @@ impl LinkTable {
         false
     }
 
-    /// Returns whether a connection that this node has dialled earlier still works.
+    /// Returns whether the connection that this node has dialled for the reports still works.
     pub fn is_connected(&self, peer: NodeId) -> bool {
         self.heard_peer(peer).is_some_and(|peer| peer.is_connected)
     }
@@ -173,8 +203,9 @@ impl LinkTable {
         self.peers.get(&node).filter(|peer| peer.is_heard)
     }
 
-    /// Returns the state of one link. The sender has measured it, so its word is preferred. If the
-    /// sender is not heard, the receiver repeats what the sender has reported to it.
+    /// Returns the state of the link from a sender to a receiver. The sender measures the link, so
+    /// its report is preferred. If the sender is not heard, the receiver's report is used, which
+    /// repeats what the sender has reported to the receiver.
     fn link(&self, from: NodeId, to: NodeId) -> Measurement {
         if from == to {
             return Measurement::Works;
@@ -192,7 +223,8 @@ impl LinkTable {
         }
     }
 
-    /// Returns what a node says about its links to and from another.
+    /// Returns `[link to other, link from other]` according to `node`. Returns `None` if this node
+    /// has no current statement from `node` about them.
     fn links_according_to(&self, node: NodeId, other: NodeId) -> Option<[Measurement; 2]> {
         if node != self.me {
             return self.heard_peer(node)?.report.as_ref()?.links.get(&other).copied();
@@ -241,7 +273,8 @@ impl LinkTable {
     pub(super) fn report_for(&self, receiver: NodeId) -> LinkReport {
         let mut links = BTreeMap::new();
         for (&node, peer) in &self.peers {
-            // A node that has just started presumes that all peers are alive, which proves nothing.
+            // A new peer is presumed to be heard before its first report. Leave it out, or the
+            // receiver would take that presumption for evidence that the peer is alive.
             let is_presumed = peer.is_heard && peer.report.is_none();
             if !is_presumed && let Some(measurements) = self.links_according_to(self.me, node) {
                 links.insert(node, measurements);
@@ -256,8 +289,8 @@ impl LinkTable {
         }
     }
 
-    /// Records a report that has arrived on a connection that was dialled in this direction.
-    /// Returns whether the monitor has to react.
+    /// Records a report from `node`. `dialled` is `Outgoing` if this node has dialled the
+    /// connection. Returns whether to wake the tasks that wait on the table.
     pub(super) fn receive(
         &mut self,
         node: NodeId,
@@ -299,7 +332,8 @@ impl LinkTable {
         peer.is_probed() || self.change_count != change_count_before
     }
 
-    /// Records that a peer has gone silent. If it is dead, its other links must not stay proven.
+    /// Records that a peer has gone silent. That begins a new round, because the peer may be dead,
+    /// and its links to other members must then not stay proven.
     pub(super) fn record_silence(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.is_heard = false;
@@ -323,7 +357,9 @@ impl LinkTable {
         }
     }
 
-    /// Records the stage that a probe has reached, unless the peer has been silent meanwhile.
+    /// Records the stage that a probe has reached. `probe_round` is the round in which the probe
+    /// began. The result is ignored if a silent peer has returned meanwhile, which discards the
+    /// probe.
     pub(super) fn end_probe(&mut self, node: NodeId, probe_round: u64, reached: Measurement) {
         debug_assert!(probe_round <= self.round, "probed in round {probe_round} of {}", self.round);
         let Some(peer) = self.peers.get_mut(&node) else { return };

@@ -1,4 +1,17 @@
-//! Tracks which peers this node admits, and which were rejected or removed.
+//! Whom this node talks to, and how it stops talking to a peer. The parts follow the life of a
+//! connection:
+//!
+//! 1. In the handshake, an [`AdmissionRule`] decides whether the peer may connect.
+//! 2. A rejected handshake is recorded for the operator. [`RejectionLog`] keeps the reason under
+//!    the peer's id. [`RejectedConnections`] counts those that cannot be attributed to a member,
+//!    such as a failed TLS handshake.
+//! 3. An admitted peer may later be removed from the cluster ([`RemovedNodes`]), be rejected, or
+//!    restart ([`ConnectionsByPeer`]). Each open connection has a [`ConnectionGuard`], which checks
+//!    for those events at every frame.
+//!
+//! An *incarnation*, called a `start` in the rule's methods, is one lifetime of a node's process. A
+//! data directory lists all incarnations that have run on it. If a peer's directory lacks the last
+//! one that this node has seen, the directory was rolled back (protocol T9).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +27,8 @@ use tokio::time::Instant;
 
 use super::identity::{NO_ID, NodeInfo, Purpose};
 
-/// The part of a handshake that needs the data directory. No method waits for the disk.
+/// The decisions of a handshake that depend on the membership and on the data directory, which the
+/// transport does not know. No method waits for the disk.
 pub trait AdmissionRule: Send + Sync {
     /// Decides whether a peer is admitted, by its id, name and disk, and the purpose of the
     /// connection (protocol T1).
@@ -41,7 +55,8 @@ pub trait AdmissionRule: Send + Sync {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
     Member,
-    /// Not known as a member, but admitted for this purpose.
+    /// Not known as a member, but admitted for this purpose. For example, a node that was down must
+    /// accept log entries from a leader that has joined meanwhile.
     Guest,
     /// Not known as a member yet. The connection waits until the membership changes.
     Later,
@@ -68,15 +83,15 @@ pub struct ForeignMember {
     pub address: String,
 }
 
-/// Rejected handshakes that have not been followed by a successful one.
+/// The rejected handshakes. A peer's entries are cleared when a dial to that peer succeeds.
 #[derive(Clone, Debug, Default)]
 pub struct Rejections {
     /// Peers that rejected this node.
     pub by_peers: BTreeMap<NodeId, PeerRejection>,
     /// Peers that this node rejected, with the reason.
     pub by_me: BTreeMap<NodeId, String>,
-    /// The last node of a running cluster that dialled this node as a fellow member, although this
-    /// node has no cluster.
+    /// The last node of a running cluster that dialled this node as a fellow member while this node
+    /// had no cluster, and the time of that dial. This node should join, and not bootstrap.
     pub claimed: Option<(NodeId, Instant)>,
     /// The first authenticated node of another cluster that dialled this node as a fellow member.
     pub foreign: Option<ForeignMember>,
@@ -105,7 +120,7 @@ impl RejectionLog {
     /// Records that a peer has rejected this node.
     pub(super) fn add_by_peer(&self, peer: NodeId, rejection: PeerRejection) {
         self.0.send_if_modified(|rejections| {
-            // A node that is contacting its seeds already logs what it is waiting for.
+            // A dial without an id goes to a seed, and its caller logs the rejection itself.
             if peer == NO_ID || rejections.by_peers.get(&peer) == Some(&rejection) {
                 return false;
             }
@@ -161,7 +176,7 @@ impl RejectionLog {
 /// The shortest time between two log lines about rejected connections.
 const REJECTED_LOG_PERIOD: Duration = Duration::from_secs(1);
 
-/// The connections that were rejected and belong to no known node.
+/// A summary of the rejected connections that cannot be attributed to a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RejectedTraffic {
     pub connections: u64,
@@ -169,7 +184,7 @@ pub struct RejectedTraffic {
     pub last: Option<String>,
 }
 
-/// Counts and logs rejected connections.
+/// Keeps the [`RejectedTraffic`], and logs it at a limited rate.
 #[derive(Default)]
 pub(super) struct RejectedConnections(Mutex<RejectedState>);
 
@@ -200,8 +215,8 @@ impl RejectedConnections {
     }
 }
 
-/// The grace period in which a removed node may still send the `ap` writes that it has
-/// acknowledged.
+/// The grace period in which a removed node may still pass on the writes to the `ap` (gossiped)
+/// registry that it has acknowledged. Otherwise those writes would be lost.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Nodes that were permanently removed from the cluster. Clones share the set, which only grows.
@@ -210,7 +225,7 @@ pub(super) struct RemovedNodes {
     /// False while the set is empty, which is the usual case. Frames then avoid taking the lock.
     has_nodes: Arc<AtomicBool>,
     removed_at: Arc<RwLock<BTreeMap<NodeId, Instant>>>,
-    /// The delay before a removal takes effect for this clone.
+    /// The time after a removal for which this clone still treats the node as present.
     grace_period: Duration,
 }
 
@@ -237,7 +252,7 @@ impl RemovedNodes {
         }
     }
 
-    /// Returns whether a node was removed, and this clone's delay has passed since.
+    /// Returns whether a node was removed, and this clone's grace period has passed since.
     pub(super) fn contains(&self, node: NodeId) -> bool {
         if !self.has_nodes.load(Ordering::Acquire) {
             return false;
@@ -286,8 +301,8 @@ impl ConnectionGuard {
 
 /// The open connections of each peer, which can be closed together.
 ///
-/// - All current connections of a peer share one flag. Closing them sets the flag and removes the
-///   entry, so the peer's next connection gets a fresh flag and is not affected.
+/// All current connections of a peer share one flag. Closing them sets the flag and removes the
+/// entry, so the peer's next connection gets a new flag and is not affected.
 #[derive(Default)]
 pub(super) struct ConnectionsByPeer(Mutex<BTreeMap<NodeId, StopSignals>>);
 
@@ -300,7 +315,7 @@ struct StopSignals {
 }
 
 impl ConnectionsByPeer {
-    /// Returns the guard for a new connection, given the signal that makes its reader stop.
+    /// Registers a new connection with the signal that stops its reader, and returns its guard.
     pub(super) fn add(
         &self,
         peer: NodeId,

@@ -1,5 +1,25 @@
-//! Multiplexes requests and responses over one connection. Each request has an id, which routes the
-//! response to the waiting caller.
+//! Requests and responses, multiplexed over one connection.
+//!
+//! Many callers share a connection, and a slow request must not delay the others. Each request
+//! therefore gets an id, which the response repeats. Responses may arrive in any order:
+//!
+//! ```text
+//! | id: u64, little-endian | payload |
+//! ```
+//!
+//! On the client side, [`RpcClient::ask`] puts a request into an [`RpcQueue`]. One task owns the
+//! queue and the connection, and sends the requests in batches. A caller that gets no response must
+//! know whether a retry could execute its request twice, so each request has a state:
+//!
+//! ```text
+//! QUEUED --> SENT         a response, or else RpcError::Lost: it may have been executed
+//!    |
+//!    +-----> WITHDRAWN    RpcError::NotSent: it is safe to retry
+//! ```
+//!
+//! On the server side, [`serve`] runs a task for each request. It bounds the bytes of the requests
+//! in progress and of the unwritten responses, so that a peer cannot exhaust this node's memory
+//! (protocol T7).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -28,8 +48,10 @@ const UNREAD_BYTES_MAX: usize = 4 * FRAME_LEN_MAX;
 /// Maximum bytes of requests from one connection that are processed concurrently. Further requests
 /// wait in the socket.
 const IN_PROGRESS_BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
-/// The minimum size that is charged for a request, because processing it takes memory too.
+/// A request counts as at least this many bytes towards [`IN_PROGRESS_BYTES_MAX`], because its task
+/// takes memory too.
 const REQUEST_COST_MIN: usize = 4 * 1_024;
+/// The time between two checks for responses that are overdue: past their request's deadline.
 const OVERDUE_CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// An overdue response closes the connection only after this long without any response. With a
 /// shorter time, one caller's short deadline would fail the requests of all callers.
@@ -51,7 +73,8 @@ pub enum RpcError {
 pub enum LateResponse {
     /// The connection is closed if no other response has arrived for a second.
     ClosesSilentConnection,
-    /// The connection is closed, so that a request that is delayed by a partition never arrives.
+    /// The connection is closed in any case. That discards a request which is stuck behind a
+    /// partition, and which would otherwise arrive long after its deadline.
     ClosesConnection,
 }
 
@@ -82,6 +105,7 @@ struct Request {
     payload: Bytes,
     deadline: Instant,
     state: AtomicU8,
+    /// The channel to the caller, until a result has been sent.
     response: Mutex<Option<oneshot::Sender<Result<Bytes, RpcError>>>>,
 }
 
@@ -165,8 +189,9 @@ impl RpcQueue {
         }
     }
 
-    /// Sends the requests over a connection until it breaks, an overdue response closes it, or all
-    /// clients are dropped. Calls `on_response` for each response.
+    /// Sends the queued requests over a connection until it breaks, an overdue response closes it,
+    /// or all clients are dropped. Calls `on_response` for each response. Requests that are still
+    /// in the queue afterwards wait for the next connection.
     pub async fn carry(
         &mut self,
         connection: Connection,
@@ -219,8 +244,8 @@ impl RpcQueue {
         }
     }
 
-    /// Dials a peer and sends the requests over that connection. After a dial has timed out,
-    /// requests fail immediately until the peer responds.
+    /// Dials a peer, and sends the requests over that one connection. A dial that times out is
+    /// repeated, and requests fail immediately meanwhile. Any other failure ends the task.
     async fn dial_and_carry(
         mut self,
         transport: PeerTransport,
@@ -231,8 +256,9 @@ impl RpcQueue {
     ) {
         let mut is_silent = false;
         loop {
-            // Requests wait for the first dial, but not for further dials to a silent peer. The
-            // task ends if all clients are dropped meanwhile.
+            // Requests wait for the first dial. Once a dial has timed out, the peer is probably
+            // down, so `fail_all` fails them while the next dial runs. It ends when all clients are
+            // dropped.
             let fail_all = async {
                 while self.wait().await {
                     self.give_up()
@@ -258,7 +284,8 @@ impl RpcQueue {
     }
 }
 
-/// Clients for many peers, with one connection to each. Dropping this closes the connections.
+/// Clients for many peers, with one connection to each. A connection closes when all clones of its
+/// client have been dropped.
 pub struct RpcClients {
     transport: PeerTransport,
     purpose: Purpose,
@@ -277,8 +304,8 @@ impl RpcClients {
         Self { transport, purpose, queue_len_max, late, open: Mutex::default() }
     }
 
-    /// Returns a client for each of these peers, and closes the connections to all others. Where
-    /// there is no connection yet, the peer is dialled at this address.
+    /// Returns a client for each of these peers, in the order of their ids, and forgets the clients
+    /// of all other peers. A peer without a connection is dialled at the given address.
     pub fn connect(&self, peers: impl IntoIterator<Item = (NodeId, String)>) -> Vec<RpcClient> {
         let mut open = self.open.lock().expect("no panic while held");
         let mut previous = std::mem::take(&mut *open);
@@ -390,9 +417,9 @@ fn split_id(bytes: Bytes) -> Option<(u64, Bytes)> {
     Some((u64::from_le_bytes(*id), bytes.slice(ID_LEN..)))
 }
 
-/// Serves the requests that peers send over these connections. Calls `respond` in request order,
-/// and awaits the returned futures concurrently. If `respond` returns `None`, the connection is
-/// closed.
+/// Serves the requests that peers send over these connections. Calls `respond` with the peer and
+/// the payload, in the order of each connection's requests, and awaits the returned futures
+/// concurrently. `respond` returns `None` for a malformed request, which closes the connection.
 pub async fn serve<Respond, Responding>(mut accepted: mpsc::Receiver<Connection>, respond: Respond)
 where
     Respond: Fn(NodeId, &[u8]) -> Option<Responding> + Clone + Send + Sync + 'static,
@@ -412,15 +439,16 @@ type QueuedResponse = (Bytes, OwnedSemaphorePermit);
 #[derive(Clone)]
 struct ResponseQueue {
     sender: mpsc::Sender<QueuedResponse>,
-    /// One permit for each byte that may still be queued.
+    /// One permit for each byte of [`UNREAD_BYTES_MAX`] that is not in use.
     free_bytes: Arc<Semaphore>,
     /// Notified when a response does not fit.
     overflow: Arc<Notify>,
 }
 
 impl ResponseQueue {
-    /// Queues a response. If it does not fit, the connection is closed: waiting for room would keep
-    /// the response in memory, and a peer that never reads could pile up more (protocol T7).
+    /// Queues a response. If that would exceed [`UNREAD_BYTES_MAX`], the connection is closed.
+    /// Waiting would keep the response in memory, and a peer that never reads could pile up more
+    /// (protocol T7).
     async fn push(&self, response: Bytes) {
         match self.free_bytes.clone().try_acquire_many_owned(response.len() as u32) {
             Ok(permit) => _ = self.sender.send((response, permit)).await,

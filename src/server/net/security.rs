@@ -1,4 +1,12 @@
-//! The certificates and keys by which nodes trust each other, and the end of that trust.
+//! Closes the connections that this node no longer trusts (protocol T1).
+//!
+//! A peer authenticates once, in the handshake, with its certificate and a proof of the cluster
+//! key. The connection may then stay open for months. If an operator *withdraws* a certificate
+//! authority (CA) or a key, by deleting it from its file, the connections that relied on it must
+//! close too.
+//!
+//! Each connection therefore keeps what the peer has presented, as [`PeerEvidence`], and a task
+//! verifies that evidence again whenever the files change.
 
 use std::sync::{Arc, Weak};
 
@@ -8,7 +16,7 @@ use super::cluster_key::{ClusterKeys, KeyProof};
 use super::tls::{PeerCertificate, PeerTls};
 use crate::trust::Trusted;
 
-/// Mutual TLS and the cluster key.
+/// The TLS configuration and the cluster key, each as last read from its files.
 #[derive(Clone)]
 pub struct PeerSecurity {
     pub tls: Arc<Trusted<PeerTls>>,
@@ -19,6 +27,7 @@ pub struct PeerSecurity {
 pub(super) struct PeerEvidence {
     certificate: PeerCertificate,
     statement: Vec<u8>,
+    /// The peer's HMAC of `statement` under the cluster key.
     proof: KeyProof,
 }
 
@@ -34,8 +43,9 @@ impl PeerEvidence {
 }
 
 impl PeerSecurity {
-    /// Returns a flag that is set when the CA or the key behind the evidence is withdrawn (protocol
-    /// T1). The reader stops too, so that an idle connection is reopened before it is needed.
+    /// Spawns a task that waits until the CA or the key behind the evidence is withdrawn. The task
+    /// then sets the returned flag, which fails the next frame. It also notifies `stop_reader`, so
+    /// that an idle connection is closed and reopened before it is needed.
     pub(super) fn watch_for_withdrawal(
         &self,
         evidence: PeerEvidence,

@@ -1,4 +1,17 @@
-//! What a node knows about itself and its peers, as every handshake reads and updates it.
+//! The state behind a `PeerTransport`, which its listener and all of its handshakes share.
+//!
+//! The methods are the steps of a handshake that use this state, for both the dialling and the
+//! accepting node:
+//!
+//! - storing what each node has said about itself;
+//! - authenticating with the cluster key;
+//! - admitting a peer, and checking its incarnation;
+//! - turning the stream into a [`Connection`].
+//!
+//! An *incarnation* is one lifetime of a node's process. A data directory lists all incarnations
+//! that have run on it, which reveals a rollback (protocol T9). For example, node 2's directory is
+//! copied while it lists `[20]`. Node 2 restarts with `[20, 21]`, and this node records 21. If the
+//! copy is put back, it starts with `[20, 22]`. This node asks for 21, and rejects it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -32,8 +45,8 @@ const SHORT_FRAME_LEN_MAX: usize = 256 * 1024;
 ///
 /// - The identity never changes. A node that learns its cluster starts over with new state.
 /// - Handshakes run concurrently, even with the same peer, and no lock is held across an await. A
-///   handshake that has waited may have read an outdated incarnation, so `admit_incarnation` lets the
-///   admission rule compare and record it in one step.
+///   handshake that has waited may have read an outdated incarnation, so `admit_incarnation` lets
+///   the admission rule compare and record it in one step.
 /// - A handshake updates `infos` and `addresses` only after it has passed all checks, so a rejected
 ///   process cannot redirect the dials to a member.
 pub(super) struct Shared {
@@ -44,7 +57,7 @@ pub(super) struct Shared {
     pub removed: RemovedNodes,
     /// The address at which this node listens.
     pub local_addr: SocketAddr,
-    /// The receiver of the accepted connections for each purpose.
+    /// For each purpose, the channel to the part of this node that serves its connections.
     pub acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Connection>>>,
     /// Rejected handshakes, by peer.
     pub rejections: RejectionLog,
@@ -54,18 +67,22 @@ pub(super) struct Shared {
     pub addresses: Mutex<BTreeMap<NodeId, String>>,
     /// Until a rule is set, every peer counts as a member.
     pub admission_rule: OnceLock<Arc<dyn AdmissionRule>>,
+    /// Returns the current Raft leader. It decides which advice a rolled-back peer gets.
     pub leader_source: OnceLock<Box<dyn Fn() -> Option<NodeId> + Send + Sync>>,
     /// Incarnations that ran on a copy of a running node's data directory, each with its rejection
     /// message. They must not replace the original while the original restarts.
     pub rejected_copies: Mutex<VecDeque<(u64, String)>>,
-    /// All connections, by peer.
+    /// All open connections by peer, so that a peer's connections can be closed together.
     pub connections: ConnectionsByPeer,
     /// Notified when the admission rule may give a different result than before.
     pub members_changed: watch::Sender<()>,
+    /// `None` if the cluster uses neither TLS nor a cluster key.
     pub security: Option<PeerSecurity>,
+    /// Limits the number of connections that peers have opened.
     pub incoming: IncomingConnections,
     /// Rejected connections that belong to no known node.
     pub rejected_connections: RejectedConnections,
+    /// Which links between the members work.
     pub link_table: watch::Sender<LinkTable>,
     /// The listener, and the responder to probes.
     pub tasks: Mutex<Vec<AbortHandle>>,
@@ -78,10 +95,11 @@ pub(super) struct AdmittedPeer {
     pub name: String,
     pub memory: Option<u64>,
     pub version: u16,
+    /// The certificate and the key proof that the peer has presented, or `None` without TLS.
     pub evidence: Option<PeerEvidence>,
 }
 
-/// The reason why a dial failed. At most a handshake was sent.
+/// The reason why a dial failed. No request has reached the peer, so a retry is safe.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     #[error("unreachable: {0}")]
@@ -227,8 +245,12 @@ impl Shared {
         }
     }
 
-    /// Completes the admission of a peer that has reported whether its data directory lists the
-    /// incarnation `known` (protocol T9).
+    /// Checks a peer for a rolled-back data directory, and records its incarnation (protocol T9).
+    /// `known` is the incarnation that this node has asked for, and `lists_known` is the peer's
+    /// response.
+    ///
+    /// Returns `admission` unchanged, or a rejection. Fails if a concurrent handshake has admitted
+    /// another incarnation.
     pub(super) fn admit_incarnation(
         &self,
         admission: Admission,

@@ -1,9 +1,16 @@
-//! TLS: certificates and keys from PEM files, the configuration for clients, and mutual TLS between
-//! nodes.
+//! Reads certificates and keys from PEM files, and builds the two TLS configurations of a node:
 //!
-//! A node presents a certificate that is signed by the cluster's certificate authority (CA), and
-//! whose DNS name contains the node name. TLS verifies only the CA. Our own handshake then verifies
-//! the name, because it can report a mismatch to both operators.
+//! - [`HttpTls`] for the HTTP port, where certificates for clients are optional.
+//! - [`PeerTls`] for the peer port, where both nodes present a certificate (mutual TLS).
+//!
+//! A node's certificate is signed by the cluster's certificate authority (CA), and has a DNS name
+//! that is derived from the node's name: the node `alpha` needs `alpha.quorate`. Between nodes, TLS
+//! verifies only the CA (see [`AuthorityVerifier`]). Our own handshake then verifies the name,
+//! because it can report a mismatch to both operators.
+//!
+//! Certificates are also verified outside of handshakes. A node checks its own certificate as
+//! others would, to report a mistake to its operator. After a CA file has changed, `trusts` checks
+//! whether the certificate of an open connection still passes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,6 +49,7 @@ pub enum TlsError {
     Unreadable { file: String, source: io::Error },
     #[error("{file} has no {what} in PEM form")]
     Missing { file: String, what: &'static str },
+    /// The file's content is malformed, or cannot be used for its purpose.
     #[error("{file}: {reason}")]
     Unfit { file: String, reason: String },
 }
@@ -87,7 +95,8 @@ fn new_client_verifier(
 /// Verifies what every client requires of the HTTP server's certificate: its validity period and
 /// its usage. The server does not know which CAs and names its clients accept.
 pub fn verify_http_certificate(cert: &Path) -> Result<(), TlsError> {
-    // The verifier checks the certificate itself before it looks for an issuer.
+    // Without any CA, verification always fails. But the verifier checks the certificate itself
+    // before it looks for an issuer, so the error shows whether the certificate has a defect.
     let verifier = AuthorityVerifier::new(RootCertStore::empty());
     let chain = read_certificates(cert)?;
     let Err(error) = verifier.verify_chain(&chain[..1], UnixTime::now()) else { return Ok(()) };
@@ -100,8 +109,9 @@ pub fn verify_http_certificate(cert: &Path) -> Result<(), TlsError> {
     }
 }
 
-/// Explains an error that does not depend on the issuer. The verifier's own text contains the time,
-/// so it would be logged again at every check.
+/// Explains a defect of the certificate itself: its validity period, or that it lacks the key usage
+/// `usage`. Returns `None` for other errors, such as an unknown issuer. The verifier's own text
+/// contains the current time, so it would be logged as new at every check.
 fn explain_own_defect(error: &rustls::Error, usage: &str) -> Option<String> {
     let rustls::Error::InvalidCertificate(error) = error else { return None };
     match error {
@@ -170,7 +180,9 @@ fn unfit_error(file: &Path, reason: impl ToString) -> TlsError {
 
 /// The configuration of mutual TLS between nodes.
 pub struct PeerTls {
+    /// The configuration for connections that peers dial.
     accepting: Arc<ServerConfig>,
+    /// The configuration for connections that this node dials.
     dialling: Arc<ClientConfig>,
     /// This node's own certificate, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
@@ -195,7 +207,8 @@ pub fn certificate_name(node: &str) -> String {
 }
 
 impl PeerTls {
-    /// Reads this node's certificate and key, and the CA that signs its peers' certificates.
+    /// Reads this node's certificate and key, and the CA that signs its peers' certificates. `me`
+    /// is this node's name.
     pub fn read(cert: &Path, key: &Path, ca: &Path, me: &str) -> Result<Self, TlsError> {
         let chain = read_certificates(cert)?;
         let roots = read_roots(ca)?;
@@ -329,7 +342,7 @@ pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Accepts every certificate that the CA has signed, regardless of its names.
+/// A verifier that accepts any valid server certificate from one of the CAs, whatever its names.
 struct AuthorityVerifier {
     roots: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,

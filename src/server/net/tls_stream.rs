@@ -1,4 +1,16 @@
 //! Runs TLS over a stream that consists of a read half and a write half.
+//!
+//! A connection's halves belong to different tasks, but a TLS session is one object that both reads
+//! and writes. So the plain halves are joined below TLS, and the session is split again above it:
+//!
+//! ```text
+//! ReadHalf  --+                          +-- Reader
+//!             +-- Duplex -- TlsStream ---+
+//! WriteHalf --+                          +-- Writer
+//! ```
+//!
+//! `tokio::io::split` is not enough, because dropping its write half leaves the socket open.
+//! Dropping a [`Writer`] drops the plain write half, so that the peer sees the end of the stream.
 
 use std::io;
 use std::pin::Pin;
@@ -10,10 +22,10 @@ use tokio_rustls::TlsStream;
 
 use crate::env::network::{ReadHalf, WriteHalf};
 
-/// The two halves of the connection below TLS.
+/// The two plain halves of a connection, joined into one stream.
 pub(super) struct Duplex {
     reader: ReadHalf,
-    /// None after the writing half above TLS was dropped.
+    /// `None` after the [`Writer`] has been dropped.
     writer: Option<WriteHalf>,
 }
 

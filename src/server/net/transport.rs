@@ -1,7 +1,22 @@
-//! All connections of one node to its peers, dialled and accepted.
+//! The entry point to the peer network: [`PeerTransport`] opens and accepts a node's connections.
 //!
-//! An injected partition behaves like an unplugged cable. A dial hangs until the caller's deadline,
-//! and frames in flight arrive after the partition heals, if the connection is still open.
+//! Raft, gossip and the other parts of a node share one peer port. Every connection has a
+//! [`Purpose`], by which the accepting node passes it to the right part:
+//!
+//! ```text
+//! node 2:  let mut accepted = transport.accept(Purpose::Election);
+//! node 1:  let connection = transport.dial(2, "beta:7001", Purpose::Election).await?;
+//! node 2:  let connection = accepted.recv().await;
+//! ```
+//!
+//! Both get the connection only after a handshake, in which each node checks the other. The
+//! remaining methods supply what handshakes need (this node's info, the admission rule, the peers'
+//! addresses, the removed nodes), and report what they have found (the peers' info, the
+//! rejections).
+//!
+//! A partition that a test injects behaves like an unplugged cable. A dial hangs until the caller's
+//! deadline, and frames in flight arrive after the partition heals, if the connection is still
+//! open.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,7 +47,8 @@ use crate::env::network::{BoundAddress, Transport};
 /// The timeout of a dial. With TLS, a dial takes three round trips of up to 400 ms.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of accepted connections that wait for their receiver. More wait in the kernel.
+/// Maximum number of accepted connections that are queued for the receiver of a purpose. Further
+/// connections wait until their handshake times out.
 const ACCEPTED_MAX: usize = 64;
 
 /// The connections of one node to its peers. Clones share them.
@@ -131,7 +147,8 @@ impl PeerTransport {
         self.dial_and_notify(to, addr, purpose, || {}).await
     }
 
-    /// Works like [`dial`](Self::dial), and calls `on_accepted` before the handshake begins.
+    /// Works like [`dial`](Self::dial), and calls `on_accepted` when the TCP connection is open,
+    /// before the handshake begins.
     pub async fn dial_and_notify(
         &self,
         to: NodeId,
@@ -158,7 +175,8 @@ impl PeerTransport {
         self.shared.dialer.resolve(name).await
     }
 
-    /// Returns whether a peer responds before the deadline.
+    /// Pings a peer over a new connection, and returns whether it responds before the deadline. The
+    /// table of links is not updated.
     pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> bool {
         let echo = timeout_at(deadline, async {
             let mut connection = self.dial(to, addr, Purpose::Probe).await.ok()?;
@@ -168,7 +186,7 @@ impl PeerTransport {
         matches!(echo.await, Ok(Some(_)))
     }
 
-    /// Returns the peers whose last handshake with this node was rejected by either side.
+    /// Returns the rejections by and of each peer. They last until a dial to that peer succeeds.
     pub fn rejections(&self) -> watch::Receiver<Rejections> {
         self.shared.rejections.subscribe()
     }
@@ -213,8 +231,9 @@ impl PeerTransport {
         self.shared.addresses.lock().expect("no panic while held").extend(addresses);
     }
 
-    /// Updates a peer's address to where this incarnation was found, unless the incarnation runs on
-    /// a copy of the peer's data directory.
+    /// Records that an incarnation (a process) of a peer was found at a new address. Does nothing
+    /// if the peer's known incarnation may still be running, because the one that was found may
+    /// then be a copy (protocol T9).
     pub async fn relocate(&self, peer: NodeId, incarnation: u64, address: &str) {
         if let Some(known) = self.shared.known_incarnation(peer, Purpose::Probe)
             && known != incarnation
@@ -234,8 +253,8 @@ impl PeerTransport {
     }
 
     /// Rejects these nodes from now on, because they were removed from the cluster. Their open
-    /// connections close at the next frame. Connections for `ap` operations get a short grace
-    /// period.
+    /// connections close at the next frame. Connections for new `ap` (gossiped) writes get a short
+    /// grace period, in which a node can pass on the writes that it has acknowledged.
     pub fn reject_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             self.shared.removed.add(node);
@@ -269,7 +288,7 @@ impl PeerTransport {
         self.shared.infos.lock().expect("no panic while held").clone()
     }
 
-    /// Returns the connections that were rejected.
+    /// Returns a summary of the rejected connections that cannot be attributed to a member.
     pub fn rejected(&self) -> RejectedTraffic {
         self.shared.rejected_connections.traffic()
     }

@@ -1,4 +1,14 @@
-//! Connections to the peer port that have not yet authenticated as a node (protocol M5).
+//! Limits the connections to the peer port that have not yet authenticated as a node (protocol M5).
+//!
+//! Anybody can open such connections, and each takes a file descriptor. If a node rejected new
+//! connections at the limit, an attacker could fill it with idle ones, and keep a restarted node
+//! out of its cluster. A new connection therefore evicts an old one, normally the oldest from the
+//! IP address that has the most. Every connection is safe from eviction for a grace period of 100
+//! ms, in which a real node can authenticate.
+//!
+//! For example, an attacker holds all 256 slots when a real node connects. The attacker's oldest
+//! connection is closed, and the node takes its slot. The node frees the slot as soon as it has
+//! authenticated.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,20 +21,19 @@ use tokio::time::{Instant, timeout};
 /// The weight of every connection in the table, so that a source weighs its number of connections.
 const WEIGHT: usize = 1;
 
-/// A bounded set of connections. When it is full, it evicts the oldest connection of the source
-/// that has the most. If it rejected new connections instead, anybody could keep a restarted node
-/// out of its cluster.
-///
-/// - Every connection in the table holds a permit. Eviction removes it from the table immediately,
-///   but the permit returns only when its task has ended, so the limit also counts connections that
-///   are still closing.
+/// The connections that have not authenticated yet.
 pub(super) struct UnauthenticatedConnections {
+    /// The connections by source address, each with the signal that evicts it. The table chooses
+    /// which connection to evict.
     table: Mutex<ConnectionTable<IpAddr, Arc<Notify>>>,
+    /// One permit for each slot. An evicted connection leaves the table immediately, but keeps its
+    /// permit until its task has ended, so the limit also counts connections that are closing.
     permits: Arc<Semaphore>,
+    /// The origin of the times in the table.
     created_at: Instant,
 }
 
-/// The slot of one connection in the [`UnauthenticatedConnections`].
+/// The slot of one connection. Dropping it frees the slot.
 pub(super) struct UnauthenticatedSlot {
     connections: Arc<UnauthenticatedConnections>,
     id: ConnectionId,

@@ -1,4 +1,22 @@
 //! The accepting side of the handshake (protocol T1).
+//!
+//! Anybody can connect to the peer port. The dialling node introduces itself with a [`Hello`],
+//! which this node checks in this order:
+//!
+//! 1. Authentication: does the peer have a certificate for its name, and the cluster key?
+//! 2. Configuration: is the hello meant for this node and cluster, with the same conflict policy?
+//! 3. Membership: has the peer not been removed, does it share a protocol version with this node,
+//!    and does the admission rule let it in?
+//! 4. Incarnation, that is, which start of the peer's process this is: if it is a new one, has the
+//!    previous one stopped, and does the peer's data directory list it? Otherwise the peer runs on
+//!    a copy of its directory (protocol T9).
+//!
+//! A peer that passes gets this node's own introduction. Its connection goes to the *acceptor*: the
+//! channel on which some part of this node receives the connections for that purpose. A peer that
+//! fails gets the reason, so that both operators can read it.
+//!
+//! The file also recognises two common mistakes by a connection's first bytes: an HTTP client at
+//! the wrong port, and TLS that is configured on only one of the two nodes.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
@@ -36,7 +54,8 @@ const WRONG_PORT_RESPONSE: &[u8] =
     (--http)\",\"outcome\":\"not_applied\",\"retryable\":false}\n";
 
 /// Performs the handshake on a stream that a peer has opened, and passes the connection to the
-/// acceptor for its purpose. The order of the checks matters for security.
+/// acceptor for its purpose. Until the peer has authenticated, the connection occupies `slot`.
+/// After that, it occupies one of the `permits`. A rejection is not an error.
 pub(super) async fn accept(
     shared: &Shared,
     stream: IncomingStream,
@@ -60,8 +79,8 @@ pub(super) async fn accept(
     };
 
     // The peer takes this node for a member, but this node has no cluster yet. The peer would take
-    // a rejection as a statement about its own membership, so hold the connection until this node
-    // knows its cluster and restarts its listener.
+    // a rejection as a statement about its own membership, so keep it waiting. Once this node knows
+    // its cluster, it closes this transport, which empties the acceptors.
     if shared.identity.cluster.is_empty() && handshake.hello.purpose != Purpose::Bootstrap {
         shared.rejections.set_claimed(handshake.hello.from.node);
         let _ = shared.acceptors.subscribe().wait_for(BTreeMap::is_empty).await;
@@ -89,6 +108,7 @@ struct IncomingHandshake<'a> {
 /// The terms on which a dialling node is admitted.
 struct AdmissionTerms {
     version: u16,
+    /// False for a node that is admitted although this node does not know it as a member.
     is_member: bool,
 }
 
@@ -234,7 +254,8 @@ impl<'a> IncomingHandshake<'a> {
         let peer = self.hello.from.node;
         let known = shared.known_incarnation(peer, self.hello.purpose);
 
-        // This costs a few round trips, but only in the first handshakes after a restart.
+        // A new incarnation costs a few round trips, but only in the first handshakes after a
+        // restart.
         let lists_known = match (known, self.hello.info.start) {
             (Some(known), Some(new)) if new != known => {
                 self.check_succession(known, new).await?;
@@ -266,20 +287,22 @@ impl<'a> IncomingHandshake<'a> {
     }
 
     /// Replies to an admitted peer, and passes the connection to the acceptor for its purpose.
+    /// `arrival` orders the connection among the peer's others, of which the newest are kept.
     async fn complete(self, terms: AdmissionTerms, arrival: u64) -> io::Result<()> {
         let Self { shared, hello, stream, buffer, .. } = self;
         let PeerStream { certificate, reader, mut writer } = stream;
         let peer = hello.from.node;
         let purpose = hello.purpose;
 
-        // Across a real partition, neither the first packet nor the response would have arrived.
+        // Imitate an injected partition, across which a real handshake would hang.
         shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
 
         // This node may still be starting. The dialling node has a deadline, so waiting is safe.
         let Some(acceptor) = wait_for_acceptor(shared, purpose).await else { return Ok(()) };
 
-        // Anybody may open a bootstrap connection, and could use this node's disk id to impersonate
-        // it. For the same reason, such a connection never counts as a member's.
+        // A bootstrap connection is open to nodes outside the cluster, which could use this node's
+        // disk id to impersonate it. Reveal only the name and the versions, and do not count the
+        // connection as a member's.
         let mut info = shared.own_info();
         let mut member = terms.is_member.then_some(peer);
         if purpose == Purpose::Bootstrap {

@@ -1,4 +1,7 @@
 //! The steps of the handshake that the dialling and the accepting node have in common.
+//!
+//! A check that fails returns a message for the operator, in which `label` names the peer, for
+//! example "server 2".
 
 use std::io;
 
@@ -14,6 +17,7 @@ use crate::net::tls::{PeerCertificate, certificate_name};
 
 /// A stream after the TLS handshake, or a plain stream if this node does not use TLS.
 pub(super) struct PeerStream {
+    /// The peer's certificate, or `None` without TLS.
     pub certificate: Option<PeerCertificate>,
     pub writer: WriteHalf,
     pub reader: ReadHalf,

@@ -1,4 +1,12 @@
 //! The dialling side of the handshake (protocol T1).
+//!
+//! This node introduces itself with a [`Hello`], and the peer accepts or rejects it. An acceptance
+//! is not enough, because any process may listen at the peer's address. So this node checks the
+//! reply in turn: the peer's certificate and cluster key, its protocol versions, its membership,
+//! and that its data directory was not rolled back.
+//!
+//! A failed dial is either `Unreachable`, which is routine, or `Rejected`, which usually needs an
+//! operator. A rejection is recorded together with which of the two nodes has made it.
 
 use std::io;
 use std::sync::Arc;
@@ -21,7 +29,8 @@ use crate::net::tls::{PeerCertificate, tls_error};
 /// The initial capacity of the read buffer, in bytes.
 const READ_BUFFER_LEN: usize = 64 * 1024;
 
-/// Performs the handshake on a stream that this node has opened to a peer.
+/// Performs the handshake on a stream that this node has opened to the peer `to`. With [`NO_ID`],
+/// any node may respond.
 pub(in crate::net) async fn dial(
     shared: &Shared,
     to: NodeId,
@@ -44,7 +53,8 @@ pub(in crate::net) async fn dial(
     let payload = reader.recv().await.map_err(|e| record_failure(shared, to, label, e))?;
     let mut reply = from_payload::<HelloReply>(&payload)?;
 
-    // A peer that knows another incarnation of this node checks for a rolled-back data directory.
+    // After this node has restarted, the peer asks whether the data directory lists the incarnation
+    // (process lifetime) that the peer saw last. An older copy would not.
     if let HelloReply::HasStart(incarnation) = reply {
         send_message(&mut writer, &shared.lists_incarnation(incarnation)).await?;
         reply = from_payload(&reader.recv().await?)?;
@@ -163,7 +173,8 @@ async fn dial_tls(
     }
 }
 
-/// Distinguishes a broken connection from two nodes that do not trust each other.
+/// Converts an I/O error into the error of the dial. A TLS error means that one node distrusts the
+/// other, and is recorded as a rejection.
 fn record_failure(shared: &Shared, to: NodeId, label: &str, error: io::Error) -> DialError {
     let me = shared.describe_me();
     let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };

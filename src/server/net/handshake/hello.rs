@@ -1,4 +1,19 @@
 //! The messages of the handshake (protocol T1).
+//!
+//! ```text
+//! dialling node                      accepting node
+//!      | ---- Hello -------------------> |
+//!      | <--- HasStart(incarnation) ---- |    only after the dialling node has restarted
+//!      | ---- true or false -----------> |
+//!      | <--- Accepted or Rejected ----- |
+//! ```
+//!
+//! An *incarnation*, or *start*, is one lifetime of a node's process. A data directory lists all
+//! incarnations that have run on it. Each node names the last incarnation that it knows of the
+//! other. If the other's directory does not list it, that directory was rolled back (protocol T9).
+//!
+//! If the cluster has a key, each node also sends a *proof*: the HMAC of a *statement* of who it is
+//! and whom it talks to.
 
 use std::io;
 
@@ -9,6 +24,7 @@ use crate::net::cluster_key::KeyProof;
 use crate::net::connection::{from_payload, invalid_data, to_payload};
 use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
 
+/// The first bytes of a hello.
 const MAGIC: [u8; 4] = *b"QRT1";
 
 /// The first frame on a connection, sent by the dialling node. This frame and its reply have the
@@ -17,6 +33,7 @@ const MAGIC: [u8; 4] = *b"QRT1";
 pub struct Hello {
     magic: [u8; 4],
     pub from: NodeIdentity,
+    /// The id that the sender expects at this address, or `NO_ID` for any node.
     pub to: NodeId,
     pub purpose: Purpose,
     pub info: NodeInfo,
@@ -29,12 +46,13 @@ pub struct Hello {
 /// The response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelloReply {
+    /// The dialling node is admitted. The accepting node introduces itself in turn.
     Accepted {
         incarnation: u64,
         info: NodeInfo,
         proof: Option<KeyProof>,
-        /// True if the accepting node's data directory lists the incarnation that the [`Hello`]
-        /// names.
+        /// True if the accepting node's data directory lists [`Hello::known_start`], or if that is
+        /// `None`.
         has_start: bool,
     },
     /// Rejected, with a message for the operator of the dialling node.

@@ -1,5 +1,13 @@
-//! Accepts the streams on the peer port, and bounds the number and the duration of their
-//! handshakes (protocol M5).
+//! Accepts the streams on the peer port, and runs a handshake on each (protocol M5).
+//!
+//! Anybody can open a stream and then send nothing, so handshakes are limited in duration and in
+//! number. There are two limits on the number, so that strangers cannot crowd out real nodes:
+//!
+//! ```text
+//! accepted ------------------> authenticated ------------------> established
+//!        UNAUTHENTICATED_MAX                   HANDSHAKES_MAX
+//!     if full, an old one is evicted     if full, the new one is closed
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +32,11 @@ const HANDSHAKES_MAX: usize = 256;
 const UNAUTHENTICATED_MAX: usize = 256;
 /// Each of the two limits above is capped at the file descriptor limit divided by this number.
 const DESCRIPTORS_DIVISOR: usize = 8;
+/// The pause after the operating system has failed to accept a connection.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts connections from peers until the task is aborted. That also ends the handshakes in
-/// progress, in which a peer would otherwise wait for its timeout.
+/// Accepts connections from peers until the task is aborted. Aborting it also closes the handshakes
+/// in progress, so that their peers do not wait for a timeout.
 pub(in crate::net) async fn accept_all(
     shared: Arc<Shared>,
     streams: Arc<Mutex<dyn StreamListener>>,

@@ -1,5 +1,9 @@
 //! The handshake that begins every connection (protocol T1).
 //!
+//! Anybody can connect to the peer port, and any process can listen at a peer's old address. So
+//! before two nodes exchange data, each finds out who the other is, and whether it may take part.
+//! An *incarnation* is one lifetime of a node's process.
+//!
 //! 1. If the cluster uses TLS, both nodes present their certificates.
 //! 2. The dialling node identifies itself with a [`Hello`].
 //! 3. If the dialling node has restarted, the accepting node asks whether its data directory lists

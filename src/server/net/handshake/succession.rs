@@ -1,8 +1,15 @@
-//! Decides whether a new incarnation of a peer may replace the known one (protocol T9).
+//! Decides whether a new incarnation of a peer may replace the known one (protocol T9). An
+//! *incarnation* is one lifetime of a node's process, and has a random id.
 //!
-//! A node that has restarted and a second process on a copy of its data directory send the same
-//! hello. They differ only in whether the known incarnation is still running, so this node dials
-//! the peer's known address to find out.
+//! A node that has restarted and a second process on a copy of its data directory look the same in
+//! a handshake. They differ only in whether the known incarnation is still running, so this node
+//! dials the peer's known address to find out:
+//!
+//! | at the known address                   | the new incarnation                     |
+//! |----------------------------------------|-----------------------------------------|
+//! | nothing, or some other process         | may replace the known one               |
+//! | the known incarnation                  | is a copy, and is rejected from then on |
+//! | a process that accepts, but is silent  | has to try again later                  |
 
 use std::io;
 use std::time::Duration;
@@ -29,7 +36,8 @@ enum IncarnationState {
 }
 
 impl Shared {
-    /// Checks that a new incarnation of a peer may replace the known one (protocol T9).
+    /// Checks that the `new` incarnation of a peer may replace the `known` one. Fails with
+    /// `Rejected` for a copy, and with `Unreachable` if the known incarnation may be paused.
     pub(in crate::net) async fn check_succession(
         &self,
         peer: NodeId,
