@@ -20,7 +20,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::config::Config;
-use super::identity::{BootstrapProposal, ClusterRecord, IdentityStore};
+use super::identity::{BootstrapProposal, ClusterRecord};
+use super::identity_store::IdentityStore;
 use super::poll::{InitialMember, Observation, Observations, Round};
 use super::seeds::{
     EmptyNode, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,

@@ -9,6 +9,7 @@
 //! - [`node`]: the running node, and its stop
 //! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
 //! - [`identity`]: the data directory's node and cluster
+//! - [`identity_store`]: how a running node updates that identity, and which peers it admits
 //! - [`directory`]: the files of the data directory, which must stay in place while the node runs
 //! - [`starts`]: the ids by which peers detect an outdated copy of the data directory
 //! - [`seeds`]: the requests that a node sends to its seeds
@@ -17,7 +18,8 @@
 //! - [`newcomers`]: how members add such a node, or let it replace a member
 //! - [`seed_check`]: how a member finds peers that have moved, and other clusters
 //! - [`restore`]: a new cluster from a backup
-//! - [`cluster`]: the node's view of its cluster, and how it follows changes
+//! - [`cluster`]: the node's view of its cluster
+//! - [`membership_task`]: passes membership changes on, and detects the node's own removal
 //! - [`self_check`]: tests whether the node could keep the cluster running
 //! - [`relay`]: carries requests about a member over the peer port
 //! - [`status_changes`], [`monitor`]: find and log the changes of the node's status
@@ -34,8 +36,10 @@ mod cp_slot;
 mod directory;
 pub mod flags;
 pub mod identity;
+pub mod identity_store;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod injected_bugs;
+mod membership_task;
 pub mod memory;
 mod monitor;
 mod newcomers;

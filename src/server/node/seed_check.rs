@@ -15,7 +15,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::config::Config;
-use super::identity::{IdentityStore, StoredIdentity};
+use super::identity::StoredIdentity;
+use super::identity_store::IdentityStore;
 use super::seeds::{
     RESPONSE_TIMEOUT, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };

@@ -16,12 +16,14 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout};
 
 use super::bootstrap::Newcomer;
-use super::cluster::{Follower, NodeView, observe_usage, redial_rejected};
+use super::cluster::{NodeView, observe_usage, redial_rejected};
 use super::config::Config;
 use super::cp_slot::CpSlot;
 use super::directory::DirectoryWatch;
 use super::flags::{default_name, host_name};
-use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredIdentity};
+use super::identity::{self, ClusterRecord, IdentityError, StoredIdentity};
+use super::identity_store::IdentityStore;
+use super::membership_task::Follower;
 use super::monitor::Monitor;
 use super::newcomers::{self, Seed};
 use super::node::RunningNode;

@@ -13,7 +13,8 @@ use crate::net::identity::{NodeInfo, Purpose};
 use crate::net::peers::{Admission, AdmissionRule};
 use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
-use crate::node::identity::{IdentityStore, StoredIdentity, encode_restored};
+use crate::node::identity::{StoredIdentity, encode_restored};
+use crate::node::identity_store::IdentityStore;
 use crate::tests::clusters::test_env;
 use crate::tests::clusters::transport::bind;
 

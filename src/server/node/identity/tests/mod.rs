@@ -1,8 +1,12 @@
 //! The identity on disk, and the peers that it admits.
 
 use std::fs;
+use std::sync::Arc;
 
 use super::*;
+use crate::net::identity::{NodeInfo, Purpose};
+use crate::net::peers::{Admission, AdmissionRule};
+use crate::node::identity_store::IdentityStore;
 
 /// Returns a member with this name and disk id.
 fn member(name: &str, disk: u64) -> ClusterMember {

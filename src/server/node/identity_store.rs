@@ -1,0 +1,297 @@
+//! The identity of a running node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::directory::{COPY_MARK, IDENTITY_FILE as FILE};
+use super::identity::{BootstrapProposal, ClusterRecord, IdentityError, StoredIdentity, write};
+use crate::cluster::ClusterMember;
+use crate::env::Env;
+use crate::net::identity::{NO_ID, NodeInfo, Purpose};
+use crate::net::peers::{Admission, AdmissionRule, ForeignMember};
+use crate::raft::types::version_of;
+
+/// The time after which a failed write of the file is repeated, for example on a full disk.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
+
+/// The stored identity of a running node, with what the node knows of its peers.
+///
+/// - Until the node is in a cluster, each change reaches the disk before the memory. Peers rely on
+///   a commitment or a cluster as soon as they learn of it, so a crash must not undo either.
+/// - Afterwards, each change reaches the memory first, and a failed write is retried. A member
+///   keeps working on a full disk.
+/// - The identity is never locked while the disk is written: a disk that hangs must not hold up
+///   handshakes.
+pub struct IdentityStore {
+    env: Env,
+    dir: PathBuf,
+    identity: Mutex<StoredIdentity>,
+    /// The ids of all starts from this directory.
+    starts: Vec<u64>,
+    /// Locked while the file is written, so that no older content replaces a newer one.
+    pub(super) writing: tokio::sync::Mutex<()>,
+    /// Notified of changes that are written in the background.
+    changed: Notify,
+}
+
+impl IdentityStore {
+    pub fn new(env: &Env, dir: &Path, identity: StoredIdentity, starts: Vec<u64>) -> Self {
+        Self {
+            env: env.clone(),
+            dir: dir.to_owned(),
+            identity: Mutex::new(identity),
+            starts,
+            writing: Default::default(),
+            changed: Default::default(),
+        }
+    }
+
+    /// Runs a write on a blocking thread. Returns `None` if the node stops first.
+    pub async fn on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        write: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Option<T> {
+        let store = self.clone();
+        self.env.spawn_blocking(move || write(&store)).await.ok()
+    }
+
+    /// Returns a copy of the identity.
+    pub fn current(&self) -> StoredIdentity {
+        self.identity().clone()
+    }
+
+    /// Returns whether this node is still joining its cluster.
+    pub fn is_joining(&self) -> bool {
+        self.identity().joining
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Stores the members and the removed nodes, as the log has them. A node that is known as
+    /// removed stays removed.
+    pub fn update(&self, members: BTreeMap<NodeId, ClusterMember>, removed: &BTreeSet<NodeId>) {
+        let mut identity = self.identity();
+
+        // A log replay starts with old memberships, which must undo neither an upgrade nor a
+        // removal.
+        let version = identity.version.max(version_of(&members));
+        let mut next = StoredIdentity { version, members, ..identity.clone() };
+        next.removed.extend(removed);
+
+        // For the same reason, a peer is forgotten only when it is removed, and not when `members`
+        // lacks it.
+        next.last_starts.retain(|node, _| !removed.contains(node));
+        next.rejected.retain(|node, _| !removed.contains(node));
+
+        if next == *identity {
+            return;
+        }
+        *identity = next;
+        drop(identity);
+
+        // A failure is not fatal, because the log has the same information after a restart.
+        self.write_or_log();
+    }
+
+    /// Stores the cluster that has this node's disk on record. The node serves only after that.
+    pub fn set_cluster(&self, record: ClusterRecord) -> Result<(), IdentityError> {
+        self.write_and_set(self.current().into_member(record))
+    }
+
+    /// Stores the proposal that this node supports.
+    pub fn set_commitment(
+        &self,
+        commitment: Option<BootstrapProposal>,
+    ) -> Result<(), IdentityError> {
+        assert!(
+            commitment.is_none() || self.identity().commitment.is_none(),
+            "a node supports one bootstrap at a time (protocol T4)"
+        );
+        self.write_and_set(StoredIdentity { commitment, ..self.current() })
+    }
+
+    /// Makes a change that no peer may hear of before it is on disk. Nothing else writes the file
+    /// until this node is in a cluster.
+    fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
+        assert_eq!(self.identity().node, NO_ID, "a node never changes its cluster (protocol T4)");
+
+        self.rewrite(&next).map_err(|error| IdentityError::unusable(&self.dir, error))?;
+        *self.identity() = next;
+        Ok(())
+    }
+
+    /// Stores that this node was removed from its cluster, so that it never starts again.
+    pub fn set_removed(&self) {
+        let node = self.identity().node;
+        self.identity().removed.insert(node);
+        self.write_or_log();
+    }
+
+    /// Prevents this directory from being started again. Otherwise a supervisor would keep
+    /// restarting the copy, which would take the original's place as soon as the original was down.
+    pub fn mark_as_copy(&self) {
+        if let Err(error) = self.env.disk.replace(&self.dir.join(COPY_MARK), b"") {
+            tracing::error!("cannot mark {} as a copy: {error}", self.dir.display());
+        }
+    }
+
+    /// Stores that this node is now a member of the cluster that it joined.
+    pub fn set_member(&self) {
+        self.identity().joining = false;
+        self.write_or_log();
+    }
+
+    /// Stores, in the background, which node of another cluster has dialled this node.
+    pub fn set_dialled_by(&self, member: Option<ForeignMember>) {
+        let mut identity = self.identity();
+        if identity.dialled_by != member {
+            identity.dialled_by = member;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Writes the changes that handshakes have made, and those whose write has failed, until the
+    /// task is aborted.
+    pub async fn write_in_background(self: Arc<Self>) {
+        loop {
+            self.changed.notified().await;
+
+            // The pause keeps a full disk from causing a busy loop.
+            while self.on_disk(Self::write_or_log).await == Some(false) {
+                sleep(RETRY_PERIOD).await;
+            }
+        }
+    }
+
+    /// Writes a member's identity, and returns whether that has succeeded. After a failure, the
+    /// identity is written again in the background.
+    fn write_or_log(&self) -> bool {
+        // The copy is taken under this lock, so that a later write never has older content.
+        let _writing = self.env.block_on(self.writing.lock());
+        let identity = self.current();
+        debug_assert_ne!(identity.node, NO_ID, "only `write_and_set` writes before a cluster");
+
+        let Err(error) = self.rewrite(&identity) else { return true };
+        tracing::error!("cannot write {}: {error}; trying again", self.dir.join(FILE).display());
+        self.changed.notify_one();
+        false
+    }
+
+    /// Replaces the file, but never creates it. With an identity, an emptied directory would pass
+    /// for that of a member whose first start was interrupted.
+    fn rewrite(&self, identity: &StoredIdentity) -> io::Result<()> {
+        self.env.disk.file_id(&self.dir.join(FILE))?;
+        write(&*self.env.disk, &self.dir, identity)
+    }
+
+    fn identity(&self) -> MutexGuard<'_, StoredIdentity> {
+        self.identity.lock().expect("no panic while held")
+    }
+}
+
+impl AdmissionRule for IdentityStore {
+    /// Decides whether a peer may open a connection for a purpose (protocol T1).
+    fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
+        let identity = self.identity();
+
+        // Any node may use this node as a seed, because that is how it becomes a member.
+        if purpose == Purpose::Bootstrap {
+            return Admission::Guest;
+        }
+        if peer == NO_ID {
+            let reason = "a server without an id may only ask for its cluster";
+            return Admission::Rejected(reason.to_owned());
+        }
+
+        // The certificate proves the name, and the name determines the id. A node with another disk
+        // lacks the member's votes and log entries.
+        let member = identity.members.get(&peer);
+        if member.is_some_and(|member| member.name != info.name || member.disk != info.disk) {
+            return Admission::Rejected(format!(
+                "a server with another name or disk claims to be server {peer}: find that process, \
+                 and stop it"
+            ));
+        }
+
+        // This peer's log has contradicted what this node knows (protocol T9).
+        if let Some(reason) = identity.rejected.get(&peer) {
+            return Admission::Rejected(reason.clone());
+        }
+
+        if member.is_some() {
+            return Admission::Member;
+        }
+
+        // An unknown peer may have joined while this node was down, and may even be the leader. It
+        // is admitted for Raft, because only its log can bring this node up to date.
+        match purpose {
+            Purpose::Bootstrap
+            | Purpose::Replication
+            | Purpose::Heartbeat
+            | Purpose::Election
+            | Purpose::Snapshot
+            | Purpose::Probe => Admission::Guest,
+            Purpose::Forward
+            | Purpose::Operations
+            | Purpose::Sync
+            | Purpose::Messages
+            | Purpose::Relay => Admission::Later,
+        }
+    }
+
+    fn name(&self, peer: NodeId) -> Option<String> {
+        self.identity().members.get(&peer).map(|member| member.name.clone())
+    }
+
+    fn has_start(&self, start: u64) -> bool {
+        self.starts.contains(&start)
+    }
+
+    fn last_start(&self, peer: NodeId) -> Option<u64> {
+        self.identity().last_starts.get(&peer).copied()
+    }
+
+    fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool {
+        let mut identity = self.identity();
+        let last = identity.last_starts.get(&peer).copied();
+
+        // Another connection of the same incarnation has already recorded it.
+        if last == Some(start) {
+            return true;
+        }
+
+        // Another incarnation has connected during the handshake. Two copies of a directory both
+        // list the start `known`, and only the first of them may be admitted.
+        if last != known {
+            return false;
+        }
+
+        identity.last_starts.insert(peer, start);
+        self.changed.notify_one();
+        true
+    }
+
+    fn reject(&self, peer: NodeId, reason: &str) {
+        let mut identity = self.identity();
+
+        // Anyone who knows the cluster id can pose as an unknown node, and must not be able to get
+        // that node's id banned.
+        if !identity.members.contains_key(&peer) {
+            return;
+        }
+
+        let is_new = identity.rejected.insert(peer, reason.to_owned()).is_none();
+        if is_new {
+            self.changed.notify_one();
+        }
+    }
+}
