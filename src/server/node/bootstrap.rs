@@ -33,13 +33,13 @@ use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
 
 /// The pause between two rounds of requests.
-const PAUSE: Duration = Duration::from_millis(50);
+const SHORT_PAUSE: Duration = Duration::from_millis(50);
 /// The longer pause after a rejection, which the next round would probably repeat.
-const PAUSE_REJECTED: Duration = Duration::from_millis(500);
+const LONG_PAUSE: Duration = Duration::from_millis(500);
 /// How long this node waits before it logs a warning, since other nodes may still be starting.
 const LOG_AFTER: Duration = Duration::from_secs(3);
 /// After a member of a running cluster has dialled this node, it vetoes bootstrap for this long.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+const VETO_DURATION: Duration = Duration::from_secs(10);
 
 /// A node with an empty disk.
 ///
@@ -73,12 +73,12 @@ struct Delay {
 }
 
 impl Delay {
-    fn brief(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), pause: PAUSE }
+    fn short(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), pause: SHORT_PAUSE }
     }
 
-    fn rejected(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), pause: PAUSE_REJECTED }
+    fn long(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), pause: LONG_PAUSE }
     }
 }
 
@@ -105,9 +105,9 @@ impl Newcomer {
 
         // A cluster may have grown beyond its seeds. If the seeds then lose their disks, only the
         // dials of the remaining members show that the cluster still exists.
-        let claimed = self.transport.rejections().borrow().claimed;
-        if let Some((peer, dialled_at)) = claimed
-            && dialled_at.elapsed() < CLAIM_TIMEOUT
+        let last_dial_by_member = self.transport.rejections().borrow().claimed;
+        if let Some((peer, dialled_at)) = last_dial_by_member
+            && dialled_at.elapsed() < VETO_DURATION
         {
             return Some(format!(
                 "server {peer} considers server {name} a member of a running cluster, but the disk \
@@ -136,23 +136,23 @@ impl Newcomer {
         None
     }
 
-    /// Waits until this node has a cluster. In the meantime, `waiting` reports the reason for the
-    /// delay.
-    pub async fn find_cluster(&self, waiting: &watch::Sender<String>) -> ClusterRecord {
-        let began = Instant::now();
+    /// Waits until this node has a cluster. In the meantime, `delay_reason` says what it is
+    /// waiting for.
+    pub async fn find_cluster(&self, delay_reason: &watch::Sender<String>) -> ClusterRecord {
+        let started_at = Instant::now();
         let mut logged_reason = String::new();
         let mut observations = Observations::new();
 
         loop {
-            let round = self.poll(&mut observations).await;
-            let Delay { reason, pause } =
-                match self.join_or_bootstrap(&round, &observations, began).await {
-                    Ok(record) => return record,
-                    Err(delay) => delay,
-                };
+            let round = self.run_round(&mut observations).await;
+            let attempt = self.join_or_bootstrap(&round, &observations, started_at).await;
+            let Delay { reason, pause } = match attempt {
+                Ok(record) => return record,
+                Err(delay) => delay,
+            };
 
-            waiting.send_replace(reason.clone());
-            if reason != logged_reason && began.elapsed() > LOG_AFTER {
+            delay_reason.send_replace(reason.clone());
+            if reason != logged_reason && started_at.elapsed() > LOG_AFTER {
                 tracing::warn!("this server does not serve yet: {reason}");
                 logged_reason = reason;
             }
@@ -161,19 +161,24 @@ impl Newcomer {
         }
     }
 
-    /// Returns this node's request. With `join_at`, it asks the leader to add this node.
-    fn question(&self, join_at: Option<String>) -> SeedQuestion {
+    /// Returns a request that only asks for the recipient's state.
+    fn poll_request(&self) -> SeedQuestion {
         SeedQuestion {
             disk: self.disk,
             cluster: self.config.cluster_id.clone(),
             replaces: self.config.replaces,
             stays_learner: self.config.is_learner,
-            join_at,
+            join_at: None,
         }
     }
 
+    /// Returns a request that asks the leader to add this node at `address`.
+    fn join_request(&self, address: String) -> SeedQuestion {
+        SeedQuestion { join_at: Some(address), ..self.poll_request() }
+    }
+
     /// Runs one round of requests, and remembers the nodes that have responded.
-    async fn poll(&self, observations: &mut Observations) -> Round {
+    async fn run_round(&self, observations: &mut Observations) -> Round {
         let mut round = self.poll_seeds().await;
 
         // A node that no seed leads to any more may still be running at its old address.
@@ -216,14 +221,14 @@ impl Newcomer {
             return SeedSurvey { nodes: vec![(seed.to_owned(), reply)], failures: Vec::new() };
         }
 
-        survey(&self.transport, &self.config, seed, &self.question(None)).await
+        survey(&self.transport, &self.config, seed, &self.poll_request()).await
     }
 
     /// Polls nodes of earlier rounds at their last addresses, and adds their responses to `round`.
     async fn poll_missing(&self, round: &mut Round, missing: &mut Observations) {
-        let question = self.question(None);
+        let request = self.poll_request();
         let requests = missing.keys().map(async |address: &String| {
-            (address.clone(), ask(&self.transport, address, &question).await)
+            (address.clone(), ask(&self.transport, address, &request).await)
         });
 
         for (address, result) in join_all(requests).await {
@@ -250,7 +255,7 @@ impl Newcomer {
         &self,
         round: &Round,
         observations: &Observations,
-        began: Instant,
+        started_at: Instant,
     ) -> Result<ClusterRecord, Delay> {
         let mut leader = None;
         let mut rejection = round.rejection.clone();
@@ -277,7 +282,7 @@ impl Newcomer {
 
         // A node that rejects this one may be in a cluster, which rules out a bootstrap.
         if let Some(reason) = rejection {
-            return Err(Delay::rejected(reason));
+            return Err(Delay::long(reason));
         }
 
         // No response shows a cluster, but one may exist among nodes that have not responded.
@@ -287,8 +292,8 @@ impl Newcomer {
 
         // The members of a cluster that has grown may not be seeds, but they dial the nodes that
         // they know about once a second.
-        if began.elapsed() < self.config.found_after {
-            return Err(Delay::brief(
+        if started_at.elapsed() < self.config.found_after {
+            return Err(Delay::short(
                 "this server is looking for an existing cluster that knows it",
             ));
         }
@@ -308,19 +313,19 @@ impl Newcomer {
     /// Asks the leader to add this node at `address` (protocol T10).
     async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
         // The first request changes nothing. It returns the members that this node has to reach.
-        let mut reply = ask(&self.transport, leader, &self.question(None)).await;
+        let mut reply = ask(&self.transport, leader, &self.poll_request()).await;
         if let Ok(SeedReply { response: SeedResponse::Leader { others, .. }, .. }) = &reply {
-            self.check_reaches(others).await?;
-            reply = ask(&self.transport, leader, &self.question(Some(address))).await;
+            self.check_reachable(others).await?;
+            reply = ask(&self.transport, leader, &self.join_request(address)).await;
         }
 
         match reply.map(|reply| reply.response) {
             Ok(SeedResponse::Member(record)) => self.check_record(record),
             Ok(SeedResponse::Wait(reason)) | Err(DialError::Rejected(reason)) => {
-                Err(Delay::rejected(reason))
+                Err(Delay::long(reason))
             }
-            Ok(_) => Err(Delay::brief("the leader is changing")),
-            Err(DialError::Unreachable(_)) => Err(Delay::rejected(format!(
+            Ok(_) => Err(Delay::short("the leader is changing")),
+            Err(DialError::Unreachable(_)) => Err(Delay::long(format!(
                 "the cluster's leader does not respond at {leader}: check that this address is \
                  reachable over TCP from here"
             ))),
@@ -329,14 +334,14 @@ impl Newcomer {
 
     /// Checks that the members at these addresses respond. If a voter could reach only the leader,
     /// the cluster might lose its quorum when the leader stops.
-    async fn check_reaches(&self, members: &[String]) -> Result<(), Delay> {
-        let question = self.question(None);
-        let requests = members.iter().map(|member| ask(&self.transport, member, &question));
+    async fn check_reachable(&self, members: &[String]) -> Result<(), Delay> {
+        let request = self.poll_request();
+        let requests = members.iter().map(|member| ask(&self.transport, member, &request));
         let replies = join_all(requests).await;
 
         for (member, reply) in members.iter().zip(replies) {
             if let Err(error) = reply {
-                return Err(Delay::rejected(format!(
+                return Err(Delay::long(format!(
                     "this server will join once it also reaches the member at {member} ({error})"
                 )));
             }
@@ -352,7 +357,7 @@ impl Newcomer {
     ) -> Result<(), Delay> {
         // A seed that does not respond may be in a cluster.
         if !round.silent_seeds.is_empty() {
-            return Err(Delay::brief(format!(
+            return Err(Delay::short(format!(
                 "no response from {} of --seeds yet: start those servers, or check that the seeds \
                  resolve to their --peer addresses",
                 round.silent_seeds.join(", ")
@@ -365,7 +370,7 @@ impl Newcomer {
 
             // A cluster looks up its members by name, so names must be unique.
             if let Some(other) = addresses.insert(name, addr) {
-                return Err(Delay::rejected(format!(
+                return Err(Delay::long(format!(
                     "the seeds {other} and {addr} are both server {name}: give each server its own \
                      --name"
                 )));
@@ -382,23 +387,23 @@ impl Newcomer {
     fn check_agreement(&self, name: &str, state: &EmptyNode) -> Result<(), Delay> {
         // The objection of a single node vetoes the bootstrap for all.
         if let Some(objection) = &state.objection {
-            return Err(Delay::rejected(objection));
+            return Err(Delay::long(objection));
         }
         if let Some(objection) = self.objection() {
-            return Err(Delay::rejected(objection));
+            return Err(Delay::long(objection));
         }
 
         // With different flags, the nodes would disagree on the members or on the coordinator.
         let own_name = &self.name;
         if state.seeds != self.config.seeds {
             let their_seeds = state.seeds.join(",");
-            return Err(Delay::rejected(format!(
+            return Err(Delay::long(format!(
                 "server {own_name} and server {name} have different --seeds: make them equal \
                  ({name}: {their_seeds})"
             )));
         }
         if state.expected != self.config.expected_nodes() {
-            return Err(Delay::rejected(format!(
+            return Err(Delay::long(format!(
                 "server {own_name} and server {name} expect different numbers of servers: make \
                  --bootstrap-expect equal"
             )));
@@ -419,7 +424,7 @@ impl Newcomer {
         }
 
         if initial_members.iter().all(|node| node.member.disk != self.disk) {
-            return Err(Delay::brief(
+            return Err(Delay::short(
                 "this server is not among its seeds, and joins once they have bootstrapped a \
                  cluster",
             ));
@@ -441,7 +446,7 @@ impl Newcomer {
         }
 
         // This node learns the outcome in a later round, when a seed returns the cluster's record.
-        Err(Delay::brief(format!(
+        Err(Delay::short(format!(
             "server {} has yet to bootstrap the cluster: its log says what it waits for",
             coordinator.member.name
         )))
@@ -453,7 +458,7 @@ impl Newcomer {
         let Some(commitment) = self.identity.current().commitment else { return Ok(()) };
 
         if !is_abandoned(&commitment, initial_members) {
-            return Err(Delay::brief(format!(
+            return Err(Delay::short(format!(
                 "this server has agreed to bootstrap a cluster of {}, and waits for the first of \
                  them. If that server is gone permanently and none of the others is in a cluster, \
                  restart this server with an empty --data",
@@ -477,7 +482,7 @@ impl Newcomer {
         // proposals that share a node, at most one gets past this check.
         for participant in &initial_members[1..] {
             if participant.state.proposal.as_ref() != Some(&proposal) {
-                return Err(Delay::brief(format!(
+                return Err(Delay::short(format!(
                     "server {} has not agreed yet to bootstrap a cluster of {}: its log says what \
                      it waits for",
                     participant.member.name,
@@ -516,6 +521,7 @@ impl Newcomer {
 
         // The cluster starts with the highest version that all nodes support (protocol V2).
         let version = members.iter().map(|member| member.version).fold(u16::MAX, u16::min);
+
         let initial_members = members.len() as u64;
         let members = (1..)
             .zip(members)
@@ -534,8 +540,8 @@ impl Newcomer {
 
         match self.identity.on_disk(|identity| identity.set_commitment(proposal)).await {
             Some(Ok(())) => Ok(()),
-            Some(Err(error)) => Err(Delay::rejected(error.to_string())),
-            None => Err(Delay::rejected("this server is about to stop")),
+            Some(Err(error)) => Err(Delay::long(error.to_string())),
+            None => Err(Delay::long("this server is about to stop")),
         }
     }
 
@@ -546,7 +552,7 @@ impl Newcomer {
         let is_wanted = self.config.cluster_id.as_ref().is_none_or(|id| *id == record.cluster);
 
         if !is_well_formed || !is_wanted || !record.has_disk(self.disk) {
-            return Err(Delay::rejected(
+            return Err(Delay::long(
                 "a seed has sent the record of another cluster: check --seeds",
             ));
         }
@@ -575,7 +581,7 @@ fn check_count(initial_members: &[InitialMember], expected: usize) -> Result<(),
              the cluster exists"
         )
     };
-    Err(Delay::rejected(reason))
+    Err(Delay::long(reason))
 }
 
 /// Checks that there can be no cluster among the nodes that have stopped responding.
@@ -596,7 +602,7 @@ fn check_unreachable(round: &Round, observations: &Observations) -> Result<(), D
     let nodes = unreachable
         .iter()
         .map(|(address, observation)| format!("{} at {address}", observation.name));
-    Err(Delay::rejected(format!(
+    Err(Delay::long(format!(
         "there may be a cluster already, among servers that no longer respond ({}): bring them \
          back. If they are gone permanently and you want a new, empty cluster, restart this server",
         nodes.collect::<Vec<_>>().join(", ")

@@ -4,12 +4,16 @@ use super::config::Config;
 use crate::limits::{Budget, ConnectionLimits, bytes_for_connections};
 use crate::metrics::descriptor_limit;
 
-/// The file descriptors that authenticated connections may not use, capped at half of the limit. A
-/// quarter of them is for unauthenticated clients, and the rest for handshakes, peers and files.
+/// The file descriptors that authenticated connections may not use, capped at half of the limit of
+/// open files. They are left for spare connections, handshakes, peers and files.
 const DESCRIPTORS_RESERVED: usize = 1_024;
-/// One connection in this many is kept free of streams, so that clients can still make requests
+/// One in this many reserved descriptors is for a spare connection: one on which a health probe or
+/// a client that has not authenticated yet can get through.
+const SPARE_ONE_IN: usize = 4;
+/// One in this many connections is kept free of streams, so that clients can still make requests
 /// when the limit of streams is reached.
-const CONNECTIONS_PER_REQUEST: usize = 8;
+const STREAM_FREE_ONE_IN: usize = 8;
+const MIB: usize = 1 << 20;
 
 /// The limits for the clients of one node.
 pub(super) struct ClientLimits {
@@ -32,11 +36,12 @@ impl Config {
 
         // Each stream occupies a connection, so --max-streams can raise the default.
         let budgeted = Budget::new(self.memory).connections();
-        let for_streams = match self.max_streams {
-            Some(streams) => streams + streams / (CONNECTIONS_PER_REQUEST - 1),
+        let needed_for_streams = match self.max_streams {
+            Some(streams) => streams + streams / (STREAM_FREE_ONE_IN - 1),
             None => 0,
         };
-        let wanted = self.security.max_connections.unwrap_or(budgeted.admitted.max(for_streams));
+        let default = budgeted.admitted.max(needed_for_streams);
+        let wanted = self.security.max_connections.unwrap_or(default);
 
         // Clients must not use up the descriptors that the node needs for its peers and its files.
         let descriptors =
@@ -54,15 +59,16 @@ impl Config {
         // Connections that the operator has asked for get their memory, even beyond the budget.
         let bytes = budgeted.bytes.max(bytes_for_connections(admitted));
         if bytes > budgeted.bytes {
-            let excess = (bytes - budgeted.bytes).div_ceil(1 << 20);
+            let excess_mib = (bytes - budgeted.bytes).div_ceil(MIB);
             warnings.push(format!(
-                "{admitted} client connections may exceed the memory budget by {excess} MiB: raise \
-                 --memory, or remove --max-connections and --max-streams"
+                "{admitted} client connections may exceed the memory budget by {excess_mib} MiB: \
+                 raise --memory, or remove --max-connections and --max-streams"
             ));
         }
 
-        let streams = self.max_streams.unwrap_or(admitted - admitted / CONNECTIONS_PER_REQUEST);
-        let connections = ConnectionLimits { admitted, spare: (reserved / 4).max(1), bytes };
+        let streams = self.max_streams.unwrap_or(admitted - admitted / STREAM_FREE_ONE_IN);
+        let spare = (reserved / SPARE_ONE_IN).max(1);
+        let connections = ConnectionLimits { admitted, spare, bytes };
         ClientLimits { connections, streams, warnings }
     }
 }

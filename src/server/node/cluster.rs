@@ -39,6 +39,8 @@ use crate::service::CurrentCredentials;
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which admission control learns the budgets and the usage of the tables.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
+/// The interval and the timeout for redialling a member that this node has rejected.
+const REDIAL_PERIOD: Duration = Duration::from_secs(2);
 
 /// The [`Cluster`] of one node. It caches no status, but asks `cp`, gossip and the transport on
 /// each call. `cp` may be missing at any time, because it does not start on a full disk.
@@ -100,8 +102,8 @@ impl NodeView {
 
     /// Returns Raft's view of the cluster or, before `cp` has started, the last known members.
     fn raft_status(&self) -> RaftStatus {
-        if let Some(raft) = self.cp.get() {
-            return raft.status();
+        if let Some(cp) = self.cp.get() {
+            return cp.status();
         }
 
         let mut members = BTreeMap::new();
@@ -169,10 +171,13 @@ impl NodeView {
         for (id, info) in self.transport.node_infos() {
             let responds =
                 matches!(states.get(&id), Some(PeerState::Alive | PeerState::CatchingUp));
-            let member = raft.members.get(&id);
-            let counts =
-                id == me || member.is_some_and(|member| responds || member.role != Role::Learner);
-            if counts && let Some(bytes) = info.memory {
+            let limits_tables = match raft.members.get(&id) {
+                _ if id == me => true,
+                Some(member) => responds || member.role != Role::Learner,
+                None => false,
+            };
+
+            if limits_tables && let Some(bytes) = info.memory {
                 budgets.insert(id, usize::try_from(bytes).unwrap_or(usize::MAX));
             }
         }
@@ -188,10 +193,11 @@ impl NodeView {
 
         // Every member holds a full copy, so the smallest budget limits both tables.
         let smallest = self.member_budgets(raft).into_iter().min_by_key(|(_, bytes)| *bytes);
+        let limiting_node = smallest.map_or(self.transport.identity().node, |(id, _)| id);
         let ap_limit = TableLimit {
             mode: Mode::Ap,
             bytes: self.budget.table() as u64,
-            server: name_of(smallest.map_or(self.transport.identity().node, |(id, _)| id)),
+            server: name_of(limiting_node),
             resource: LimitedResource::Memory,
         };
 
@@ -245,7 +251,7 @@ impl NodeView {
 
     /// Returns how much of its share of the memory budget each part of the node uses.
     pub fn memory_status(&self) -> MemoryStatus {
-        let cp = self.cp.get().map(|raft| raft.memory_used()).unwrap_or_default();
+        let cp = self.cp.get().map(|cp| cp.memory_used()).unwrap_or_default();
         let ap = self.gossip.memory_used();
         let budget = &self.budget;
         let share = |used: usize, limit: usize| MemoryShare {
@@ -273,7 +279,7 @@ impl Cluster for NodeView {
         let raft = self.raft_status();
         let rejections = self.transport.rejections();
         let rejections = rejections.borrow();
-        let rejected = self.transport.rejected();
+        let rejected_traffic = self.transport.rejected();
         let ap = self.gossip.status();
 
         let nodes = self.node_statuses(&raft, &ap, &rejections);
@@ -300,7 +306,10 @@ impl Cluster for NodeView {
             disk: self.cp.disk_status(),
             memory: self.memory_status(),
             nodes,
-            rejected: RejectedStatus { connections: rejected.connections, last: rejected.last },
+            rejected: RejectedStatus {
+                connections: rejected_traffic.connections,
+                last: rejected_traffic.last,
+            },
             settings: self.settings(&raft),
             table_limits: self.table_limits(&raft),
             broken_links,
@@ -328,7 +337,7 @@ impl Cluster for NodeView {
     fn rejected(&self) -> Option<String> {
         let members = self.raft_status().members.into_iter();
         let joined = members.filter(|(_, member)| !member.is_joining).map(|(id, _)| id);
-        rejected_by_majority(&self.transport, joined)
+        majority_rejection_reason(&self.transport, joined)
     }
 
     fn joining(&self) -> Option<String> {
@@ -350,16 +359,19 @@ impl Cluster for NodeView {
     }
 
     fn suspension(&self) -> Option<String> {
-        self.suspension.borrow().clone().or_else(|| self.reported_removal.borrow().clone())
+        match &*self.suspension.borrow() {
+            Some(reason) => Some(reason.clone()),
+            None => self.reported_removal.borrow().clone(),
+        }
     }
 
     async fn change(
         &self,
         change: MembershipChange,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure> {
         let cp = self.cp.require().map_err(CommandFailure::NotApplied)?;
-        cp.registry.change(change, call).await
+        cp.registry.change(change, options).await
     }
 
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
@@ -452,7 +464,7 @@ fn to_injected_fault(LinkFault { drop, delay_ms, loss }: LinkFault) -> InjectedF
 }
 
 /// Returns why a majority of the other members rejects this node, if so.
-fn rejected_by_majority(
+fn majority_rejection_reason(
     transport: &PeerTransport,
     members: impl Iterator<Item = NodeId>,
 ) -> Option<String> {
@@ -463,16 +475,18 @@ fn rejected_by_majority(
 
     // A peer that is still connected does not count, because a server whose certificate has
     // expired keeps working over its open connections.
-    let unconnected = peers.iter().filter(|peer| !transport.table().is_connected(**peer));
-    let mut rejecting = unconnected.filter_map(|peer| rejections.by_peers.get(peer));
-    let first = rejecting.next()?;
-    let count = 1 + rejecting.count();
+    let mut reasons = Vec::new();
+    for peer in &peers {
+        if !transport.table().is_connected(*peer)
+            && let Some(rejection) = rejections.by_peers.get(peer)
+        {
+            reasons.push(&rejection.reason);
+        }
+    }
 
-    if count * 2 > peers.len() { Some(first.reason.clone()) } else { None }
+    let is_majority = reasons.len() * 2 > peers.len();
+    if is_majority { Some(reasons[0].clone()) } else { None }
 }
-
-/// The interval and the timeout for redialling a member that this node has rejected.
-const REDIAL_PERIOD: Duration = Duration::from_secs(2);
 
 /// Dials the members that this node has rejected, until the task is aborted. The status shows a
 /// rejection until a handshake succeeds, and the rejected process may not have been the member, but
@@ -499,10 +513,10 @@ pub async fn observe_usage(node: Weak<NodeView>) {
         let budgets = view.member_budgets(&view.raft_status());
         view.budget.set_members(budgets.into_values());
 
-        let tenants = view.credentials.as_ref().map_or(0, |current| current.load().writers());
-        view.gossip.registry.observe_usage(tenants);
+        let writers = view.credentials.as_ref().map_or(0, |current| current.load().writers());
+        view.gossip.registry.observe_usage(writers);
         if let Some(cp) = view.cp.get() {
-            cp.registry.observe_usage(tenants);
+            cp.registry.observe_usage(writers);
         }
 
         // A sleeping task must not keep a stopped node alive.

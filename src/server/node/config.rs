@@ -378,8 +378,11 @@ impl TryFrom<ServeArgs> for Config {
 fn check_seeds(seeds: &[String], bootstrap_expect: Option<usize>) -> Result<(), ConfigError> {
     // By default, the number of seeds is the number of servers that a bootstrap waits for.
     let mut seen = BTreeSet::new();
-    if let Some(twice) = seeds.iter().find(|seed| !seen.insert(*seed)) {
-        return Err(ConfigError(format!("--seeds has {twice} twice: give each server once")));
+    for seed in seeds {
+        let is_new = seen.insert(seed);
+        if !is_new {
+            return Err(ConfigError(format!("--seeds has {seed} twice: give each server once")));
+        }
     }
 
     let Some(expected) = bootstrap_expect else { return Ok(()) };
@@ -408,7 +411,9 @@ fn supported_versions(args: &ServeArgs) -> Result<Versions, ConfigError> {
     }
 
     let mut versions = Versions::default();
-    versions.max += u16::from(args.next_version);
+    if args.next_version {
+        versions.max += 1;
+    }
     Ok(versions)
 }
 

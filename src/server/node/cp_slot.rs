@@ -158,41 +158,41 @@ impl Registry for CpSlot {
     async fn execute(
         &self,
         action: Action,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
-        self.registry().map_err(CommandFailure::NotApplied)?.execute(action, call).await
+        self.registry().map_err(CommandFailure::NotApplied)?.execute(action, options).await
     }
 
     async fn query(
         &self,
         query: Query,
-        call: &QueryOptions,
+        options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
-        self.registry().map_err(QueryFailure)?.query(query, call).await
+        self.registry().map_err(QueryFailure)?.query(query, options).await
     }
 
     async fn batch(
         &self,
         actions: Vec<Action>,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.registry().map_err(CommandFailure::NotApplied)?.batch(actions, call).await
+        self.registry().map_err(CommandFailure::NotApplied)?.batch(actions, options).await
     }
 
     async fn keep_alive(
         &self,
-        keep: KeepAlive,
-        call: &CommandOptions,
+        request: KeepAlive,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
-        self.registry().map_err(CommandFailure::NotApplied)?.keep_alive(keep, call).await
+        self.registry().map_err(CommandFailure::NotApplied)?.keep_alive(request, options).await
     }
 
     async fn watch(
         &self,
-        watch: WatchRequest,
+        request: WatchRequest,
         deadline: Instant,
     ) -> Result<Box<dyn WatchStream>, WatchFailure> {
-        self.registry().map_err(WatchFailure::Failed)?.watch(watch, deadline).await
+        self.registry().map_err(WatchFailure::Failed)?.watch(request, deadline).await
     }
 
     fn check_history(

@@ -57,6 +57,14 @@ pub struct DirectoryWatch {
     seen: Arc<Mutex<BTreeMap<&'static str, FileId>>>,
 }
 
+/// The result of checking one file.
+enum FileState {
+    NotCreatedYet,
+    InPlace,
+    /// Deleted, or replaced although the node keeps it open.
+    Lost,
+}
+
 impl DirectoryWatch {
     pub fn new(env: &Env, dir: &Path) -> Self {
         Self { env: env.clone(), dir: dir.to_owned(), seen: Arc::default() }
@@ -73,9 +81,8 @@ impl DirectoryWatch {
     /// Notes the files that exist, and stops the node if one was deleted or replaced.
     pub async fn check(&self) {
         let watch = self.clone();
-        let Ok(Some(lost)) = self.env.spawn_blocking(move || watch.find_lost()).await else {
-            return;
-        };
+        let scan = self.env.spawn_blocking(move || watch.scan_files()).await;
+        let Ok(Some(lost)) = scan else { return };
 
         (self.env.fatal)(&format!(
             "{} was deleted or replaced while this server was running, so this server stops. If \
@@ -86,11 +93,11 @@ impl DirectoryWatch {
     }
 
     /// Returns the first file that was deleted or replaced.
-    fn find_lost(&self) -> Option<PathBuf> {
+    fn scan_files(&self) -> Option<PathBuf> {
         for name in KEPT_OPEN.into_iter().chain(REPLACEABLE) {
-            match self.is_lost(name) {
-                Ok(true) => return Some(self.dir.join(name)),
-                Ok(false) => {}
+            match self.check_file(name) {
+                Ok(FileState::Lost) => return Some(self.dir.join(name)),
+                Ok(FileState::NotCreatedYet | FileState::InPlace) => {}
                 // The open files still work, and one mistaken `chmod` must not stop all servers.
                 Err(error) => {
                     tracing::warn!("cannot check {}: {error}", self.dir.join(name).display());
@@ -102,22 +109,27 @@ impl DirectoryWatch {
     }
 
     /// Returns whether a file was deleted or replaced, and remembers a file that is new.
-    fn is_lost(&self, name: &'static str) -> io::Result<bool> {
+    fn check_file(&self, name: &'static str) -> io::Result<FileState> {
         // This is read before the disk. Otherwise a concurrent check could note a file that was
         // created just after this check missed it, and the file would look deleted.
-        let was_seen = self.seen().contains_key(name);
+        let was_seen = self.lock_seen().contains_key(name);
 
         let id = match self.env.disk.file_id(&self.dir.join(name)) {
             Ok(id) => id,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(was_seen),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(if was_seen { FileState::Lost } else { FileState::NotCreatedYet });
+            }
             Err(error) => return Err(error),
         };
 
-        let first_id = *self.seen().entry(name).or_insert(id);
-        Ok(id != first_id && KEPT_OPEN.contains(&name))
+        let first_id = *self.lock_seen().entry(name).or_insert(id);
+        if id != first_id && KEPT_OPEN.contains(&name) {
+            return Ok(FileState::Lost);
+        }
+        Ok(FileState::InPlace)
     }
 
-    fn seen(&self) -> MutexGuard<'_, BTreeMap<&'static str, FileId>> {
+    fn lock_seen(&self) -> MutexGuard<'_, BTreeMap<&'static str, FileId>> {
         self.seen.lock().expect("no panic while held")
     }
 }

@@ -8,10 +8,13 @@ use crate::limits::BUDGET_MIN;
 
 /// Maximum length of a node name, which is that of a DNS label.
 const NAME_LEN_MAX: usize = 63;
+/// Maximum number of characters that a default name takes from the host name. With the longest
+/// prefix and suffix, as in `node-…-65535`, the name stays within [`NAME_LEN_MAX`].
+const HOST_LABEL_LEN_MAX: usize = 50;
 /// Maximum length of a peer address, in bytes. A host name has at most 253.
 const ADDRESS_LEN_MAX: usize = 260;
 /// The default port of `--peer`.
-const PEER_PORT: u16 = 7501;
+const DEFAULT_PEER_PORT: u16 = 7501;
 
 /// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
 /// those of clap's own parser.
@@ -44,7 +47,7 @@ pub fn memory_size(text: &str) -> Result<usize, String> {
     }
 
     // The message has both units, because the same number of MB is less than the minimum in MiB.
-    let mebibytes = BUDGET_MIN >> 20;
+    let mebibytes = BUDGET_MIN / (1024 * 1024);
     let megabytes = BUDGET_MIN.div_ceil(1_000_000);
     Err(format!(
         "expected a size of at least {mebibytes}MiB ({megabytes}MB), such as 512MiB or 2GiB"
@@ -62,9 +65,9 @@ pub fn host_pattern(text: &str) -> Result<String, String> {
     }
 
     let pattern = if text.starts_with("*.") { &text[1..] } else { text };
-    let is_plain = pattern.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+    let has_valid_chars = pattern.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
     let has_label = pattern.bytes().any(|b| b != b'.');
-    if is_plain && has_label { Ok(pattern.to_owned()) } else { Err(EXPECTED.to_owned()) }
+    if has_valid_chars && has_label { Ok(pattern.to_owned()) } else { Err(EXPECTED.to_owned()) }
 }
 
 /// Parses the name of a node. The name is a label of the DNS name in the node's certificate, and
@@ -73,10 +76,10 @@ pub fn node_name(text: &str) -> Result<String, String> {
     const EXPECTED: &str =
         "expected up to 63 lowercase letters, digits and hyphens, not only digits, such as db-1";
 
-    let is_plain = text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    let has_valid_chars = text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'));
     let is_label = text.len() <= NAME_LEN_MAX && !text.starts_with('-') && !text.ends_with('-');
     let has_non_digit = text.bytes().any(|b| !b.is_ascii_digit());
-    if !is_plain || !is_label || !has_non_digit {
+    if !has_valid_chars || !is_label || !has_non_digit {
         return Err(EXPECTED.to_owned());
     }
     Ok(text.to_owned())
@@ -91,9 +94,9 @@ pub fn peer_address(text: &str) -> Result<String, String> {
     let text = text.trim();
     let Some((host, port)) = text.rsplit_once(':') else { return Err(EXPECTED.to_owned()) };
 
-    let is_port = matches!(port.parse::<u16>(), Ok(1..));
-    let is_plain = text.bytes().all(|b| b.is_ascii_graphic() && !b",=/@".contains(&b));
-    if host.is_empty() || !is_port || !is_plain || text.len() > ADDRESS_LEN_MAX {
+    let is_port = port.parse::<u16>().is_ok_and(|port| port != 0);
+    let has_valid_chars = text.bytes().all(|b| b.is_ascii_graphic() && !b",=/@".contains(&b));
+    if host.is_empty() || !is_port || !has_valid_chars || text.len() > ADDRESS_LEN_MAX {
         return Err(EXPECTED.to_owned());
     }
     Ok(text.to_owned())
@@ -109,15 +112,14 @@ pub fn host_name() -> String {
 pub fn default_name(host: &str, peer_port: u16) -> String {
     let label = host.split('.').next().unwrap_or_default();
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let label = format!("{label:.HOST_LABEL_LEN_MAX$}");
 
-    // The label is shortened, so that the name still fits with the prefix and the port. The prefix
-    // makes a valid name of a label that has only digits, or that begins with a hyphen.
-    let label = format!("{label:.50}");
+    // The prefix makes a valid name of a label that has only digits, or that begins with a hyphen.
     let candidates = [label.as_str(), &format!("node-{label}")];
     let valid = candidates.into_iter().find(|name| node_name(name).is_ok());
     let name = valid.unwrap_or("node");
 
-    if peer_port == PEER_PORT { name.to_owned() } else { format!("{name}-{peer_port}") }
+    if peer_port == DEFAULT_PEER_PORT { name.to_owned() } else { format!("{name}-{peer_port}") }
 }
 
 #[cfg(test)]

@@ -148,14 +148,14 @@ pub enum IdentityError {
     AnotherCluster { dir: String, theirs: String, ours: String },
     #[error(
         "the cluster of {dir} has version {version}, and this release, {RELEASE}, supports \
-         {speaks}: {}",
-        if *version > speaks.max {
+         {supported}: {}",
+        if *version > supported.max {
             "start a newer release"
         } else {
             "start all servers with release 0.5.0, and run `quorate cluster upgrade` first"
         }
     )]
-    AnotherVersion { dir: String, version: u16, speaks: Versions },
+    AnotherVersion { dir: String, version: u16, supported: Versions },
     #[error(
         "{dir} has layout {theirs}, this release reads layout {FORMAT}: start the release that \
          wrote it"
@@ -267,7 +267,7 @@ pub fn open(
     dir: &Path,
     name: &str,
     cluster_id: Option<&str>,
-    speaks: Versions,
+    supported: Versions,
 ) -> Result<StoredIdentity, IdentityError> {
     let disk = &*env.disk;
     let unusable = |error| IdentityError::unusable(dir, error);
@@ -280,7 +280,7 @@ pub fn open(
     if stored.node != NO_ID {
         check_owner(&stored, dir, name, cluster_id)?;
         check_may_restart(&stored, disk, dir)?;
-        check_version(dir, stored.version, speaks)?;
+        check_version(dir, stored.version, supported)?;
     } else if stored.name != name {
         // If the node is still running, it must keep its disk id and its commitment.
         let Some(_lock) = StartsFile::lock(disk, dir).map_err(unusable)? else {
@@ -377,8 +377,8 @@ fn check_may_restart(
         return Err(IdentityError::Removed { dir: dir.display().to_string(), node: stored.node });
     }
 
-    let mark = dir.join(COPY_MARK);
-    if disk.exists(&mark).map_err(|error| IdentityError::unusable(dir, error))? {
+    let marker_file = dir.join(COPY_MARK);
+    if disk.exists(&marker_file).map_err(|error| IdentityError::unusable(dir, error))? {
         return Err(IdentityError::Copy { dir: dir.display().to_string() });
     }
 
@@ -386,11 +386,11 @@ fn check_may_restart(
 }
 
 /// Rejects a cluster version that this program does not support (protocol V2).
-pub fn check_version(dir: &Path, version: u16, speaks: Versions) -> Result<(), IdentityError> {
-    if (speaks.min..=speaks.max).contains(&version) {
+pub fn check_version(dir: &Path, version: u16, supported: Versions) -> Result<(), IdentityError> {
+    if (supported.min..=supported.max).contains(&version) {
         return Ok(());
     }
-    Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, speaks })
+    Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, supported })
 }
 
 /// Returns the content of the identity file for the only member of a restored cluster.

@@ -10,7 +10,7 @@ use quorate_api::NodeId;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::directory::{COPY_MARK, IDENTITY_FILE as FILE};
+use super::directory::{COPY_MARK, IDENTITY_FILE};
 use super::identity::{BootstrapProposal, ClusterRecord, IdentityError, StoredIdentity, write};
 use crate::cluster::ClusterMember;
 use crate::env::Env;
@@ -38,7 +38,7 @@ pub struct IdentityStore {
     /// Locked while the file is written, so that no older content replaces a newer one.
     pub(super) writing: tokio::sync::Mutex<()>,
     /// Notified of changes that are written in the background.
-    changed: Notify,
+    needs_write: Notify,
 }
 
 impl IdentityStore {
@@ -49,7 +49,7 @@ impl IdentityStore {
             identity: Mutex::new(identity),
             starts,
             writing: Default::default(),
-            changed: Default::default(),
+            needs_write: Default::default(),
         }
     }
 
@@ -64,12 +64,12 @@ impl IdentityStore {
 
     /// Returns a copy of the identity.
     pub fn current(&self) -> StoredIdentity {
-        self.identity().clone()
+        self.lock_identity().clone()
     }
 
     /// Returns whether this node is still joining its cluster.
     pub fn is_joining(&self) -> bool {
-        self.identity().joining
+        self.lock_identity().joining
     }
 
     pub fn dir(&self) -> &Path {
@@ -78,8 +78,12 @@ impl IdentityStore {
 
     /// Stores the members and the removed nodes, as the log has them. A node that is known as
     /// removed stays removed.
-    pub fn update(&self, members: BTreeMap<NodeId, ClusterMember>, removed: &BTreeSet<NodeId>) {
-        let mut identity = self.identity();
+    pub fn set_members(
+        &self,
+        members: BTreeMap<NodeId, ClusterMember>,
+        removed: &BTreeSet<NodeId>,
+    ) {
+        let mut identity = self.lock_identity();
 
         // A log replay starts with old memberships, which must undo neither an upgrade nor a
         // removal.
@@ -99,12 +103,12 @@ impl IdentityStore {
         drop(identity);
 
         // A failure is not fatal, because the log has the same information after a restart.
-        self.write_or_log();
+        self.write_or_retry_later();
     }
 
     /// Stores the cluster that has this node's disk on record. The node serves only after that.
     pub fn set_cluster(&self, record: ClusterRecord) -> Result<(), IdentityError> {
-        self.write_and_set(self.current().into_member(record))
+        self.write_then_set(self.current().into_member(record))
     }
 
     /// Stores the proposal that this node supports.
@@ -113,27 +117,31 @@ impl IdentityStore {
         commitment: Option<BootstrapProposal>,
     ) -> Result<(), IdentityError> {
         assert!(
-            commitment.is_none() || self.identity().commitment.is_none(),
+            commitment.is_none() || self.lock_identity().commitment.is_none(),
             "a node supports one bootstrap at a time (protocol T4)"
         );
-        self.write_and_set(StoredIdentity { commitment, ..self.current() })
+        self.write_then_set(StoredIdentity { commitment, ..self.current() })
     }
 
     /// Makes a change that no peer may hear of before it is on disk. Nothing else writes the file
     /// until this node is in a cluster.
-    fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
-        assert_eq!(self.identity().node, NO_ID, "a node never changes its cluster (protocol T4)");
+    fn write_then_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
+        assert_eq!(
+            self.lock_identity().node,
+            NO_ID,
+            "a node never changes its cluster (protocol T4)"
+        );
 
-        self.rewrite(&next).map_err(|error| IdentityError::unusable(&self.dir, error))?;
-        *self.identity() = next;
+        self.replace_file(&next).map_err(|error| IdentityError::unusable(&self.dir, error))?;
+        *self.lock_identity() = next;
         Ok(())
     }
 
     /// Stores that this node was removed from its cluster, so that it never starts again.
     pub fn set_removed(&self) {
-        let node = self.identity().node;
-        self.identity().removed.insert(node);
-        self.write_or_log();
+        let node = self.lock_identity().node;
+        self.lock_identity().removed.insert(node);
+        self.write_or_retry_later();
     }
 
     /// Prevents this directory from being started again. Otherwise a supervisor would keep
@@ -145,17 +153,17 @@ impl IdentityStore {
     }
 
     /// Stores that this node is now a member of the cluster that it joined.
-    pub fn set_member(&self) {
-        self.identity().joining = false;
-        self.write_or_log();
+    pub fn finish_joining(&self) {
+        self.lock_identity().joining = false;
+        self.write_or_retry_later();
     }
 
     /// Stores, in the background, which node of another cluster has dialled this node.
     pub fn set_dialled_by(&self, member: Option<ForeignMember>) {
-        let mut identity = self.identity();
+        let mut identity = self.lock_identity();
         if identity.dialled_by != member {
             identity.dialled_by = member;
-            self.changed.notify_one();
+            self.needs_write.notify_one();
         }
     }
 
@@ -163,37 +171,42 @@ impl IdentityStore {
     /// task is aborted.
     pub async fn write_in_background(self: Arc<Self>) {
         loop {
-            self.changed.notified().await;
+            self.needs_write.notified().await;
 
-            // The pause keeps a full disk from causing a busy loop.
-            while self.on_disk(Self::write_or_log).await == Some(false) {
-                sleep(RETRY_PERIOD).await;
+            loop {
+                let is_written = self.on_disk(Self::write_or_retry_later).await;
+                match is_written {
+                    // The pause keeps a full disk from causing a busy loop.
+                    Some(false) => sleep(RETRY_PERIOD).await,
+                    Some(true) | None => break,
+                }
             }
         }
     }
 
     /// Writes a member's identity, and returns whether that has succeeded. After a failure, the
     /// identity is written again in the background.
-    fn write_or_log(&self) -> bool {
+    fn write_or_retry_later(&self) -> bool {
         // The copy is taken under this lock, so that a later write never has older content.
         let _writing = self.env.block_on(self.writing.lock());
         let identity = self.current();
-        debug_assert_ne!(identity.node, NO_ID, "only `write_and_set` writes before a cluster");
+        debug_assert_ne!(identity.node, NO_ID, "a node without a cluster uses `write_then_set`");
 
-        let Err(error) = self.rewrite(&identity) else { return true };
-        tracing::error!("cannot write {}: {error}; trying again", self.dir.join(FILE).display());
-        self.changed.notify_one();
+        let Err(error) = self.replace_file(&identity) else { return true };
+        let path = self.dir.join(IDENTITY_FILE);
+        tracing::error!("cannot write {}: {error}; trying again", path.display());
+        self.needs_write.notify_one();
         false
     }
 
     /// Replaces the file, but never creates it. With an identity, an emptied directory would pass
     /// for that of a member whose first start was interrupted.
-    fn rewrite(&self, identity: &StoredIdentity) -> io::Result<()> {
-        self.env.disk.file_id(&self.dir.join(FILE))?;
+    fn replace_file(&self, identity: &StoredIdentity) -> io::Result<()> {
+        self.env.disk.file_id(&self.dir.join(IDENTITY_FILE))?;
         write(&*self.env.disk, &self.dir, identity)
     }
 
-    fn identity(&self) -> MutexGuard<'_, StoredIdentity> {
+    fn lock_identity(&self) -> MutexGuard<'_, StoredIdentity> {
         self.identity.lock().expect("no panic while held")
     }
 }
@@ -201,7 +214,7 @@ impl IdentityStore {
 impl AdmissionRule for IdentityStore {
     /// Decides whether a peer may open a connection for a purpose (protocol T1).
     fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
-        let identity = self.identity();
+        let identity = self.lock_identity();
 
         // Any node may use this node as a seed, because that is how it becomes a member.
         if purpose == Purpose::Bootstrap {
@@ -249,7 +262,7 @@ impl AdmissionRule for IdentityStore {
     }
 
     fn name(&self, peer: NodeId) -> Option<String> {
-        self.identity().members.get(&peer).map(|member| member.name.clone())
+        self.lock_identity().members.get(&peer).map(|member| member.name.clone())
     }
 
     fn has_start(&self, start: u64) -> bool {
@@ -257,11 +270,11 @@ impl AdmissionRule for IdentityStore {
     }
 
     fn last_start(&self, peer: NodeId) -> Option<u64> {
-        self.identity().last_starts.get(&peer).copied()
+        self.lock_identity().last_starts.get(&peer).copied()
     }
 
     fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool {
-        let mut identity = self.identity();
+        let mut identity = self.lock_identity();
         let last = identity.last_starts.get(&peer).copied();
 
         // Another connection of the same incarnation has already recorded it.
@@ -276,12 +289,12 @@ impl AdmissionRule for IdentityStore {
         }
 
         identity.last_starts.insert(peer, start);
-        self.changed.notify_one();
+        self.needs_write.notify_one();
         true
     }
 
     fn reject(&self, peer: NodeId, reason: &str) {
-        let mut identity = self.identity();
+        let mut identity = self.lock_identity();
 
         // Anyone who knows the cluster id can pose as an unknown node, and must not be able to get
         // that node's id banned.
@@ -291,7 +304,7 @@ impl AdmissionRule for IdentityStore {
 
         let is_new = identity.rejected.insert(peer, reason.to_owned()).is_none();
         if is_new {
-            self.changed.notify_one();
+            self.needs_write.notify_one();
         }
     }
 }

@@ -57,8 +57,8 @@ impl Follower {
 
         let reason = tokio::select! {
             // A node that was unreachable during its removal never sees the removal in its log.
-            reason = self.rejected_as_removed() => reason,
-            reason = self.follow_log(&mut memberships) => reason,
+            reason = self.wait_for_removal_by_majority() => reason,
+            reason = self.follow_log_until_removed(&mut memberships) => reason,
         };
 
         self.identity.on_disk(IdentityStore::set_removed).await;
@@ -66,7 +66,7 @@ impl Follower {
     }
 
     /// Returns the sets of voters in this node's log. There are two during a membership change.
-    fn known_voters(&self) -> Vec<BTreeSet<NodeId>> {
+    fn known_voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
         let in_log = self.cp.get().map(|cp| cp.voters()).unwrap_or_default();
         if !self.identity.is_joining() || in_log.iter().any(|voters| !voters.is_empty()) {
             return in_log;
@@ -81,7 +81,7 @@ impl Follower {
 
     /// Waits until a majority of the known voters rejects this node as removed, and returns the
     /// reason. Reports of fewer peers can only suspend this node (protocol T3).
-    async fn rejected_as_removed(&self) -> String {
+    async fn wait_for_removal_by_majority(&self) -> String {
         let mut rejections = self.transport.rejections();
         let mut leader_seen_at = None;
         loop {
@@ -93,7 +93,7 @@ impl Follower {
                 voters.iter().filter(|voter| reports.contains_key(voter)).count() * 2 > voters.len()
             };
             if let Some(report) = reports.values().next()
-                && self.known_voters().iter().any(has_majority)
+                && self.known_voter_sets().iter().any(has_majority)
             {
                 return report.reason.clone();
             }
@@ -104,7 +104,10 @@ impl Follower {
                 leader_seen_at = Some(Instant::now());
             }
             let is_leaderless = leader_seen_at.is_none_or(|at| at.elapsed() > LEADER_GRACE);
-            self.suspend_if_reported(if is_leaderless { reports.first_key_value() } else { None });
+            match reports.first_key_value() {
+                Some((peer, report)) if is_leaderless => self.suspend(*peer, report),
+                _ => self.lift_suspension(),
+            }
 
             // Check again even without a new rejection, because the first rejections may come
             // before the log has the voters.
@@ -115,14 +118,9 @@ impl Follower {
         }
     }
 
-    /// Suspends this node while a peer reports its removal, because its `ap` writes would reach
-    /// nobody. `None` lifts the suspension.
-    fn suspend_if_reported(&self, report: Option<(&NodeId, &PeerRejection)>) {
-        let Some((peer, rejection)) = report else {
-            self.reported_removal.send_replace(None);
-            return;
-        };
-
+    /// Stops serving requests because `peer` reports this node's removal. If the report is true,
+    /// this node's `ap` writes would reach nobody.
+    fn suspend(&self, peer: NodeId, rejection: &PeerRejection) {
         let reason =
             format!("it has no leader, and server {peer} reports that {}", rejection.reason);
         let previous = self.reported_removal.send_replace(Some(reason.clone()));
@@ -131,8 +129,15 @@ impl Follower {
         }
     }
 
+    fn lift_suspension(&self) {
+        self.reported_removal.send_replace(None);
+    }
+
     /// Follows the log until it says that this node was removed.
-    async fn follow_log(&self, memberships: &mut watch::Receiver<Arc<Membership>>) -> String {
+    async fn follow_log_until_removed(
+        &self,
+        memberships: &mut watch::Receiver<Arc<Membership>>,
+    ) -> String {
         // The first round handles the membership with which `cp` has started.
         memberships.mark_changed();
         loop {
@@ -169,7 +174,7 @@ impl Follower {
         // The data directory has a copy, because `ap` needs the members even if `cp` cannot start.
         let stored = membership.clone();
         self.identity
-            .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
+            .on_disk(move |identity| identity.set_members(stored.records(), &stored.removed))
             .await;
 
         // This fails if the node was downgraded just as the cluster version was raised.
@@ -179,11 +184,13 @@ impl Follower {
         }
 
         if self.identity.is_joining() && membership.has_joined(self.id) {
-            self.identity.on_disk(IdentityStore::set_member).await;
+            self.identity.on_disk(IdentityStore::finish_joining).await;
         }
 
         self.transport.notify_members_changed();
-        let learners = &BTreeSet::from_iter(members.keys().copied()) - &membership.voters();
+
+        let voters = membership.voters();
+        let learners = members.keys().copied().filter(|id| !voters.contains(id)).collect();
         self.gossip.set_learners(learners, membership.joining());
         self.gossip.set_members(members, membership.removed.clone());
     }

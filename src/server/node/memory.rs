@@ -14,9 +14,12 @@ use std::time::Duration;
 use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t, mi_thread_init};
 
 /// `mi_option_purge_delay` of mimalloc.h, in milliseconds. The bindings have no name for it.
-const PURGE_DELAY: mi_option_t = 15;
+const OPTION_PURGE_DELAY: mi_option_t = 15;
 /// `mi_option_page_max_reclaim` of mimalloc.h, in pages for each thread and size class.
-const PAGE_MAX_RECLAIM: mi_option_t = 41;
+const OPTION_PAGE_MAX_RECLAIM: mi_option_t = 41;
+
+/// The time between two purges by the background thread.
+const PURGE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Starts a thread that returns freed memory to the system once a second. Must be called before any
 /// other thread starts.
@@ -25,21 +28,26 @@ const PAGE_MAX_RECLAIM: mi_option_t = 41;
 /// and the thread may hold `ap`'s lock.
 pub fn purge_in_background() {
     // With a delay of an hour, the other threads leave the work to the new thread.
+    let one_hour_ms = 60 * 60 * 1_000;
     // SAFETY: the call changes one number, which is not atomic. No other thread runs yet.
-    unsafe { mi_option_set_default(PURGE_DELAY, 3_600_000) };
+    unsafe { mi_option_set_default(OPTION_PURGE_DELAY, one_hour_ms) };
 
     // By default, a thread takes back any number of its full pages as it frees blocks in them, and
     // then only that thread can release them. If another thread frees a page's last block and the
     // server falls idle, the page stays forever. 32 is mimalloc's own limit for thread pools.
     // SAFETY: as above.
-    unsafe { mi_option_set_default(PAGE_MAX_RECLAIM, 32) };
+    unsafe { mi_option_set_default(OPTION_PAGE_MAX_RECLAIM, 32) };
 
     std::thread::spawn(|| {
-        // SAFETY: any thread may call these functions. Only an initialised thread collects.
+        // SAFETY: any thread may initialise itself. Without that, it would collect nothing.
         unsafe { mi_thread_init() };
         loop {
-            std::thread::sleep(Duration::from_secs(1));
-            unsafe { mi_collect(true) };
+            std::thread::sleep(PURGE_PERIOD);
+
+            // Only a forced collection ignores the purge delay.
+            let force = true;
+            // SAFETY: this thread was initialised above.
+            unsafe { mi_collect(force) };
         }
     });
 }
@@ -67,7 +75,9 @@ fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
 
         // The search includes the root, because a container may see its own cgroup there.
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            limits.extend(read_limit(&tree.join(group).join(file)));
+            if let Some(limit) = read_limit(&tree.join(group).join(file)) {
+                limits.push(limit);
+            }
         }
     }
     limits.into_iter().min()

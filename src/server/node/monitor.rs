@@ -22,22 +22,22 @@ const CHECK_PERIOD: Duration = Duration::from_secs(1);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log target for snapshots. A busy node takes many, so their repeated lines are suppressed,
 /// whereas lines with this module's own target never are.
-const SNAPSHOTS: &str = concat!(module_path!(), "::snapshots");
+const SNAPSHOT_LOG: &str = concat!(module_path!(), "::snapshots");
 
 /// The task that logs the events of one node, and counts them in its metrics.
 pub struct Monitor {
     meter: Meter,
     connections: Arc<OpenConnections>,
     /// The data directory, by which log lines name the disk.
-    data: PathBuf,
-    last: LastCheck,
+    data_dir: PathBuf,
+    last_check: LastCheck,
     /// Why this node stayed a learner at the last check.
     last_obstacle: Option<String>,
 }
 
 impl Monitor {
-    pub fn new(meter: Meter, connections: Arc<OpenConnections>, data: PathBuf) -> Self {
-        Self { meter, connections, data, last: LastCheck::default(), last_obstacle: None }
+    pub fn new(meter: Meter, connections: Arc<OpenConnections>, data_dir: PathBuf) -> Self {
+        Self { meter, connections, data_dir, last_check: LastCheck::default(), last_obstacle: None }
     }
 
     /// Runs until the node is dropped.
@@ -70,9 +70,10 @@ impl Monitor {
     /// Counts and logs everything that has changed since the last check.
     async fn log_events(&mut self, view: &NodeView) {
         let status = view.status();
-        let overloaded = self.meter.overloaded.get() + self.meter.connections_evicted.get();
+        let overload_count = self.meter.overloaded.get() + self.meter.connections_evicted.get();
+        let events = self.last_check.compare(&status, overload_count);
 
-        for event in self.last.compare(&status, overloaded) {
+        for event in events {
             self.update_metrics(&event);
 
             // The operator needs to know who fills a registry. If the scan fails, the line is
@@ -117,7 +118,7 @@ impl Monitor {
 
     /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
     fn log(&self, event: &Event, status: &ClusterStatus, largest_user: Option<&str>) {
-        let data = self.data.display();
+        let data = self.data_dir.display();
         match event {
             Event::NewLeader { node, term } => info!(term, "server {node} is the cp leader"),
             Event::NoLeader => {
@@ -145,11 +146,11 @@ impl Monitor {
 
             Event::Down { node, peer } => {
                 let me = status.nodes.iter().find(|member| member.id == status.node);
-                let own = me.map_or("", |me| &me.peer);
+                let own_address = me.map_or("", |me| &me.peer);
                 warn!(
                     "server {node} does not respond: check that it is running, that {peer} is \
-                     reachable over TCP from here, and that it can reach this server at {own} (set \
-                     with --advertise-peer)"
+                     reachable over TCP from here, and that it can reach this server at \
+                     {own_address} (set with --advertise-peer)"
                 );
             }
             Event::Up { node, seconds } => info!(seconds, "server {node} responds again"),
@@ -189,7 +190,7 @@ impl Monitor {
             Event::LinkRepaired { peer } => info!("the link to server {peer} works again"),
 
             Event::Snapshot { entry, bytes } => {
-                info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
+                info!(target: SNAPSHOT_LOG, entry, bytes, "a snapshot of the cp table is on disk");
             }
 
             Event::Full { mode, bytes } => warn!(

@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use crate::env::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileId};
 
+/// The files that hold the entries of the Raft log: the write-ahead log, and the database.
+const LOG_FILES: [&str; 2] = ["journal", "db"];
+
 /// A disk that ignores the syncs of the Raft log's WAL and database.
 pub struct UnsyncedLog {
     pub disk: Arc<dyn Disk>,
@@ -16,8 +19,8 @@ pub struct UnsyncedLog {
 impl Disk for UnsyncedLog {
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let file = self.disk.open(path)?;
-        let has_entries = ["journal", "db"].iter().any(|name| path == self.directory.join(name));
-        Ok(if has_entries { Box::new(UnsyncedFile(file)) } else { file })
+        let is_log_file = LOG_FILES.iter().any(|name| path == self.directory.join(name));
+        Ok(if is_log_file { Box::new(UnsyncedFile(file)) } else { file })
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {

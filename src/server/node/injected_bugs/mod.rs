@@ -43,13 +43,15 @@ pub fn wrap_registries(
     cp: &Arc<CpSlot>,
     backends: Backends,
 ) -> Backends {
-    let cp = match cp.get() {
-        Some(cp) if !bugs.is_empty() => cp.registry.clone(),
-        _ => return backends,
-    };
+    if bugs.is_empty() {
+        return backends;
+    }
+
+    // A node that has started on a full disk has no `cp` to wrap, and gets none of these bugs.
+    let Some(cp) = cp.get().map(|node| node.registry.clone()) else { return backends };
 
     if injected!(bugs, WallClockLeases) {
-        tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), env.clock.clone()));
+        tokio::spawn(wall_clock::expire_leases(Arc::downgrade(&cp), env.clock.clone()));
     }
 
     Backends {

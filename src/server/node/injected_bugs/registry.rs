@@ -20,7 +20,11 @@ use crate::registry::{
     WatchFailure, WatchStream,
 };
 
-/// The fencing token of every grant when fencing is disabled.
+/// With `EarlyExpiry`, a lease's TTL is divided by this factor.
+const EARLY_EXPIRY_FACTOR: u64 = 2;
+/// With `LateExpiry`, a lease's TTL is multiplied by this factor.
+const LATE_EXPIRY_FACTOR: u64 = 3;
+/// With `NoFencing`, the fencing token that clients see for every grant.
 const ONLY_TOKEN: Token = Token::Cp(1);
 /// The time after which a leader that acknowledges early stops waiting for its followers.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
@@ -47,29 +51,30 @@ impl BuggyRegistry {
         Self { inner, raft: None, bugs: ap_bugs }
     }
 
-    /// Returns the fraction of its TTL that a lease really lasts, as numerator and denominator.
-    fn ttl_fraction(&self) -> (u64, u64) {
+    /// Converts a TTL that a client has requested to the wrong TTL that its lease gets.
+    fn corrupt_ttl(&self, ttl_ms: &mut u64) {
         if injected!(self.bugs, EarlyExpiry) {
-            return (1, 2);
+            *ttl_ms /= EARLY_EXPIRY_FACTOR;
+        } else if injected!(self.bugs, LateExpiry) {
+            *ttl_ms *= LATE_EXPIRY_FACTOR;
         }
-        if injected!(self.bugs, LateExpiry) {
-            return (3, 1);
-        }
-        (1, 1)
+        *ttl_ms = (*ttl_ms).min(TTL_MS_MAX);
     }
 
-    /// Converts a lease's real duration back to the duration that its holder requested, so that
-    /// responses do not give the bug away.
-    fn disguise(&self, time_ms: &mut u64) {
-        let (numerator, denominator) = self.ttl_fraction();
-        *time_ms = *time_ms * denominator / numerator;
+    /// Scales a lease's TTL or remaining time back to what its client expects, so that responses do
+    /// not give the bug away.
+    fn disguise_time(&self, time_ms: &mut u64) {
+        if injected!(self.bugs, EarlyExpiry) {
+            *time_ms *= EARLY_EXPIRY_FACTOR;
+        } else if injected!(self.bugs, LateExpiry) {
+            *time_ms /= LATE_EXPIRY_FACTOR;
+        }
     }
 
     /// Changes the TTL of a new lease, or removes the fencing token from a command.
     fn corrupt_action(&self, mut action: Action) -> Action {
         if let Action::CreateLease { ttl_ms, .. } = &mut action {
-            let (numerator, denominator) = self.ttl_fraction();
-            *ttl_ms = (*ttl_ms * numerator / denominator).min(TTL_MS_MAX);
+            self.corrupt_ttl(ttl_ms);
         }
 
         if injected!(self.bugs, NoFencing) {
@@ -82,7 +87,7 @@ impl BuggyRegistry {
     fn corrupt_outcome(&self, outcome: &mut Outcome) {
         match outcome {
             Outcome::LeaseCreated { ttl_ms, .. } | Outcome::LeaseHeld { ttl_ms, .. } => {
-                self.disguise(ttl_ms)
+                self.disguise_time(ttl_ms)
             }
             Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
                 self.corrupt_token(&mut entry.token)
@@ -99,14 +104,18 @@ impl BuggyRegistry {
         match result {
             QueryResult::Entry(entry) => self.corrupt_token(&mut entry.token),
             QueryResult::Entries { entries, .. } => {
-                entries.iter_mut().for_each(|entry| self.corrupt_token(&mut entry.token))
+                for entry in entries {
+                    self.corrupt_token(&mut entry.token);
+                }
             }
             QueryResult::Lease(status) => {
-                self.disguise(&mut status.info.ttl_ms);
-                self.disguise(&mut status.expires_in_ms);
+                self.disguise_time(&mut status.info.ttl_ms);
+                self.disguise_time(&mut status.expires_in_ms);
             }
             QueryResult::Leases { leases, .. } => {
-                leases.iter_mut().for_each(|info| self.disguise(&mut info.ttl_ms))
+                for lease in leases {
+                    self.disguise_time(&mut lease.ttl_ms);
+                }
             }
             _ => {}
         }
@@ -136,20 +145,26 @@ fn without_fencing_token(action: Action) -> Action {
 async fn acknowledge_early(
     raft: &Arc<RaftRegistry>,
     action: Action,
-    call: &CommandOptions,
+    options: &CommandOptions,
 ) -> Result<Reply<Outcome>, CommandFailure> {
     // The copy would choose a different id for a new lease than the node does.
     if let Action::CreateLease { .. } = action {
-        return raft.execute(action, call).await;
+        return raft.execute(action, options).await;
     }
-    let Some(mut table) = raft.table_if_leading() else { return raft.execute(action, call).await };
+    let Some(mut table) = raft.table_if_leading() else {
+        return raft.execute(action, options).await;
+    };
     let command = raft.command(action.clone());
 
     // The real command runs in its own task, so that it can still commit after the timeout.
     let raft = raft.clone();
-    let call = call.clone();
-    let executing = tokio::spawn(async move { raft.execute(action, &call).await });
-    if let Ok(Ok(Ok(reply))) = timeout(REPLICATION_TIMEOUT, executing).await {
+    let options = options.clone();
+    let executing = tokio::spawn(async move { raft.execute(action, &options).await });
+    let finished = timeout(REPLICATION_TIMEOUT, executing).await;
+    if let Ok(task_result) = finished
+        && let Ok(command_result) = task_result
+        && let Ok(reply) = command_result
+    {
         return Ok(reply);
     }
 
@@ -163,40 +178,40 @@ impl Registry for BuggyRegistry {
     async fn execute(
         &self,
         action: Action,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = self.corrupt_action(action);
         let mut reply = match &self.raft {
             Some(raft) if injected!(self.bugs, AckEarly) => {
-                acknowledge_early(raft, action, call).await?
+                acknowledge_early(raft, action, options).await?
             }
-            _ => self.inner.execute(action, call).await?,
+            _ => self.inner.execute(action, options).await?,
         };
 
         self.corrupt_outcome(&mut reply.value);
         Ok(reply)
     }
 
-    fn release_when_replicated(&self, room: WindowPermit) {
-        self.inner.release_when_replicated(room);
+    fn release_when_replicated(&self, permit: WindowPermit) {
+        self.inner.release_when_replicated(permit);
     }
 
     async fn query(
         &self,
         query: Query,
-        call: &QueryOptions,
+        options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
 
         // The status of a lease is never read locally, because only the leader knows its time.
-        let can_be_stale =
-            call.consistency == Consistency::Linearizable && !matches!(query, Query::Lease { .. });
+        let can_be_stale = options.consistency == Consistency::Linearizable
+            && !matches!(query, Query::Lease { .. });
         let mut reply = if injected!(self.bugs, LocalReads) && can_be_stale {
             // The provenance is cleared, because it would give the stale read away.
-            let stale = QueryOptions { consistency: Consistency::Stale, ..call.clone() };
+            let stale = QueryOptions { consistency: Consistency::Stale, ..options.clone() };
             Reply { provenance: Provenance::default(), ..self.inner.query(query, &stale).await? }
         } else {
-            self.inner.query(query, call).await?
+            self.inner.query(query, options).await?
         };
 
         self.corrupt_result(&mut reply.value);
@@ -211,11 +226,13 @@ impl Registry for BuggyRegistry {
 
     async fn keep_alive(
         &self,
-        keep: KeepAlive,
-        call: &CommandOptions,
+        request: KeepAlive,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
-        let mut reply = self.inner.keep_alive(keep, call).await?;
-        reply.value.iter_mut().flatten().for_each(|kept| self.disguise(&mut kept.expires_in_ms));
+        let mut reply = self.inner.keep_alive(request, options).await?;
+        for renewal in reply.value.iter_mut().flatten() {
+            self.disguise_time(&mut renewal.expires_in_ms);
+        }
         Ok(reply)
     }
 
@@ -235,9 +252,9 @@ impl Registry for BuggyRegistry {
     async fn batch(
         &self,
         actions: Vec<Action>,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.inner.batch(actions, call).await
+        self.inner.batch(actions, options).await
     }
 
     fn mode(&self) -> Mode {

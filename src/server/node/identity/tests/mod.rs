@@ -93,7 +93,7 @@ fn a_hanging_write_does_not_block_handshakes() {
     let writing = store.writing.try_lock().unwrap();
     let hanging = store.clone();
     let members = members_with(&store, 3, member("c", 88));
-    let writer = std::thread::spawn(move || hanging.update(members, &[].into()));
+    let writer = std::thread::spawn(move || hanging.set_members(members, &[].into()));
     while !store.current().members.contains_key(&3) {
         std::thread::yield_now();
     }
@@ -117,7 +117,7 @@ fn an_unknown_node_does_not_block_an_id() {
     assert_eq!(admission(&store, 4, "d", 66, Purpose::Forward), Admission::Later);
 
     // The real node 4 has another disk than the guest, and is admitted nevertheless.
-    store.update(members_with(&store, 4, member("d", 77)), &BTreeSet::new());
+    store.set_members(members_with(&store, 4, member("d", 77)), &BTreeSet::new());
     assert_eq!(admission(&store, 4, "d", 77, Purpose::Forward), Admission::Member);
 }
 
@@ -129,17 +129,17 @@ fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
 
     // After a restart, the log is applied again, and so an older membership follows a newer one. It
     // must not undo the removal of node 3.
-    store.update(first.clone(), &[3].into());
-    store.update(first.clone(), &BTreeSet::new());
+    store.set_members(first.clone(), &[3].into());
+    store.set_members(first.clone(), &BTreeSet::new());
     assert_eq!(reopen(dir.path()).current().removed, [3].into());
 
     // Nor may it undo an upgrade to a version that this release does not support.
     let version = crate::net::identity::PROTOCOL_VERSION + 1;
-    store.update(
+    store.set_members(
         members_with(&store, 2, ClusterMember { version, ..member("b", 77) }),
         &BTreeSet::new(),
     );
-    store.update(first, &BTreeSet::new());
+    store.set_members(first, &BTreeSet::new());
     assert!(matches!(
         open_as(dir.path(), "a"),
         Err(IdentityError::AnotherVersion { version: found, .. }) if found == version
@@ -158,7 +158,7 @@ fn s6_an_identity_is_not_created_because_it_is_unreadable_or_was_deleted_under_a
 
     // With an identity, the emptied directory would start as a voter that has forgotten its votes.
     fs::remove_file(&path).unwrap();
-    store.update(members_with(&store, 3, member("c", 88)), &BTreeSet::new());
+    store.set_members(members_with(&store, 3, member("c", 88)), &BTreeSet::new());
     assert!(!path.exists());
 
     // A link to itself cannot be read, which must not be mistaken for a missing file.
