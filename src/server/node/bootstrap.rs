@@ -1,13 +1,25 @@
 //! How a node with an empty disk joins or bootstraps a cluster (protocol T4).
 //!
-//! The node polls its seeds until one returns a membership that includes its disk id. If a seed
-//! belongs to a cluster, the node asks that cluster's leader to add it. If it finds exactly the
-//! expected number of empty nodes instead, they bootstrap a cluster by two-phase commit. The first
-//! node in seed order is the coordinator. It makes a *proposal*, the list of initial members, and
-//! the others commit to that proposal on disk.
+//! An empty node cannot tell from its own state whether it is part of a new cluster, or whether a
+//! cluster exists already. Guessing wrong would create a second cluster. So it polls its *seeds*,
+//! the addresses in `--seeds`, in rounds, and takes at most one step after each round:
 //!
-//! The two-phase commit has no messages of its own. Each node reports its proposal or commitment in
-//! its responses, and takes at most one step after each round of requests.
+//! - If a seed's membership includes this node's disk id (a random id that is stored in the data
+//!   directory), the node is a member, and is done.
+//! - If a seed belongs to a cluster, the node asks that cluster's leader to add it.
+//! - If exactly the expected number of nodes respond, and all are empty, they bootstrap a cluster.
+//!
+//! A bootstrap is a two-phase commit. The first node in seed order is the coordinator. It makes a
+//! *proposal*, the list of initial members, and each other node stores a *commitment* to that
+//! proposal on disk. There are no special messages: each node shows its proposal or commitment in
+//! its responses to polls. With the seeds a, b and c:
+//!
+//! ```text
+//! a polls, and finds three empty nodes     a proposes P = [a, b, c]
+//! b and c poll, and see P at a             b and c store a commitment to P
+//! a polls, and sees P at b and c           a stores the new cluster
+//! b and c poll, and see the cluster at a   b and c find their disk ids in it, and store it
+//! ```
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -34,14 +46,14 @@ use crate::net::transport::PeerTransport;
 
 /// The pause between two rounds of requests.
 const SHORT_PAUSE: Duration = Duration::from_millis(50);
-/// The longer pause after a rejection, which the next round would probably repeat.
+/// The pause after a problem that the next round would probably repeat, such as a rejection.
 const LONG_PAUSE: Duration = Duration::from_millis(500);
 /// How long this node waits before it logs a warning, since other nodes may still be starting.
 const LOG_AFTER: Duration = Duration::from_secs(3);
-/// After a member of a running cluster has dialled this node, it vetoes bootstrap for this long.
+/// How long this node vetoes a bootstrap after a member of a running cluster has dialled it.
 const VETO_DURATION: Duration = Duration::from_secs(10);
 
-/// A node with an empty disk.
+/// A node with an empty disk, which is looking for its cluster. Invariants:
 ///
 /// - The node commits to one proposal at a time, even across restarts. Otherwise a change in DNS
 ///   could make it an initial member of two clusters.
@@ -50,8 +62,8 @@ const VETO_DURATION: Duration = Duration::from_secs(10);
 /// - A round of requests begins after the previous round has ended, so that every response is newer
 ///   than this node's commitment. An older response of the coordinator would lack the proposal, and
 ///   make it look abandoned.
-/// - The node never has both a commitment and a proposal of its own. Its response has room for only
-///   one, and the other nodes would take the hidden one as given up.
+/// - The node never has both a commitment and a proposal of its own. Its response can show only
+///   one proposal, and the other nodes would conclude that the node has abandoned the other one.
 #[derive(Clone)]
 pub struct Newcomer {
     pub env: Env,
@@ -59,14 +71,16 @@ pub struct Newcomer {
     pub config: Arc<Config>,
     pub identity: Arc<IdentityStore>,
     pub name: String,
+    /// This node's disk id.
     pub disk: u64,
     /// The peer address to advertise, unless this node finds its own address through its seeds.
     pub address: String,
-    /// The proposal that this node coordinates.
+    /// The proposal that this node has made as the coordinator, if any.
     pub own_proposal: watch::Sender<Option<BootstrapProposal>>,
 }
 
-/// The reason why a round of requests did not result in a cluster.
+/// The reason why a round of requests did not result in a cluster, and the pause until the next
+/// round.
 struct Delay {
     reason: String,
     pause: Duration,
@@ -181,7 +195,8 @@ impl Newcomer {
     async fn run_round(&self, observations: &mut Observations) -> Round {
         let mut round = self.poll_seeds().await;
 
-        // A node that no seed leads to any more may still be running at its old address.
+        // A node of an earlier round may have dropped out of DNS, but still be running. Keep only
+        // the nodes that have not responded in this round, and poll them at their old addresses.
         observations.retain(|_, observation| !round.has_node(&observation.name));
         self.poll_missing(&mut round, observations).await;
 
@@ -225,6 +240,7 @@ impl Newcomer {
     }
 
     /// Polls nodes of earlier rounds at their last addresses, and adds their responses to `round`.
+    /// Removes from `missing` the nodes that were empty, and have stopped since.
     async fn poll_missing(&self, round: &mut Round, missing: &mut Observations) {
         let request = self.poll_request();
         let requests = missing.keys().map(async |address: &String| {
@@ -235,8 +251,8 @@ impl Newcomer {
             match result {
                 Ok(reply) => round.add(address, reply),
 
-                // Forget an empty node that was stopped. Our error message advises the operator to
-                // stop some nodes when there are too many.
+                // When there are too many empty nodes, `check_count` advises the operator to stop
+                // some. Those nodes must be forgotten, or they could block the bootstrap.
                 Err(DialError::Unreachable(error))
                     if error.kind() == ErrorKind::ConnectionRefused
                         && !missing[&address].has_cluster =>
@@ -244,7 +260,8 @@ impl Newcomer {
                     missing.remove(&address);
                 }
 
-                // The node may be running behind a partition, or have a cluster on its disk.
+                // The node may be running behind a partition, or have a cluster on its disk, so it
+                // stays on record.
                 Err(_) => {}
             }
         }
@@ -290,8 +307,8 @@ impl Newcomer {
         self.check_initial_members(round, &initial_members)?;
         check_unreachable(round, observations)?;
 
-        // The members of a cluster that has grown may not be seeds, but they dial the nodes that
-        // they know about once a second.
+        // All seeds may have lost their disks, while members that joined later are still running.
+        // Those members dial the seeds once a second, so wait long enough to notice them.
         if started_at.elapsed() < self.config.found_after {
             return Err(Delay::short(
                 "this server is looking for an existing cluster that knows it",
@@ -412,7 +429,7 @@ impl Newcomer {
         Ok(())
     }
 
-    /// Takes the next step of the two-phase commit among the expected nodes.
+    /// Takes the next step of the two-phase commit. Only the coordinator ever gets a record here.
     async fn bootstrap(&self, initial_members: &[InitialMember]) -> Result<ClusterRecord, Delay> {
         let coordinator = &initial_members[0];
         let is_coordinator = coordinator.member.disk == self.disk;
@@ -437,7 +454,8 @@ impl Newcomer {
             return self.coordinate(initial_members);
         }
 
-        // The coordinator may see other nodes than this node does, so its proposal is checked.
+        // The seeds may resolve to different nodes at the coordinator. Commit only if it proposes
+        // exactly the nodes that this node has found.
         let members = initial_members.iter().map(|node| &node.member);
         if let Some(proposal) = &coordinator.state.proposal
             && proposes_exactly(proposal, members)
@@ -591,8 +609,8 @@ fn check_unreachable(round: &Round, observations: &Observations) -> Result<(), D
         .filter(|(_, observation)| !round.has_node(&observation.name))
         .collect::<Vec<_>>();
 
-    // The round has the expected number of nodes. If as many are unreachable, they may have
-    // bootstrapped a cluster among themselves.
+    // The caller has checked that the round has exactly the expected number of nodes. If at least
+    // that many other nodes are unreachable, they may have bootstrapped a cluster among themselves.
     let could_bootstrap = unreachable.len() >= round.nodes.len();
     let had_cluster = unreachable.iter().any(|(_, observation)| observation.has_cluster);
     if !could_bootstrap && !had_cluster {
@@ -629,8 +647,9 @@ fn is_abandoned(proposal: &BootstrapProposal, empty_nodes: &[InitialMember]) -> 
         return coordinator.state.proposal.as_ref() != Some(proposal);
     }
 
-    // The coordinator may have bootstrapped the cluster before it lost its disk, so all proposed
-    // members must report that they are empty. They are matched by name, which outlives a disk.
+    // The coordinator's disk id is not among the responses. It may have bootstrapped the cluster
+    // and then lost its disk, so every proposed member must report that it is empty. Members are
+    // matched by name, because a node whose disk was emptied has a new disk id.
     proposal
         .members
         .iter()

@@ -1,4 +1,13 @@
-//! The limits of connections and streams, from the budget, the flags and the limit of open files.
+//! Derives how many connections and streams a node's clients may have open, and collects the
+//! warnings about its configuration.
+//!
+//! Each connection costs memory and a file descriptor. Each *stream*, which is an open watch or
+//! inbox, occupies a connection for as long as it lasts. By default, a node accepts as many
+//! connections as fit into its memory budget. The flags can override that number, but the limit of
+//! open files (`ulimit -n`) always caps it.
+//!
+//! For example, with a limit of 1,024 open files, 512 descriptors are reserved. That leaves at most
+//! 512 authenticated connections, of which 448 may carry streams.
 
 use super::config::Config;
 use crate::limits::{Budget, ConnectionLimits, bytes_for_connections};
@@ -20,21 +29,23 @@ pub(super) struct ClientLimits {
     pub connections: ConnectionLimits,
     /// Maximum number of open watches and inboxes.
     pub streams: usize,
+    /// One message for the operator for each conflict between the flags, the memory budget and the
+    /// limit of open files.
     warnings: Vec<String>,
 }
 
 impl Config {
-    /// Returns one line for each missing protection, and for each limit that does not fit.
+    /// Returns the warnings about insecure settings and about conflicting limits, one line each.
     pub fn warnings(&self) -> Vec<String> {
         [self.security.warnings(self.http, self.peer), self.client_limits().warnings].concat()
     }
 
-    /// Derives the limits. For the number of connections, the limit of open files overrides the
-    /// flags, and the flags override the memory budget. Each such conflict causes a warning.
+    /// Derives the limits from this configuration and the process's limit of open files.
     pub(super) fn client_limits(&self) -> ClientLimits {
         let mut warnings = Vec::new();
 
-        // Each stream occupies a connection, so --max-streams can raise the default.
+        // The budget gives the default, unless --max-streams needs more: one connection for each
+        // stream, and one more for every seven streams, which stays free for requests.
         let budgeted = Budget::new(self.memory).connections();
         let needed_for_streams = match self.max_streams {
             Some(streams) => streams + streams / (STREAM_FREE_ONE_IN - 1),

@@ -1,5 +1,18 @@
-//! The node's view of its cluster, combined from Raft, gossip and the transport, and the tasks that
-//! follow membership changes.
+//! The node's view of its cluster, as `/v1/cluster` and `quorate cluster` show it.
+//!
+//! A node runs two registries: `cp`, which Raft replicates, and `ap`, which gossip replicates. No
+//! single component knows the state of the whole cluster, so [`NodeView`] combines these sources:
+//!
+//! | Source         | What it knows                                                        |
+//! |----------------|----------------------------------------------------------------------|
+//! | Raft           | the members, their roles and replication progress, and the leader    |
+//! | gossip         | which members respond                                                |
+//! | transport      | each peer's release and memory budget, rejections, and broken links  |
+//! | data directory | the last known members, which stand in for Raft's until `cp` starts  |
+//!
+//! `NodeView` also passes the operator's requests, such as membership changes, backups and injected
+//! faults, to the component that handles them. Two background tasks follow at the end of the file:
+//! [`redial_rejected`] keeps the rejections up to date, and [`observe_usage`] the tables' limits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -35,9 +48,10 @@ use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::registry::{CommandFailure, CommandOptions};
 use crate::service::CurrentCredentials;
 
-/// The time after its start in which a node may not have heard from healthy peers yet.
+/// For this long after its start, a node may not have heard from healthy peers yet, and so does not
+/// blame them for its delayed promotion.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval at which admission control learns the budgets and the usage of the tables.
+/// The interval of [`observe_usage`].
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 /// The interval and the timeout for redialling a member that this node has rejected.
 const REDIAL_PERIOD: Duration = Duration::from_secs(2);
@@ -49,15 +63,19 @@ pub struct NodeView {
     pub cp: Arc<CpSlot>,
     pub gossip: Arc<GossipNode>,
     pub identity: Arc<IdentityStore>,
+    /// Whether clients may inject faults (`--enable-faults`).
     pub faults_enabled: bool,
+    /// This node's memory budget, and its division among tables, histories and logs.
     pub budget: Budget,
-    /// The reason to stop serving because this node may have formed a second cluster (protocol
-    /// T11).
+    /// A message for the operator, while this node does not serve because it may have formed a
+    /// second cluster by accident (protocol T11).
     pub suspension: watch::Receiver<Option<String>>,
-    /// The reason to stop serving because this node has probably been removed (protocol T3).
+    /// A message for the operator, while this node does not serve because a peer reports that it
+    /// was removed (protocol T3).
     pub reported_removal: watch::Sender<Option<String>>,
     pub started: Instant,
     pub default_mode: Mode,
+    /// The access tokens of clients, if any are configured.
     pub credentials: Option<CurrentCredentials>,
     pub has_open_peer_port: bool,
     pub self_check: SelfCheck,
@@ -73,13 +91,15 @@ impl NodeView {
             return false;
         }
 
-        // The data directory lags behind the log, because the `Follower` updates it from there.
+        // The data directory may be out of date, because a background task copies the membership
+        // from the Raft log. Ask the log, if `cp` runs.
         let me = self.transport.identity().node;
         let Some(cp) = self.cp.get() else { return true };
         !cp.membership().borrow().has_joined(me)
     }
 
-    /// Returns why this node stays a learner, if the reason is a voter that is down (protocol T12).
+    /// Returns a message if this node's promotion from learner to voter waits for an unhealthy
+    /// voter (protocol T12).
     pub fn promotion_obstacle(&self) -> Option<String> {
         if !self.is_joining() || self.started.elapsed() < FIRST_CONTACT_TIMEOUT {
             return None;
@@ -108,7 +128,7 @@ impl NodeView {
 
         let mut members = BTreeMap::new();
         for (id, member) in self.identity.current().members {
-            // Only the log has the roles, and `stays_learner` is what the member has asked for.
+            // The actual roles are only in the log. Assume the role that the member has asked for.
             let role = if member.stays_learner { Role::Learner } else { Role::Voter };
             let status = MemberStatus {
                 name: member.name,
@@ -124,8 +144,8 @@ impl NodeView {
         RaftStatus { members, ..RaftStatus::default() }
     }
 
-    /// Describes each member, in the order of their ids. Raft knows a member's role and progress,
-    /// gossip knows whether it responds, and its last handshake has the rest.
+    /// Describes each member, in the order of their ids. The release, the version and the HTTP
+    /// address come from the member's last handshake, and are missing until there has been one.
     fn node_statuses(
         &self,
         raft: &RaftStatus,
@@ -219,8 +239,8 @@ impl NodeView {
         let ids = Vec::from_iter(nodes.iter().map(|node| node.id));
         let responds = |id| nodes.iter().any(|node| node.id == id && node.responds());
 
-        // A node that is down loses everything on all its links, which says nothing about the
-        // network.
+        // All traffic to a node that is down is lost, although the network may be fine. A total
+        // loss therefore counts only if both ends of the link are known to be running.
         let mut links = self.transport.table().broken_links(&ids);
         links.retain(|link| {
             link.lost != LostTraffic::Everything || (responds(link.from) && responds(link.to))
@@ -228,10 +248,12 @@ impl NodeView {
         links
     }
 
-    /// Returns the settings that clients notice, or `None` if the members are not known yet.
+    /// Returns the settings that should be equal on all members, or `None` if the members are not
+    /// known yet.
     fn settings(&self, raft: &RaftStatus) -> Option<ServerSettings> {
-        // The digest of the credentials is keyed with the first member's disk id, because all
-        // members know each other's disk ids, and no client does.
+        // The digest shows whether all members have the same credentials. With a plain hash, a
+        // client could test guessed access tokens against it. It is therefore keyed with the first
+        // member's disk id, which all members know, and clients do not.
         let first_member = raft.members.keys().next()?;
         let secret = self.identity.current().members.get(first_member)?.disk;
         let credentials = self.credentials.as_ref().map(|current| current.load().digest(secret));
@@ -334,12 +356,15 @@ impl Cluster for NodeView {
         self.relay.request(members, to, path, deadline).await.ok_or(FailureReason::Timeout)
     }
 
+    /// Returns a peer's reason if a majority of the other members rejects this node. Members that
+    /// are still joining do not count.
     fn rejected(&self) -> Option<String> {
         let members = self.raft_status().members.into_iter();
         let joined = members.filter(|(_, member)| !member.is_joining).map(|(id, _)| id);
         majority_rejection_reason(&self.transport, joined)
     }
 
+    /// Returns a message that says what this node is waiting for, if it is still joining.
     fn joining(&self) -> Option<String> {
         const CATCHING_UP: &str = "this server has not joined its cluster yet: it becomes a voter \
             once it has caught up, and `quorate cluster` at a voter shows no broken link";
@@ -463,7 +488,7 @@ fn to_injected_fault(LinkFault { drop, delay_ms, loss }: LinkFault) -> InjectedF
     InjectedFault { drop, delay: Duration::from_millis(delay_ms), loss }
 }
 
-/// Returns why a majority of the other members rejects this node, if so.
+/// Returns the first peer's reason, if more than half of the other `members` reject this node.
 fn majority_rejection_reason(
     transport: &PeerTransport,
     members: impl Iterator<Item = NodeId>,
@@ -488,9 +513,11 @@ fn majority_rejection_reason(
     if is_majority { Some(reasons[0].clone()) } else { None }
 }
 
-/// Dials the members that this node has rejected, until the task is aborted. The status shows a
-/// rejection until a handshake succeeds, and the rejected process may not have been the member, but
-/// a second process with the member's id.
+/// Dials the members that this node has rejected, until the task is aborted.
+///
+/// The status shows a rejection until the next successful handshake with that member. Suppose that
+/// a second process has claimed the id of node 2, and was rejected. The real node 2 is still
+/// connected, and has no reason for a new handshake, so it would keep being shown as rejected.
 pub async fn redial_rejected(transport: PeerTransport, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
@@ -506,8 +533,9 @@ pub async fn redial_rejected(transport: PeerTransport, identity: Arc<IdentitySto
     }
 }
 
-/// Reports the members' budgets and the usage of both tables to admission control (protocol M2),
-/// until the node is dropped.
+/// Keeps the limits of both tables up to date, until the node is dropped. Whether a write fits
+/// depends on the smallest memory budget among the members, on the table's usage, and on the number
+/// of credentials that may write (protocol M2).
 pub async fn observe_usage(node: Weak<NodeView>) {
     while let Some(view) = node.upgrade() {
         let budgets = view.member_budgets(&view.raft_status());

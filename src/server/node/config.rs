@@ -1,5 +1,18 @@
-//! The configuration of a node: flags and environment variables as given ([`ServeArgs`]), and the
-//! checked result ([`Config`]).
+//! The configuration of a node.
+//!
+//! clap parses the flags and environment variables into [`ServeArgs`], and checks each value on its
+//! own. The doc comments of those fields are the text of `quorate serve --help`. The conversion to
+//! [`Config`] then checks the combinations of flags, fills in defaults, and turns milliseconds into
+//! durations. The rest of the server reads the `Config`.
+//!
+//! Two flags together decide what a node with an empty disk does if it finds no cluster:
+//!
+//! | `--seeds`  | `--bootstrap-expect` | Result                                        |
+//! |------------|----------------------|-----------------------------------------------|
+//! | none       |                      | it bootstraps a cluster on its own            |
+//! | `a,b,c`    |                      | a, b and c bootstrap a cluster together       |
+//! | `dns-name` |                      | it keeps waiting for a cluster to join        |
+//! | `dns-name` | 3                    | the 3 nodes behind the name bootstrap one     |
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -215,15 +228,19 @@ impl ConflictPolicy {
     }
 }
 
-/// The checked configuration of a node.
+/// The checked configuration of a node. See [`ServeArgs`] for the flags behind these fields.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The node name. It defaults to the name in the data directory, or else to a name derived from
     /// the host name.
     pub name: Option<String>,
+    /// The address to listen on for clients.
     pub http: SocketAddr,
+    /// The address to listen on for other nodes.
     pub peer: SocketAddr,
+    /// The URL at which clients reach this node, without a trailing slash.
     pub advertise_http: Option<String>,
+    /// The data directory.
     pub data: PathBuf,
 
     /// The peer addresses at which this node looks for its cluster. Empty for a single-node
@@ -233,7 +250,7 @@ pub struct Config {
     pub bootstrap_expect: Option<usize>,
     /// The time after which a member that is down counts as dead, and may be removed.
     pub remove_dead_after: Option<Duration>,
-    /// The number of working voters that makes a dead voter unnecessary.
+    /// A dead voter is removed, even without a replacement, if this many working voters remain.
     pub min_voters: Option<usize>,
     /// The address at which other nodes reach this node, if it differs from `peer`.
     pub advertise_peer: Option<String>,
@@ -246,24 +263,30 @@ pub struct Config {
 
     /// The protocol versions that this node supports.
     pub versions: Versions,
+    /// The mode of requests that do not name one.
     pub mode: Mode,
     pub conflicts: ConflictPolicy,
     /// How long this node fails `/readyz` before it stops.
     pub drain: Duration,
     pub election_timeout: Duration,
     /// How long a node with an empty disk waits to be contacted by an existing cluster before it
-    /// bootstraps a new one.
+    /// bootstraps a new one. ("Found" as in founding a cluster.)
     pub found_after: Duration,
 
     /// The memory budget, in bytes.
     pub memory: usize,
+    /// Maximum number of concurrent requests.
     pub max_in_flight: usize,
+    /// Maximum number of open watches and inboxes. The default depends on the connection limit.
     pub max_streams: Option<usize>,
 
+    /// The web origins whose pages may send requests.
     pub allowed_origins: Vec<String>,
+    /// The host names that clients may use, if the node has neither TLS nor credentials.
     pub allowed_hosts: Vec<String>,
     pub security: Security,
 
+    /// Whether clients may inject faults through `/v1/faults`.
     pub faults_enabled: bool,
     /// The address at which `quorate dev` kills and starts this node.
     pub control: Option<SocketAddr>,
@@ -272,10 +295,11 @@ pub struct Config {
     /// The injected bugs. Only test builds have any.
     #[doc(hidden)]
     pub bugs: InjectedBugs,
-    /// Tiny thresholds in place of the usual ones. No flag sets them.
+    /// Lower thresholds for the simulation. No flag sets them.
     #[doc(hidden)]
     pub thresholds: Option<Thresholds>,
-    /// Maximum number of events in each history, in addition to the memory limit. No flag sets it.
+    /// Maximum number of past events that each mode keeps for watches, in addition to the memory
+    /// limit. No flag sets it.
     #[doc(hidden)]
     pub watch_history: usize,
 }
@@ -306,15 +330,19 @@ impl Config {
 /// a few seconds would never reach the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct Thresholds {
-    /// `cp`: the number of log entries between snapshots, and the number kept after compaction.
+    /// `cp`: the number of log entries between two snapshots.
     pub snapshot_every: u64,
+    /// `cp`: the number of log entries that are kept after a compaction.
     pub log_kept: u64,
-    /// `cp`: the size limits of the whole log, of its cache, and of its write-ahead log.
+    /// `cp`: the size limit of the whole Raft log.
     pub log_bytes: u64,
+    /// `cp`: the size limit of the log's cache in memory.
     pub cache_bytes: usize,
+    /// `cp`: the size limit of the write-ahead log.
     pub wal_bytes: usize,
-    /// `ap`: the number of operations that are kept for peers that lag, and the size of a page.
+    /// `ap`: the number of operations that are kept for lagging peers.
     pub kept_operations: usize,
+    /// `ap`: the size limit of one page of operations or of a state transfer.
     pub page_bytes: usize,
 }
 
@@ -376,7 +404,8 @@ impl TryFrom<ServeArgs> for Config {
 
 /// Checks that the seeds are distinct, and that they can stand for `--bootstrap-expect` servers.
 fn check_seeds(seeds: &[String], bootstrap_expect: Option<usize>) -> Result<(), ConfigError> {
-    // By default, the number of seeds is the number of servers that a bootstrap waits for.
+    // By default, a bootstrap waits for as many servers as there are seeds. With a duplicate, it
+    // would wait forever.
     let mut seen = BTreeSet::new();
     for seed in seeds {
         let is_new = seen.insert(seed);
@@ -432,6 +461,7 @@ fn check_advertised_url(url: &str, security: &Security) -> Result<(), ConfigErro
 /// Returns whether other nodes that dial the address `dialled` may reach a node that listens at
 /// `listener`.
 pub fn leads_to(dialled: &str, listener: SocketAddr) -> bool {
+    // A listener on 0.0.0.0 or :: accepts every address of its machine, so nothing is ruled out.
     if listener.ip().is_unspecified() {
         return true;
     }

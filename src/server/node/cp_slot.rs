@@ -1,4 +1,15 @@
-//! The `cp` part of a node, which starts later than the rest if the disk is full (protocol S5).
+//! Lets a node start without its `cp` part, and add that part later (protocol S5).
+//!
+//! `cp`, the registry that Raft replicates, cannot start on a full disk. `ap`, which gossip
+//! replicates, can, and should not be held up. The rest of the node therefore refers to a
+//! [`CpSlot`], which may be empty, and not to the Raft node itself:
+//!
+//! ```text
+//! empty ── the disk has free space ──> filled ── the node stops ──> empty
+//! ```
+//!
+//! The slot is also the `cp` [`Registry`] that clients use. It forwards their requests, and rejects
+//! them with [`FailureReason::Starting`] while it is empty.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +35,10 @@ use crate::registry::{
 /// The time between two attempts to start on a full disk.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
-/// Holds the `cp` part of a node from its start to its stop. As a [`Registry`], it passes requests
-/// on to that part, and rejects them as not applied while there is none.
+/// The holder of a node's `cp` part. Invariants:
 ///
-/// - The slot is empty, then filled once, and finally emptied by the node's stop. A second start
-///   would open the log that the first one is still writing.
+/// - The slot is filled at most once. A second Raft node would open the log that the first one is
+///   still writing.
 /// - `has_started` is set after the slot is filled, and is never cleared. Whoever has waited for it
 ///   and finds the slot empty therefore knows that the node is stopping.
 pub struct CpSlot {
@@ -39,7 +49,6 @@ pub struct CpSlot {
 }
 
 impl CpSlot {
-    /// Creates an empty slot.
     pub fn new(config: &RaftConfig) -> Self {
         let disk_before_start = DiskBudget::new(&config.env, &config.data_dir);
         Self {
@@ -49,7 +58,7 @@ impl CpSlot {
         }
     }
 
-    /// Starts `cp`. Returns false if the disk is too full for that.
+    /// Starts `cp`, and fills the slot. Returns false if the disk is too full for that.
     pub async fn try_start(
         &self,
         config: &RaftConfig,
@@ -57,7 +66,8 @@ impl CpSlot {
     ) -> Result<bool, RaftStartError> {
         debug_assert!(!*self.has_started.borrow(), "node {} starts cp twice", config.node);
 
-        // Until `cp` runs and measures the disk itself, the node reports this state.
+        // The node's status needs the state of the disk, which `cp` measures once it runs. Until
+        // then, the status shows this measurement, and calls the disk full.
         let usage = self.disk_before_start.measure().await;
         let state = BudgetState { usage, capacity: DiskCapacity::Full, awaits_purge: false };
         self.disk_before_start.set(state);
@@ -79,8 +89,8 @@ impl CpSlot {
         Ok(true)
     }
 
-    /// Starts `cp` as soon as the disk has room, unless it has started. Any other error stops the
-    /// node, as it would have at the start.
+    /// Retries [`Self::try_start`] until the disk has enough free space. Does nothing if `cp` is
+    /// running already. Any error other than a full disk stops the node.
     pub async fn start_when_there_is_room(
         self: Arc<Self>,
         config: RaftConfig,
@@ -120,7 +130,7 @@ impl CpSlot {
         self.get().ok_or(FailureReason::Starting)
     }
 
-    /// Waits until `cp` has started. None means that it has stopped since.
+    /// Waits until `cp` has started. Returns `None` if it has stopped again since.
     pub async fn started(&self) -> Option<Arc<RaftNode>> {
         let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
         self.get()
@@ -139,7 +149,8 @@ impl CpSlot {
         }
     }
 
-    /// Returns the registry alone, because a request that holds the node would delay its stop.
+    /// Returns the registry for a client's request. Requests do not use [`Self::require`], because
+    /// a long request that held the whole `RaftNode` would delay the node's stop.
     fn registry(&self) -> Result<Arc<RaftRegistry>, FailureReason> {
         self.node.load().as_ref().map(|node| node.registry.clone()).ok_or(FailureReason::Starting)
     }

@@ -1,4 +1,13 @@
 //! The files of a data directory, and the check that they stay in place (protocol S6).
+//!
+//! A node keeps its most important files open. If an operator deletes or replaces the directory,
+//! writes and syncs to those open files still succeed. The node would look healthy, and acknowledge
+//! writes that its next start cannot find. [`DirectoryWatch`] therefore looks up each file by its
+//! path once a second, and stops the node if the file is gone, or if the path of an open file now
+//! leads to another file (another [`FileId`]).
+//!
+//! The lists of file names also let a starting node tell a new directory from a used one: see
+//! [`has_data`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,18 +27,22 @@ pub const IDENTITY_FILE: &str = "identity.json";
 pub const COPY_MARK: &str = "is-a-copy";
 /// A file that a restore creates first, and finally renames to [`IDENTITY_FILE`].
 pub const RESTORE_MARK: &str = "restore-unfinished";
-/// The directory in which a restore opens a survivor's files.
+/// The subdirectory into which `quorate restore --from` copies the files of a surviving node, so
+/// that it can open them there.
 pub const SURVIVOR_COPY: &str = "survivor";
-/// Everything that a restore writes while its mark exists.
+/// Everything that a restore writes while [`RESTORE_MARK`] exists.
 pub const RESTORED: [&str; 5] = [SURVIVOR_COPY, "snap", "raft", "cp.new", "cp.owner"];
 /// Everything else that a node writes, always after its identity.
 const WRITTEN_BY_NODE: [&str; 3] = ["starts", "ap", COPY_MARK];
 
-/// The files that a running node keeps open. No other file can get the id of an open file.
+/// The files that a running node keeps open. The file system does not reuse the id of an open file,
+/// so a replacement always has another id.
 const KEPT_OPEN: [&str; 4] = ["starts", "raft/journal", "raft/log-end", "snap/db"];
-/// The files that the next start needs too. The node itself may replace them.
+/// The other files that the next start needs. They only have to exist, because the node itself may
+/// replace them.
 const REPLACEABLE: [&str; 3] = [IDENTITY_FILE, "cp.owner", "raft/db"];
-/// The pause between two checks. A node that has lost a file acknowledges writes for this long.
+/// The pause between two checks. A node that has lost a file keeps acknowledging writes until the
+/// next check.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns whether a directory has anything that Quorate writes, apart from an identity.
@@ -42,10 +55,7 @@ pub fn has_data(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The files that a running node has seen in its directory. Clones share them.
-///
-/// Writes and syncs of an open file still succeed after it has been deleted or replaced, so nothing
-/// else would stop the node from acknowledging writes that its next start cannot find.
+/// The periodic check of a running node's files.
 ///
 /// - A file may be missing until it has been seen once, because a new node creates its files one by
 ///   one. After that, it must always exist.
@@ -54,6 +64,7 @@ pub fn has_data(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
 pub struct DirectoryWatch {
     env: Env,
     dir: PathBuf,
+    /// The id that each file had when it was first seen. Clones share this map.
     seen: Arc<Mutex<BTreeMap<&'static str, FileId>>>,
 }
 
@@ -78,7 +89,7 @@ impl DirectoryWatch {
         }
     }
 
-    /// Notes the files that exist, and stops the node if one was deleted or replaced.
+    /// Checks all files once, and stops the node if one was deleted or replaced.
     pub async fn check(&self) {
         let watch = self.clone();
         let scan = self.env.spawn_blocking(move || watch.scan_files()).await;
@@ -92,13 +103,15 @@ impl DirectoryWatch {
         ));
     }
 
-    /// Returns the first file that was deleted or replaced.
+    /// Checks each file in turn, and returns the path of the first one that is lost.
     fn scan_files(&self) -> Option<PathBuf> {
         for name in KEPT_OPEN.into_iter().chain(REPLACEABLE) {
             match self.check_file(name) {
                 Ok(FileState::Lost) => return Some(self.dir.join(name)),
                 Ok(FileState::NotCreatedYet | FileState::InPlace) => {}
-                // The open files still work, and one mistaken `chmod` must not stop all servers.
+
+                // An error does not prove a loss. After a mistaken `chmod` on all servers,
+                // for example, their open files still work, and they must not all stop.
                 Err(error) => {
                     tracing::warn!("cannot check {}: {error}", self.dir.join(name).display());
                     return None;
@@ -108,10 +121,10 @@ impl DirectoryWatch {
         None
     }
 
-    /// Returns whether a file was deleted or replaced, and remembers a file that is new.
+    /// Compares a file with what earlier checks have seen, and records its id if it is new.
     fn check_file(&self, name: &'static str) -> io::Result<FileState> {
-        // This is read before the disk. Otherwise a concurrent check could note a file that was
-        // created just after this check missed it, and the file would look deleted.
+        // Read `seen` before the disk. In the other order, this check could find no file, the node
+        // could create it, and a concurrent check could record it. It would then look deleted.
         let was_seen = self.lock_seen().contains_key(name);
 
         let id = match self.env.disk.file_id(&self.dir.join(name)) {

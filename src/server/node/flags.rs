@@ -1,4 +1,8 @@
-//! Parsers for the values of flags.
+//! Parsers for the values of command-line flags, and the default for `--name`.
+//!
+//! clap calls each parser with the text of one value, and prints the parser's error after the name
+//! of the flag. Each error therefore says what was expected, such as "expected a whole number from
+//! 1 to 1000". Checks that involve several flags are in `config.rs`.
 
 use std::ops::RangeInclusive;
 
@@ -37,7 +41,7 @@ pub fn number<T: TryFrom<u64> + 'static>(
     }
 }
 
-/// Parses a value of `--memory`, and returns its bytes.
+/// Parses a value of `--memory`, such as `512MiB`, and returns the number of bytes.
 pub fn memory_size(text: &str) -> Result<usize, String> {
     if let Ok(ByteSize(bytes)) = text.parse()
         && let Ok(bytes) = usize::try_from(bytes)
@@ -46,7 +50,8 @@ pub fn memory_size(text: &str) -> Result<usize, String> {
         return Ok(bytes);
     }
 
-    // The message has both units, because the same number of MB is less than the minimum in MiB.
+    // The message gives the minimum in both units. A MB is smaller than a MiB, so an operator who
+    // typed the number of MiB with the unit MB would be rejected again.
     let mebibytes = BUDGET_MIN / (1024 * 1024);
     let megabytes = BUDGET_MIN.div_ceil(1_000_000);
     Err(format!(
@@ -54,7 +59,8 @@ pub fn memory_size(text: &str) -> Result<usize, String> {
     ))
 }
 
-/// Parses a value of `--allow-host`. `*.example` means the same as `.example`.
+/// Parses a value of `--allow-host`: a host name, `.example.com` for all subdomains, or `*` for any
+/// name. `*.example.com` is converted to `.example.com`.
 pub fn host_pattern(text: &str) -> Result<String, String> {
     const EXPECTED: &str =
         "expected a name without scheme or port, such as registry.example.com or .example.com";
@@ -70,8 +76,8 @@ pub fn host_pattern(text: &str) -> Result<String, String> {
     if has_valid_chars && has_label { Ok(pattern.to_owned()) } else { Err(EXPECTED.to_owned()) }
 }
 
-/// Parses the name of a node. The name is a label of the DNS name in the node's certificate, and
-/// must not look like a node id.
+/// Parses the name of a node. It must be a valid DNS label, because it is part of the DNS name in
+/// the node's certificate. It must not consist of digits alone, which would look like a node id.
 pub fn node_name(text: &str) -> Result<String, String> {
     const EXPECTED: &str =
         "expected up to 63 lowercase letters, digits and hyphens, not only digits, such as db-1";
@@ -108,7 +114,8 @@ pub fn host_name() -> String {
 }
 
 /// Derives a valid node name from a host name, for a node without `--name`. A peer port other than
-/// the default is appended, so that several nodes on one machine get different names.
+/// the default is appended, so that several nodes on one machine get different names. For
+/// example, the host `db1.example.com` gives `db1` with port 7501, and `db1-7502` with port 7502.
 pub fn default_name(host: &str, peer_port: u16) -> String {
     let label = host.split('.').next().unwrap_or_default();
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric(), "-");

@@ -1,7 +1,22 @@
-//! The identity stored in a data directory: which node it belongs to, and in which cluster.
+//! The identity of a data directory: which node it belongs to, and in which cluster.
 //!
-//! A starting node [`open`]s its directory, and exits if its flags contradict the identity.
-//! A running node keeps the identity in an `IdentityStore`, which also decides whom it admits.
+//! A directory holds the votes and log entries of one Raft member. If another node used it, or if
+//! the member came back with an empty one, the cluster could lose committed writes. Each directory
+//! therefore has a file `identity.json`, of which this is an excerpt:
+//!
+//! ```text
+//! { "format": 4, "name": "db-2", "disk": 8113640719, "cluster": "5f0c9a31d27be846", "node": 2,
+//!   "members": { "1": { "name": "db-1", "addr": "10.0.0.1:7501", "disk": 2290417756 }, … } }
+//! ```
+//!
+//! `disk` is the *disk id*, a random number that is chosen when the identity is created. An emptied
+//! directory gets a new one, so peers can tell it from the member that had the same name.
+//!
+//! An identity begins with only a name and a disk id. It gains a cluster id and a node id when the
+//! node joins or bootstraps a cluster, and may end as removed, after which it never starts again.
+//!
+//! This file defines the content, and the checks with which a starting node [`open`]s its
+//! directory. The changes by a running node are in `identity_store.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,29 +39,29 @@ use crate::raft::types::version_of;
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 4;
 
-/// The content of `identity.json`.
+/// The content of `identity.json`. Invariants:
 ///
 /// - The node id and the cluster id are set together, once, and never change. The log in the same
 ///   directory has the votes and acknowledgements of that node in that cluster.
 /// - The disk id is durable before any peer learns it, so a cluster that has recorded the disk
-///   recognises the node after a crash. An emptied disk gets a new id, and so never passes for the
-///   old member.
+///   recognises the node after a crash.
 /// - The version never decreases, and a removed node stays removed, although a restart replays old
 ///   memberships from the log.
-/// - There is a commitment only while the node is in no cluster.
+/// - `commitment` is set only while the node is in no cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredIdentity {
+    /// The layout of the directory. See [`FORMAT`].
     format: u32,
-    /// The highest cluster version that this node has seen.
+    /// The highest protocol version that this node has seen its cluster use.
     pub version: u16,
     pub name: String,
-    /// The id of this disk, chosen at random when the directory was created.
+    /// The disk id.
     pub disk: u64,
     /// The cluster's id. Empty until this node is in a cluster.
     pub cluster: String,
-    /// The id that the cluster has given this node, or 0 until then.
+    /// The id that the cluster has given this node, or [`NO_ID`] until then.
     pub node: NodeId,
-    /// The nodes up to this id are the cluster's initial members.
+    /// The number of nodes that bootstrapped the cluster. They have the ids from 1 to this number.
     #[serde(rename = "founders")]
     pub initial_members: NodeId,
     /// The last known members.
@@ -56,15 +71,17 @@ pub struct StoredIdentity {
     /// Nodes that were removed from the cluster. They are stored here so that they are rejected
     /// immediately after a restart.
     pub removed: BTreeSet<NodeId>,
-    /// The id of each peer's latest start, as received directly from that peer (protocol T9).
+    /// The random id of each peer's latest start, as received directly from that peer. A peer that
+    /// does not know this id any more runs from an outdated copy of its directory (protocol T9).
     pub(super) last_starts: BTreeMap<NodeId, u64>,
     /// Peers that this node rejects permanently, and why.
     #[serde(rename = "refused")]
     pub(super) rejected: BTreeMap<NodeId, String>,
-    /// The only proposal that this node supports while it is in no cluster (protocol T4).
+    /// The bootstrap proposal that this node has agreed to, if any (protocol T4).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commitment: Option<BootstrapProposal>,
-    /// The node of another cluster that has suspended this cluster of one (protocol T11).
+    /// A node of another cluster that has dialled this single-node cluster as one of its members.
+    /// This node has then probably bootstrapped by mistake, and does not serve (protocol T11).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dialled_by: Option<ForeignMember>,
 }
@@ -89,7 +106,8 @@ impl StoredIdentity {
         }
     }
 
-    /// Returns this identity as a member of a cluster, under the node id of its disk.
+    /// Returns this identity as a member of a cluster. Its node id is that of the member in
+    /// `record` that has its disk id.
     pub(super) fn into_member(self, record: ClusterRecord) -> Self {
         let ClusterRecord { cluster, initial_members, members } = record;
         let own_entry = members.iter().find(|(_, member)| member.disk == self.disk);
@@ -128,8 +146,8 @@ impl StoredIdentity {
     }
 }
 
-/// The reason why this node cannot use a data directory, as one line that says how to fix it. The
-/// directory is left unchanged.
+/// The reason why this node cannot use a data directory, as one line that says how to fix it.
+/// `theirs` is the value in the directory, and `ours` is the value that this process expects.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot use the data directory {dir}: {source}; {}", advice(source))]
@@ -208,7 +226,7 @@ pub struct BootstrapProposal {
 pub struct ClusterRecord {
     /// The cluster's id.
     pub cluster: String,
-    /// The nodes up to this id are the cluster's initial members.
+    /// The number of nodes that bootstrapped the cluster. They have the ids from 1 to this number.
     #[serde(rename = "founders")]
     pub initial_members: NodeId,
     pub members: BTreeMap<NodeId, ClusterMember>,
@@ -261,7 +279,9 @@ fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
     serde_json::from_slice(bytes).map_err(damaged)
 }
 
-/// Opens a data directory, or makes one, for the node with this name.
+/// Returns the identity of a data directory, after checking that the node with this name may start
+/// from it. Creates the directory and the identity if they are new. `cluster_id` is the value of
+/// `--cluster-id`, and `supported` has the protocol versions of this release.
 pub fn open(
     env: &Env,
     dir: &Path,
@@ -282,7 +302,8 @@ pub fn open(
         check_may_restart(&stored, disk, dir)?;
         check_version(dir, stored.version, supported)?;
     } else if stored.name != name {
-        // If the node is still running, it must keep its disk id and its commitment.
+        // The directory is in no cluster, and has another name. If it is locked, a node with that
+        // name is still running, and must keep its disk id and its commitment.
         let Some(_lock) = StartsFile::lock(disk, dir).map_err(unusable)? else {
             let dir = dir.display().to_string();
             return Err(IdentityError::AnotherNode { dir, theirs: stored.name, ours: name.into() });
@@ -319,12 +340,13 @@ fn read_unless_new(disk: &dyn Disk, dir: &Path) -> Result<Option<StoredIdentity>
         Err(error) => return Err(unusable(error)),
     }
 
-    // A restore writes the identity last.
+    // A restore writes the identity last, so an interrupted restore leaves none.
     if disk.exists(&dir.join(RESTORE_MARK)).map_err(unusable)? {
         return Err(IdentityError::UnfinishedRestore { dir: dir.display().to_string() });
     }
 
-    // A voter that has lost its identity must not vote a second time in the same term.
+    // Data without an identity is not a new directory. A voter that has lost its identity must not
+    // start afresh, because it could vote a second time in the same term.
     if has_data(disk, dir).map_err(unusable)? {
         return Err(IdentityError::Missing { dir: dir.display().to_string() });
     }
@@ -367,7 +389,8 @@ fn check_owner(
     Ok(())
 }
 
-/// Checks that no earlier incarnation has found itself removed (protocol C12) or a copy (T9).
+/// Checks that no earlier incarnation of this node has learned that it was removed (protocol
+/// C12), or that the directory is a copy of a running node's directory (T9).
 fn check_may_restart(
     stored: &StoredIdentity,
     disk: &dyn Disk,
@@ -405,12 +428,13 @@ fn probe_writable(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join(".writable");
     match disk.open(&path) {
         Ok(_file) => disk.remove(&path),
-        // `ap` starts on a full disk, and `cp` waits for room.
+        // A full disk is no reason to exit: `ap` starts anyway, and `cp` waits for free space.
         Err(error) if is_disk_full(&error) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
+/// Replaces the identity file, or creates it.
 pub(super) fn write(disk: &dyn Disk, dir: &Path, identity: &StoredIdentity) -> io::Result<()> {
     disk.replace(&dir.join(FILE), &serde_json::to_vec_pretty(identity)?)
 }

@@ -1,4 +1,18 @@
-//! The identity of a running node.
+//! Keeps the identity of a running node up to date, and uses it to decide which peers to admit.
+//!
+//! The identity (see `identity.rs`) is the node's name, its cluster, and what it knows about the
+//! other members. Each handshake with a peer reads the identity, and some change it, but a
+//! handshake must not wait for the disk. [`IdentityStore`] therefore keeps the identity in memory,
+//! and writes `identity.json` in one of three ways:
+//!
+//! | Change                               | Written                      | If the write fails     |
+//! |--------------------------------------|------------------------------|------------------------|
+//! | a bootstrap commitment, or a cluster | before the memory changes    | the change is not made |
+//! | the members, the join, the removal   | after the memory, by caller  | retried in background  |
+//! | what a handshake has learned         | later, by a background task  | retried in background  |
+//!
+//! The methods of the first two rows block on the disk. Call them through
+//! [`IdentityStore::on_disk`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,7 +35,7 @@ use crate::raft::types::version_of;
 /// The time after which a failed write of the file is repeated, for example on a full disk.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// The stored identity of a running node, with what the node knows of its peers.
+/// The stored identity of a running node, with what the node knows of its peers. Invariants:
 ///
 /// - Until the node is in a cluster, each change reaches the disk before the memory. Peers rely on
 ///   a commitment or a cluster as soon as they learn of it, so a crash must not undo either.
@@ -33,11 +47,12 @@ pub struct IdentityStore {
     env: Env,
     dir: PathBuf,
     identity: Mutex<StoredIdentity>,
-    /// The ids of all starts from this directory.
+    /// The random ids of all of this node's starts from this directory. Each peer asks for the last
+    /// one that it has seen, which an outdated copy of the directory would lack (protocol T9).
     starts: Vec<u64>,
     /// Locked while the file is written, so that no older content replaces a newer one.
     pub(super) writing: tokio::sync::Mutex<()>,
-    /// Notified of changes that are written in the background.
+    /// Wakes up [`Self::write_in_background`].
     needs_write: Notify,
 }
 
@@ -62,12 +77,10 @@ impl IdentityStore {
         self.env.spawn_blocking(move || write(&store)).await.ok()
     }
 
-    /// Returns a copy of the identity.
     pub fn current(&self) -> StoredIdentity {
         self.lock_identity().clone()
     }
 
-    /// Returns whether this node is still joining its cluster.
     pub fn is_joining(&self) -> bool {
         self.lock_identity().joining
     }
@@ -91,8 +104,8 @@ impl IdentityStore {
         let mut next = StoredIdentity { version, members, ..identity.clone() };
         next.removed.extend(removed);
 
-        // For the same reason, a peer is forgotten only when it is removed, and not when `members`
-        // lacks it.
+        // An old membership also lacks the peers that joined later. What is known about a peer is
+        // therefore dropped only when the peer is removed, and not when `members` lacks it.
         next.last_starts.retain(|node, _| !removed.contains(node));
         next.rejected.retain(|node, _| !removed.contains(node));
 
@@ -106,12 +119,12 @@ impl IdentityStore {
         self.write_or_retry_later();
     }
 
-    /// Stores the cluster that has this node's disk on record. The node serves only after that.
+    /// Stores the cluster that has this node's disk id on record. The node serves only after that.
     pub fn set_cluster(&self, record: ClusterRecord) -> Result<(), IdentityError> {
         self.write_then_set(self.current().into_member(record))
     }
 
-    /// Stores the proposal that this node supports.
+    /// Stores the bootstrap proposal that this node agrees to. `None` withdraws its agreement.
     pub fn set_commitment(
         &self,
         commitment: Option<BootstrapProposal>,
@@ -123,8 +136,8 @@ impl IdentityStore {
         self.write_then_set(StoredIdentity { commitment, ..self.current() })
     }
 
-    /// Makes a change that no peer may hear of before it is on disk. Nothing else writes the file
-    /// until this node is in a cluster.
+    /// Writes `next` to the disk, and only then makes it visible to peers. This needs no `writing`
+    /// lock, because nothing else writes the file until this node is in a cluster.
     fn write_then_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
         assert_eq!(
             self.lock_identity().node,
@@ -144,8 +157,9 @@ impl IdentityStore {
         self.write_or_retry_later();
     }
 
-    /// Prevents this directory from being started again. Otherwise a supervisor would keep
-    /// restarting the copy, which would take the original's place as soon as the original was down.
+    /// Records that this directory is a copy of a running node's directory, so that no node starts
+    /// from it again. Otherwise a supervisor would keep restarting the copy, which would take the
+    /// original's place as soon as the original was down.
     pub fn mark_as_copy(&self) {
         if let Err(error) = self.env.disk.replace(&self.dir.join(COPY_MARK), b"") {
             tracing::error!("cannot mark {} as a copy: {error}", self.dir.display());
@@ -199,9 +213,11 @@ impl IdentityStore {
         false
     }
 
-    /// Replaces the file, but never creates it. With an identity, an emptied directory would pass
-    /// for that of a member whose first start was interrupted.
+    /// Replaces the file, but never creates it. Suppose that the directory is emptied while the
+    /// node runs. With a new identity file but no log, it would look like the directory of a member
+    /// whose first start was interrupted, and the node would restart without its votes.
     fn replace_file(&self, identity: &StoredIdentity) -> io::Result<()> {
+        // This fails if the file does not exist.
         self.env.disk.file_id(&self.dir.join(IDENTITY_FILE))?;
         write(&*self.env.disk, &self.dir, identity)
     }
@@ -225,8 +241,9 @@ impl AdmissionRule for IdentityStore {
             return Admission::Rejected(reason.to_owned());
         }
 
-        // The certificate proves the name, and the name determines the id. A node with another disk
-        // lacks the member's votes and log entries.
+        // The peer must have the name and the disk id of the member that it claims to be. A
+        // certificate proves only the name, and a node with another disk lacks the member's votes
+        // and log entries.
         let member = identity.members.get(&peer);
         if member.is_some_and(|member| member.name != info.name || member.disk != info.disk) {
             return Admission::Rejected(format!(
@@ -235,7 +252,7 @@ impl AdmissionRule for IdentityStore {
             ));
         }
 
-        // This peer's log has contradicted what this node knows (protocol T9).
+        // An earlier check has found that this peer's data was rolled back (protocol T9).
         if let Some(reason) = identity.rejected.get(&peer) {
             return Admission::Rejected(reason.clone());
         }
@@ -245,7 +262,8 @@ impl AdmissionRule for IdentityStore {
         }
 
         // An unknown peer may have joined while this node was down, and may even be the leader. It
-        // is admitted for Raft, because only its log can bring this node up to date.
+        // is admitted for Raft, because only its log can bring this node up to date. Other
+        // connections wait until the log shows that the peer is a member.
         match purpose {
             Purpose::Bootstrap
             | Purpose::Replication
@@ -273,6 +291,8 @@ impl AdmissionRule for IdentityStore {
         self.lock_identity().last_starts.get(&peer).copied()
     }
 
+    /// Records `start` as a peer's latest start, unless the record has changed since the handshake
+    /// read it as `known`. Returns whether the peer may be admitted.
     fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool {
         let mut identity = self.lock_identity();
         let last = identity.last_starts.get(&peer).copied();
@@ -282,8 +302,8 @@ impl AdmissionRule for IdentityStore {
             return true;
         }
 
-        // Another incarnation has connected during the handshake. Two copies of a directory both
-        // list the start `known`, and only the first of them may be admitted.
+        // Another process with this peer's id has connected during the handshake. Two copies of one
+        // directory both know the start `known`, and only the first of them may be admitted.
         if last != known {
             return false;
         }

@@ -1,4 +1,18 @@
-//! The task that follows membership changes.
+//! Follows the cluster's membership, and detects the removal of this node.
+//!
+//! The Raft log decides who is a member, but the transport, gossip and the data directory each need
+//! a copy of the membership. A task on every node passes each change on to them.
+//!
+//! The same task ends the node's service when it is removed. That is harder than it sounds, because
+//! the leader stops replicating to a removed node, which may thus never see its own removal. It
+//! then learns of it only from *reports*: handshakes that peers reject with "you were removed".
+//!
+//! | Evidence                                       | Result                                     |
+//! |------------------------------------------------|--------------------------------------------|
+//! | the node's own log has the removal             | removed permanently                        |
+//! | a majority of the known voters report it       | removed permanently                        |
+//! | fewer peers report it, and there is no leader  | suspended: serves nothing while that lasts |
+//! | fewer peers report it, and there is a leader   | ignored                                    |
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -26,8 +40,8 @@ const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// an ordinary election.
 const LEADER_GRACE: Duration = Duration::from_secs(10);
 
-/// The task that propagates membership changes from the Raft log to gossip, the transport and the
-/// data directory. It follows the log on every node, including the leader. Invariants:
+/// The task that follows the membership in the Raft log. This is not Raft's follower role: the task
+/// runs on every node, including the leader. Invariants:
 ///
 /// - The node accepts its removal only from its own log, or from a majority of the voters that it
 ///   knows, so that no single peer can retire it (protocol T3).
@@ -44,7 +58,7 @@ pub struct Follower {
     pub cp: Arc<CpSlot>,
     /// Set to a message for the operator when this node is removed.
     pub removed: watch::Sender<Option<String>>,
-    /// See `NodeView::reported_removal`.
+    /// A message for the operator while this node is suspended because of a report.
     pub reported_removal: watch::Sender<Option<String>>,
 }
 
@@ -56,7 +70,6 @@ impl Follower {
         };
 
         let reason = tokio::select! {
-            // A node that was unreachable during its removal never sees the removal in its log.
             reason = self.wait_for_removal_by_majority() => reason,
             reason = self.follow_log_until_removed(&mut memberships) => reason,
         };
@@ -99,7 +112,7 @@ impl Follower {
             }
 
             // A majority may never report, because most of the voters that this node remembers may
-            // be gone permanently. While it has no leader, one report therefore suspends it.
+            // be gone permanently. While this node has no leader, one report suspends it.
             if self.cp.get().is_some_and(|cp| cp.working_leader().is_some()) {
                 leader_seen_at = Some(Instant::now());
             }
@@ -113,6 +126,7 @@ impl Follower {
             // before the log has the voters.
             let changed = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await;
             if let Ok(Err(_closed)) = changed {
+                // The node is stopping. Never return, because that would announce a removal.
                 return pending().await;
             }
         }
@@ -138,11 +152,11 @@ impl Follower {
         &self,
         memberships: &mut watch::Receiver<Arc<Membership>>,
     ) -> String {
-        // The first round handles the membership with which `cp` has started.
+        // The first iteration handles the membership with which `cp` has started.
         memberships.mark_changed();
         loop {
             if memberships.changed().await.is_err() {
-                // The node is about to stop.
+                // The node is stopping. Never return, because that would announce a removal.
                 return pending().await;
             }
 
@@ -156,8 +170,9 @@ impl Follower {
 
     /// Passes a membership on to the transport, the data directory and gossip.
     async fn propagate(&self, membership: &Arc<Membership>) {
-        // A membership without this node predates its join. Other nodes may use those addresses by
-        // now, and their rejections would abort the join.
+        // A new node replays the log, including memberships from before it joined. Skip those. The
+        // addresses of former members may belong to other nodes by now, and if this node dialled
+        // them, their rejections would abort its join.
         let members = membership.members();
         if !members.contains_key(&self.id) {
             return;
@@ -177,7 +192,8 @@ impl Follower {
             .on_disk(move |identity| identity.set_members(stored.records(), &stored.removed))
             .await;
 
-        // This fails if the node was downgraded just as the cluster version was raised.
+        // Stop if this release does not support the cluster's version. That happens if the node was
+        // downgraded just as the version was raised.
         let version = self.identity.current().version;
         if let Err(error) = check_version(self.identity.dir(), version, self.speaks) {
             (self.env.fatal)(&error.to_string());

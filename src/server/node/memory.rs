@@ -1,4 +1,9 @@
-//! The memory of the process: its limit, and giving freed memory back to the system.
+//! The process's dealings with the operating system about memory. There are two:
+//!
+//! - [`purge_in_background`] returns freed memory to the system. The allocator, mimalloc, keeps
+//!   freed memory for reuse, and calls its later return a *purge*.
+//! - [`cgroup_limit`] finds out how much memory the process may use, for example in a container.
+//!   That is the default for `--memory`.
 
 #![allow(unsafe_code)]
 #![allow(
@@ -13,9 +18,12 @@ use std::time::Duration;
 
 use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t, mi_thread_init};
 
-/// `mi_option_purge_delay` of mimalloc.h, in milliseconds. The bindings have no name for it.
+/// The number of the option `mi_option_purge_delay` in mimalloc.h, which the bindings lack. The
+/// option sets how many milliseconds freed memory is kept before it is purged.
 const OPTION_PURGE_DELAY: mi_option_t = 15;
-/// `mi_option_page_max_reclaim` of mimalloc.h, in pages for each thread and size class.
+/// The number of the option `mi_option_page_max_reclaim`. mimalloc allocates from *pages*, each of
+/// which holds blocks of one size. A thread gives up a page when it is full, and may reclaim it
+/// later. The option limits the pages of each block size up to which a thread does so.
 const OPTION_PAGE_MAX_RECLAIM: mi_option_t = 41;
 
 /// The time between two purges by the background thread.
@@ -25,16 +33,16 @@ const PURGE_PERIOD: Duration = Duration::from_secs(1);
 /// other thread starts.
 ///
 /// By default, mimalloc returns memory in whichever thread allocates next. That can take 100 ms,
-/// and the thread may hold `ap`'s lock.
+/// and if the thread holds the lock of the `ap` registry, all `ap` requests wait for it.
 pub fn purge_in_background() {
     // With a delay of an hour, the other threads leave the work to the new thread.
     let one_hour_ms = 60 * 60 * 1_000;
     // SAFETY: the call changes one number, which is not atomic. No other thread runs yet.
     unsafe { mi_option_set_default(OPTION_PURGE_DELAY, one_hour_ms) };
 
-    // By default, a thread takes back any number of its full pages as it frees blocks in them, and
-    // then only that thread can release them. If another thread frees a page's last block and the
-    // server falls idle, the page stays forever. 32 is mimalloc's own limit for thread pools.
+    // By default, a thread reclaims any number of pages as it frees blocks in them, and then only
+    // that thread can release those pages. If another thread frees a page's last block and the
+    // server falls idle, the page is never purged. 32 is mimalloc's own limit for thread pools.
     // SAFETY: as above.
     unsafe { mi_option_set_default(OPTION_PAGE_MAX_RECLAIM, 32) };
 
@@ -58,8 +66,13 @@ pub fn cgroup_limit() -> Option<usize> {
     smallest_limit(Path::new("/sys/fs/cgroup"), &groups)
 }
 
-/// Returns the smallest limit of a cgroup and its ancestors. `root` is the mount point of the
-/// cgroups, and `groups` has lines of the form `ID:CONTROLLER:PATH`.
+/// Returns the smallest limit of a cgroup and its ancestors, since all of them apply. `root` is the
+/// mount point of the cgroups, and `groups` has lines of the form `ID:CONTROLLER:PATH`:
+///
+/// ```text
+/// 0::/pod/node          version 2: ROOT/pod/node/memory.max
+/// 4:memory:/docker/1    version 1: ROOT/memory/docker/1/memory.limit_in_bytes
+/// ```
 fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
     let mut limits = Vec::new();
     for line in groups.lines() {
@@ -85,7 +98,8 @@ fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
 
 /// Reads the limit of one cgroup. Returns `None` if the file is missing or says "no limit".
 fn read_limit(file: &Path) -> Option<usize> {
-    // For "no limit", version 2 writes `max`, and version 1 the largest multiple of a page.
+    // For "no limit", version 2 writes `max`, which does not parse. Version 1 writes a number just
+    // below 2^63, which depends on the page size. Any threshold far above real memory detects it.
     const UNLIMITED: usize = usize::MAX / 4;
 
     let limit = fs::read_to_string(file).ok()?.trim().parse().ok()?;

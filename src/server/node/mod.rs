@@ -1,5 +1,10 @@
 //! Builds and runs one node from its configuration.
 //!
+//! A node is one server of a cluster. It runs two registries, `cp` (replicated by Raft) and `ap`
+//! (replicated by gossip), over one transport to its peers, and serves both over HTTP. It starts by
+//! opening its data directory. If the directory is in no cluster yet, the node first asks its
+//! *seeds*, the peer addresses in `--seeds`, for a cluster to join or bootstrap.
+//!
 //! To follow the start of a node, read in this order:
 //!
 //! - [`config`], [`flags`]: flags and environment variables
@@ -25,7 +30,7 @@
 //! - [`status_changes`], [`monitor`]: find and log the changes of the node's status
 //! - [`usage`]: who uses the registries
 //! - [`client_limits`]: the limits of connections and streams
-//! - [`memory`]: how freed memory goes back to the system
+//! - [`memory`]: the memory limit of the process, and how freed memory goes back to the system
 //! - `injected_bugs`: wrappers that inject bugs, only in test builds
 
 mod bootstrap;

@@ -1,5 +1,16 @@
-//! Logs the events of a node, one line for each. The monitor compares the node's status with the
-//! last one every second.
+//! Tells the operator, in the log, when the health of a node or its cluster changes.
+//!
+//! Raft and gossip do not report such changes themselves. Instead, the monitor takes the node's
+//! status once a second, and [`LastCheck`] compares it with the earlier ones. Each difference is an
+//! [`Event`], and becomes one log line. For example, an outage of a peer gives:
+//!
+//! ```text
+//! WARN server 3 does not respond: check that it is running, …
+//! INFO server 3 responds again seconds=42
+//! ```
+//!
+//! The monitor also updates the metrics of leader changes and snapshots, and logs what delays the
+//! node's promotion from learner to voter.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -16,17 +27,20 @@ use crate::cluster::Cluster;
 use crate::limits::OpenConnections;
 use crate::metrics::{self, Meter};
 
-/// The time between two checks. [`LastCheck`] reports its numbers of checks as seconds.
+/// The time between two checks. It must be one second, because [`LastCheck`] measures durations by
+/// counting checks, and reports the count as seconds.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The time that a log line waits for the name of a registry's largest user.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The log target for snapshots. A busy node takes many, so their repeated lines are suppressed,
-/// whereas lines with this module's own target never are.
+/// The log target for snapshots. The logger suppresses repeated lines, except those with this
+/// module's own target. A busy node takes many snapshots, so they get a target of their own.
 const SNAPSHOT_LOG: &str = concat!(module_path!(), "::snapshots");
 
-/// The task that logs the events of one node, and counts them in its metrics.
+/// The task that logs the events of one node.
 pub struct Monitor {
+    /// The node's metrics.
     meter: Meter,
+    /// The clients' connections. The line about an overload names who holds the most.
     connections: Arc<OpenConnections>,
     /// The data directory, by which log lines name the disk.
     data_dir: PathBuf,
@@ -116,7 +130,8 @@ impl Monitor {
         }
     }
 
-    /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
+    /// Logs one line. Measurements go into structured fields, and not into the message, so that
+    /// lines with the same cause have the same text.
     fn log(&self, event: &Event, status: &ClusterStatus, largest_user: Option<&str>) {
         let data = self.data_dir.display();
         match event {
@@ -128,7 +143,8 @@ impl Monitor {
                 );
             }
 
-            // Gossip finds the silent nodes only later, and each then gets its own line.
+            // This line names no nodes, because gossip finds out only later which ones are down.
+            // Each of them then gets a line of its own.
             Event::QuorumLost => warn!(
                 "this server cannot reach a majority of the cluster: it rejects cp requests, and \
                  still serves ap; check the other servers, their disks, and the network"

@@ -1,4 +1,8 @@
-//! A disk on which the Raft log is never made durable.
+//! The injected bug `LostFsync`: a disk on which the Raft log is not made durable.
+//!
+//! Raft requires that a node syncs a log entry before it acknowledges the entry. On this disk,
+//! those syncs succeed without doing anything. Nothing looks wrong until a simulated power failure
+//! drops the unsynced writes, and a test must then notice that acknowledged writes are missing.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +13,7 @@ use crate::env::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileI
 /// The files that hold the entries of the Raft log: the write-ahead log, and the database.
 const LOG_FILES: [&str; 2] = ["journal", "db"];
 
-/// A disk that ignores the syncs of the Raft log's WAL and database.
+/// A disk that ignores the syncs of [`LOG_FILES`]. Only `open` differs from the wrapped disk.
 pub struct UnsyncedLog {
     pub disk: Arc<dyn Disk>,
     /// The directory of the log.

@@ -1,4 +1,9 @@
-//! Injects bugs from outside the registries. Only test builds compile this directory.
+//! Deliberate bugs, with which the tests show that their checkers detect real violations.
+//!
+//! A test starts a node with a bug (`--inject-bug`), and expects a checker to fail. The bugs here
+//! are added by wrapping a correct registry or disk, so that the wrapped code stays free of them.
+//! Other bugs are `injected!` branches in the code that they break. Only test builds compile this
+//! directory.
 //!
 //! - [`registry`]: corrupted requests and responses
 //! - [`wall_clock`]: leases that expire when the clock jumps forward
@@ -24,7 +29,9 @@ use crate::service::Backends;
 
 /// Returns the environment as a node with these injected bugs sees it.
 pub fn wrap_env(config: &Config, env: Env) -> Env {
-    // `LostFsync` includes `RangeSyncs`, because sled's own syncs could make the log durable.
+    // The sled database syncs ranges of its files by itself, and Quorate normally turns those calls
+    // into real syncs. `RangeSyncs` switches that off. `LostFsync` has to do the same, or the real
+    // syncs could make the log durable after all.
     if injected!(config.bugs, RangeSyncs) || injected!(config.bugs, LostFsync) {
         KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
     }

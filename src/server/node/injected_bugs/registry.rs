@@ -1,4 +1,20 @@
-//! A registry wrapper that corrupts requests and responses.
+//! Injected bugs that clients can observe, added by wrapping a correct registry.
+//!
+//! [`BuggyRegistry`] changes requests on their way in, and responses on their way out. It also
+//! disguises each bug, for example by reporting the TTL that the client asked for. A test's checker
+//! thus has to detect the bug by its consequences, as it would a real one.
+//!
+//! | Bug               | What the wrapper does                                             |
+//! |-------------------|-------------------------------------------------------------------|
+//! | `EarlyExpiry`     | halves the TTL of each new lease                                  |
+//! | `LateExpiry`      | triples the TTL of each new lease                                 |
+//! | `NoFencing`       | strips fencing tokens from commands, and shows 1 for every grant  |
+//! | `AckEarly`        | acknowledges a command that has not been replicated               |
+//! | `LocalReads`      | serves a linearizable read from local state                       |
+//! | `DuplicateMember` | lists the first member of a group twice                           |
+//! | `DropOnResume`    | resumes a watch from now, and so skips the events that it missed  |
+//!
+//! Only `DropOnResume` applies to `ap`, and commands in a batch are passed on unchanged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +42,13 @@ const EARLY_EXPIRY_FACTOR: u64 = 2;
 const LATE_EXPIRY_FACTOR: u64 = 3;
 /// With `NoFencing`, the fencing token that clients see for every grant.
 const ONLY_TOKEN: Token = Token::Cp(1);
-/// The time after which a leader that acknowledges early stops waiting for its followers.
+/// With `AckEarly`, the time after which the leader stops waiting for its followers.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A wrapper around a correct registry, which injects bugs that clients can observe.
 pub struct BuggyRegistry {
     inner: Arc<dyn Registry>,
-    /// The same registry, if it is `cp`.
+    /// The same registry as `inner`, if it is `cp`. `AckEarly` needs access to its table.
     raft: Option<Arc<RaftRegistry>>,
     bugs: InjectedBugs,
 }
@@ -147,7 +163,8 @@ async fn acknowledge_early(
     action: Action,
     options: &CommandOptions,
 ) -> Result<Reply<Outcome>, CommandFailure> {
-    // The copy would choose a different id for a new lease than the node does.
+    // New leases are exempt, because the copy of the table would choose another lease id than the
+    // real command does.
     if let Action::CreateLease { .. } = action {
         return raft.execute(action, options).await;
     }
@@ -203,11 +220,11 @@ impl Registry for BuggyRegistry {
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
 
-        // The status of a lease is never read locally, because only the leader knows its time.
+        // A lease's status is never read locally, because only the leader knows its remaining time.
         let can_be_stale = options.consistency == Consistency::Linearizable
             && !matches!(query, Query::Lease { .. });
         let mut reply = if injected!(self.bugs, LocalReads) && can_be_stale {
-            // The provenance is cleared, because it would give the stale read away.
+            // The provenance says how current a response is, and would give the stale read away.
             let stale = QueryOptions { consistency: Consistency::Stale, ..options.clone() };
             Reply { provenance: Provenance::default(), ..self.inner.query(query, &stale).await? }
         } else {

@@ -1,4 +1,8 @@
-//! A leader that measures leases by its wall clock.
+//! The injected bug `WallClockLeases`: a leader that measures leases by its wall clock.
+//!
+//! A correct leader uses the monotonic clock, so that setting the time does not affect leases. This
+//! task imitates the mistake from outside. If the wall clock jumps forward by 30 s, for example, it
+//! revokes the leases that have at most 30 s left, although their holders still rely on them.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,8 +21,8 @@ const JUMP_MIN: Duration = Duration::from_millis(100);
 /// The time for all requests of one check together.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Revokes the leases that would have expired according to the wall clock, if it has jumped
-/// forward. Runs until the node stops.
+/// Compares the two clocks, and revokes leases while this node leads and its wall clock is ahead.
+/// Runs until the node stops.
 pub async fn expire_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
     let start = Instant::now();
     let start_wall_ms = clock.wall_ms();
