@@ -51,7 +51,7 @@ const FORMAT: u32 = 4;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredIdentity {
     /// The layout of the directory. See [`FORMAT`].
-    format: u32,
+    pub(super) format: u32,
     /// The highest protocol version that this node has seen its cluster use.
     pub version: u16,
     pub name: String,
