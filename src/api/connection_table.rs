@@ -19,7 +19,8 @@ pub const GRACE_MS: u64 = 100;
 pub fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) if !address.is_loopback() => {
-            Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into()
+            let network_mask = u128::MAX << 64;
+            Ipv6Addr::from_bits(address.to_bits() & network_mask).into()
         }
         address => address,
     }
@@ -38,7 +39,7 @@ pub enum Turnover {
     WaitMs(u64),
 }
 
-/// Open connections grouped by holder `H`. Each has a value `V` with which it can be closed.
+/// Open connections grouped by holder. Each has a `Handle` with which it can be closed.
 ///
 /// A weight is the cost of a connection, for example in bytes, or 1 if all cost the same.
 ///
@@ -51,21 +52,21 @@ pub enum Turnover {
 /// - Every operation on one connection takes logarithmic time, so that a flood stays cheap.
 /// - A holder without connections is forgotten, so that many addresses cannot grow the table.
 #[derive(Debug)]
-pub struct ConnectionTable<H, V> {
+pub struct ConnectionTable<Holder, Handle> {
     /// All connections, oldest first.
-    rows: BTreeMap<ConnectionId, Row<H, V>>,
-    holdings: RankedMap<H, Holding>,
+    rows: BTreeMap<ConnectionId, Row<Holder, Handle>>,
+    holdings: RankedMap<Holder, Holding>,
     weight: usize,
     next_id: u64,
 }
 
-impl<H, V> Default for ConnectionTable<H, V> {
+impl<Holder, Handle> Default for ConnectionTable<Holder, Handle> {
     fn default() -> Self {
         Self { rows: BTreeMap::new(), holdings: RankedMap::default(), weight: 0, next_id: 0 }
     }
 }
 
-impl<H: Clone + Ord, V> ConnectionTable<H, V> {
+impl<Holder: Clone + Ord, Handle> ConnectionTable<Holder, Handle> {
     pub fn len(&self) -> usize {
         self.rows.len()
     }
@@ -85,37 +86,44 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     }
 
     /// Returns each holder in order, with the number of its connections and their weight.
-    pub fn holders(&self) -> impl Iterator<Item = (&H, usize, usize)> {
+    pub fn holders(&self) -> impl Iterator<Item = (&Holder, usize, usize)> {
         let holdings = self.holdings.iter();
         holdings.map(|(holder, holding)| (holder, holding.by_age.len(), holding.weight))
     }
 
     /// Adds a connection. `now_ms` is the time of any monotonic clock.
-    pub fn insert(&mut self, holder: H, weight: usize, now_ms: u64, value: V) -> ConnectionId {
-        self.insert_from(holder, None, weight, now_ms, value)
+    pub fn insert(
+        &mut self,
+        holder: Holder,
+        weight: usize,
+        now_ms: u64,
+        handle: Handle,
+    ) -> ConnectionId {
+        self.insert_from(holder, None, weight, now_ms, handle)
     }
 
     /// Adds a connection of a holder that may have several addresses.
     pub fn insert_from(
         &mut self,
-        holder: H,
+        holder: Holder,
         address: Option<IpAddr>,
         weight: usize,
         now_ms: u64,
-        value: V,
+        handle: Handle,
     ) -> ConnectionId {
         let id = ConnectionId(self.next_id);
         self.next_id += 1;
 
         let source = address.map(source_of);
-        let row = Row { holder, source, weight, is_expendable: false, since_ms: now_ms, value };
+        let row = Row { holder, source, weight, is_expendable: false, since_ms: now_ms, handle };
         self.attach(id, row);
         id
     }
 
     /// Removes a connection, unless it has been removed before.
-    pub fn remove(&mut self, id: ConnectionId) -> Option<V> {
-        self.detach(id).map(|row| row.value)
+    pub fn remove(&mut self, id: ConnectionId) -> Option<Handle> {
+        let row = self.detach(id)?;
+        Some(row.handle)
     }
 
     /// Changes the weight of a connection, unless it has been removed.
@@ -147,7 +155,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     /// Returns the connection to evict for a new connection of a known holder. Returns `None` if
     /// that holder would then be the largest. The new connection is rejected in that case, because
     /// holders of equal size would otherwise evict each other forever.
-    pub fn victim_for(&self, holder: &H, weight: usize) -> Option<ConnectionId> {
+    pub fn victim_for(&self, holder: &Holder, weight: usize) -> Option<ConnectionId> {
         let held = self.holdings.get(holder).map_or(0, |holding| holding.weight);
         if self.largest_holding()?.weight > held + weight { self.victim() } else { None }
     }
@@ -156,7 +164,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     /// if the address would then be the holder's largest.
     pub fn victim_within(
         &self,
-        holder: &H,
+        holder: &Holder,
         address: Option<IpAddr>,
         weight: usize,
     ) -> Option<ConnectionId> {
@@ -168,7 +176,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     }
 
     /// Returns whether one address other than this one has more than half of the holder's weight.
-    pub fn is_crowded_out(&self, holder: &H, address: Option<IpAddr>) -> bool {
+    pub fn is_crowded_out(&self, holder: &Holder, address: Option<IpAddr>) -> bool {
         let Some(holding) = self.holdings.get(holder) else { return false };
         let Some(largest) = holding.shares.highest_rank() else { return false };
 
@@ -210,13 +218,13 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     }
 
     /// Adds a row to every level of the tree.
-    fn attach(&mut self, id: ConnectionId, row: Row<H, V>) {
+    fn attach(&mut self, id: ConnectionId, row: Row<Holder, Handle>) {
         debug_assert!(!self.rows.contains_key(&id), "{id:?} would be counted twice");
 
-        self.holdings.change(&row.holder, |holding| {
+        self.holdings.update(&row.holder, |holding| {
             holding.weight += row.weight;
             holding.by_age.insert(id);
-            holding.shares.change(&row.source, |share| {
+            holding.shares.update(&row.source, |share| {
                 share.weight += row.weight;
                 share.connections.insert(row.eviction_rank(id));
             });
@@ -228,14 +236,14 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
 
     /// Removes a row from every level of the tree. A row is detached before it is changed, because
     /// its fields determine its place.
-    fn detach(&mut self, id: ConnectionId) -> Option<Row<H, V>> {
+    fn detach(&mut self, id: ConnectionId) -> Option<Row<Holder, Handle>> {
         let row = self.rows.remove(&id)?;
         self.weight -= row.weight;
 
-        self.holdings.change(&row.holder, |holding| {
+        self.holdings.update(&row.holder, |holding| {
             holding.weight -= row.weight;
             holding.by_age.remove(&id);
-            holding.shares.change(&row.source, |share| {
+            holding.shares.update(&row.source, |share| {
                 share.weight -= row.weight;
                 let was_listed = share.connections.remove(&row.eviction_rank(id));
                 debug_assert!(was_listed, "{id:?} is missing from the share of {:?}", row.source);
@@ -248,16 +256,16 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
 
 /// One connection.
 #[derive(Debug)]
-struct Row<H, V> {
-    holder: H,
+struct Row<Holder, Handle> {
+    holder: Holder,
     source: Option<IpAddr>,
     weight: usize,
     is_expendable: bool,
     since_ms: u64,
-    value: V,
+    handle: Handle,
 }
 
-impl<H, V> Row<H, V> {
+impl<Holder, Handle> Row<Holder, Handle> {
     fn eviction_rank(&self, id: ConnectionId) -> EvictionRank {
         EvictionRank { is_expendable: self.is_expendable, weight: self.weight, id: Reverse(id) }
     }
@@ -336,33 +344,33 @@ trait Ranked: Default {
 /// A map of groups that finds its highest rank in logarithmic time. No group is empty, and `ranks`
 /// holds the current rank of each.
 #[derive(Debug)]
-struct RankedMap<K, G: Ranked> {
-    groups: BTreeMap<K, G>,
-    ranks: BTreeSet<G::Rank>,
+struct RankedMap<Key, Group: Ranked> {
+    groups: BTreeMap<Key, Group>,
+    ranks: BTreeSet<Group::Rank>,
 }
 
-impl<K, G: Ranked> Default for RankedMap<K, G> {
+impl<Key, Group: Ranked> Default for RankedMap<Key, Group> {
     fn default() -> Self {
         Self { groups: BTreeMap::new(), ranks: BTreeSet::new() }
     }
 }
 
-impl<K: Clone + Ord, G: Ranked> RankedMap<K, G> {
-    fn get(&self, key: &K) -> Option<&G> {
+impl<Key: Clone + Ord, Group: Ranked> RankedMap<Key, Group> {
+    fn get(&self, key: &Key) -> Option<&Group> {
         self.groups.get(key)
     }
 
-    fn iter(&self) -> impl Iterator<Item = (&K, &G)> {
+    fn iter(&self) -> impl Iterator<Item = (&Key, &Group)> {
         self.groups.iter()
     }
 
-    fn highest_rank(&self) -> Option<&G::Rank> {
+    fn highest_rank(&self) -> Option<&Group::Rank> {
         self.ranks.last()
     }
 
     /// Changes a group and updates its rank. Creates the group if it is missing, and drops it if it
     /// becomes empty.
-    fn change(&mut self, key: &K, change: impl FnOnce(&mut G)) {
+    fn update(&mut self, key: &Key, change: impl FnOnce(&mut Group)) {
         let group = self.groups.entry(key.clone()).or_default();
         if let Some(old_rank) = group.rank() {
             self.ranks.remove(&old_rank);

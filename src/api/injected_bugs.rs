@@ -47,14 +47,6 @@ impl FromIterator<InjectedBug> for InjectedBugs {
     }
 }
 
-impl FromStr for InjectedBug {
-    type Err = serde::de::value::Error;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        Self::deserialize(name.into_deserializer())
-    }
-}
-
 /// A value of `serve --inject-bug`, which only test builds have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -141,4 +133,12 @@ pub enum InjectedBug {
     KeepRemoved,
     /// A peer that is heard only through a third node is mistaken for its previous incarnation.
     KeepFormerIncarnation,
+}
+
+impl FromStr for InjectedBug {
+    type Err = serde::de::value::Error;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        Self::deserialize(name.into_deserializer())
+    }
 }

@@ -127,24 +127,24 @@ const AGE_MS_MAX: u64 = 120_000;
 /// registry can resume after hours.
 pub const AGELESS_BYTES: usize = 1 << 20;
 /// The minimum time between two samples of a history.
-const MARK_PERIOD_MS: u64 = 1_000;
+const SAMPLE_PERIOD_MS: u64 = 1_000;
 
 /// The ages of a history's items, which are numbered consecutively. It spares each item a
 /// timestamp by sampling the history's progress instead.
 ///
-/// - The marks are in order of time, and at least `MARK_PERIOD_MS` apart. Expired marks are
+/// - The samples are in order of time, and at least `SAMPLE_PERIOD_MS` apart. Expired samples are
 ///   dropped, so at most 120 remain.
-/// - An item counts as too old only once a later mark is too old. It may therefore be dropped late,
+/// - An item counts as too old only once a later sample is too old. It may therefore be dropped late,
 ///   but never early.
 #[derive(Clone, Debug, Default)]
 pub struct HistoryAge {
-    marks: VecDeque<AgeMark>,
+    samples: VecDeque<AgeSample>,
     first_young: u64,
 }
 
 /// A sample of a history: all items with a number below `next` existed at the time `at_ms`.
 #[derive(Clone, Debug)]
-struct AgeMark {
+struct AgeSample {
     at_ms: u64,
     next: u64,
 }
@@ -152,12 +152,15 @@ struct AgeMark {
 impl HistoryAge {
     /// Notes the number of the next item. Returns the number below which all items are too old.
     pub fn first_young(&mut self, now_ms: u64, next: u64) -> u64 {
-        if self.marks.back().is_none_or(|latest| now_ms >= latest.at_ms + MARK_PERIOD_MS) {
-            self.marks.push_back(AgeMark { at_ms: now_ms, next });
+        if self.samples.back().is_none_or(|latest| now_ms >= latest.at_ms + SAMPLE_PERIOD_MS) {
+            self.samples.push_back(AgeSample { at_ms: now_ms, next });
         }
 
-        while let Some(old) = self.marks.pop_front_if(|mark| now_ms >= mark.at_ms + AGE_MS_MAX) {
-            self.first_young = old.next;
+        while let Some(oldest) = self.samples.front()
+            && now_ms >= oldest.at_ms + AGE_MS_MAX
+        {
+            self.first_young = oldest.next;
+            self.samples.pop_front();
         }
         self.first_young
     }

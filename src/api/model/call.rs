@@ -70,10 +70,15 @@ pub struct Provenance {
 }
 
 impl Provenance {
-    /// Combines the provenance of this page with that of a later page. The server may have become
-    /// unsure between the two.
+    /// Returns the provenance of a list that consists of this page and a later one. The list is
+    /// sure only if both pages are, because the server may have become unsure in between. All
+    /// other fields describe the first page.
     pub fn followed_by(self, later: Self) -> Self {
-        Self { is_sure: self.is_sure.min(later.is_sure), ..self }
+        let is_sure = match (self.is_sure, later.is_sure) {
+            (Some(first_is_sure), Some(later_is_sure)) => Some(first_is_sure && later_is_sure),
+            _ => None,
+        };
+        Self { is_sure, ..self }
     }
 }
 

@@ -16,14 +16,17 @@ pub fn is_decoding() -> bool {
 pub fn decode<T>(decode: impl FnOnce() -> T) -> T {
     /// A guard that resets the flag even after a panic, because the thread may later decode
     /// untrusted data.
-    struct Reset(bool);
+    struct Reset {
+        was_decoding: bool,
+    }
 
     impl Drop for Reset {
         fn drop(&mut self) {
-            IS_DECODING.set(self.0);
+            IS_DECODING.set(self.was_decoding);
         }
     }
 
-    let _reset = Reset(IS_DECODING.replace(true));
+    let _reset = Reset { was_decoding: IS_DECODING.get() };
+    IS_DECODING.set(true);
     decode()
 }

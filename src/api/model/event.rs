@@ -12,6 +12,43 @@ use super::entry::{ConflictRecord, Entry, Holder};
 use super::ident::{Group, LeaseId, Name};
 use super::token::{Position, Revision, Token};
 
+/// One message to a watcher.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchMessage {
+    /// A change, a page of the initial state, or a notice about the stream.
+    pub event: WatchEvent,
+    /// The position to resume from after this message, or `None` if it is unchanged. A position is
+    /// valid at any server in `cp`, and only at the same process in `ap`.
+    pub position: Option<Position>,
+}
+
+/// An event of a watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
+pub enum WatchEvent {
+    /// A page of the entries that exist when the watch begins.
+    State(Vec<Entry>),
+    /// The initial state is complete.
+    Synced,
+    /// The changes of one revision. Watchers whose filters match the whole set share it.
+    Change(Arc<ChangeSet>),
+    /// All changes up to the position have been sent. In `cp`, `quorum` says whether this node can
+    /// reach a majority.
+    Progress { quorum: Option<bool> },
+    /// `cp`: the node has lost contact with the leader or cannot keep up, so changes may be missing
+    /// (protocol C10).
+    Stalled,
+    /// `ap`: the node is sure from here on. A stream begins with this or [`Unsure`](Self::Unsure).
+    Sure,
+    /// `ap`: the following events may omit live entries (protocol A15).
+    Unsure,
+    /// The history no longer has the position: read the state again. Later changes follow
+    /// the position of this message.
+    Resync,
+    /// The watcher was too slow and has missed changes. This is the last event of the stream.
+    Overflow,
+}
+
 /// All changes made at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeSet {
@@ -121,43 +158,6 @@ impl Change {
             other => other.entry().map(|entry| Subject::of(&entry.holder)),
         }
     }
-}
-
-/// One message to a watcher.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchMessage {
-    /// A change, a page of the initial state, or a notice about the stream.
-    pub event: WatchEvent,
-    /// The position to resume from after this message, or `None` if it is unchanged. A position is
-    /// valid at any server in `cp`, and only at the same process in `ap`.
-    pub position: Option<Position>,
-}
-
-/// An event of a watch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant describes its fields")]
-pub enum WatchEvent {
-    /// A page of the entries that exist when the watch begins.
-    State(Vec<Entry>),
-    /// The initial state is complete.
-    Synced,
-    /// The changes of one revision. Watchers whose filters match the whole set share it.
-    Change(Arc<ChangeSet>),
-    /// All changes up to the position have been sent. In `cp`, `quorum` says whether this node can
-    /// reach a majority.
-    Progress { quorum: Option<bool> },
-    /// `cp`: the node has lost contact with the leader or cannot keep up, so changes may be missing
-    /// (protocol C10).
-    Stalled,
-    /// `ap`: the node is sure from here on. A stream begins with this or [`Unsure`](Self::Unsure).
-    Sure,
-    /// `ap`: the following events may omit live entries (protocol A15).
-    Unsure,
-    /// The history no longer has the position: read the state again. Later changes follow
-    /// the position of this message.
-    Resync,
-    /// The watcher was too slow and has missed changes. This is the last event of the stream.
-    Overflow,
 }
 
 /// The key of an entry.

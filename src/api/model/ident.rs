@@ -46,46 +46,6 @@ pub enum IdentError {
     Malformed { what: &'static str, reason: &'static str },
 }
 
-fn check_len(what: &'static str, text: &str, max: usize) -> Result<(), IdentError> {
-    match text.len() {
-        0 => Err(IdentError::Empty { what }),
-        len if len > max => Err(IdentError::TooLong { what, len, max }),
-        _ => Ok(()),
-    }
-}
-
-/// Rejects `.` and `..`, which clients and proxies remove from paths.
-fn check_segment(what: &'static str, text: &str) -> Result<(), IdentError> {
-    if text == "." || text == ".." { Err(IdentError::Dots { what }) } else { Ok(()) }
-}
-
-/// Checks an owner. Unlike a name, it may be `.` or `..`.
-fn check_owner(what: &'static str, text: &str) -> Result<(), IdentError> {
-    check_len(what, text, IDENT_LEN_MAX)?;
-    match text.char_indices().find(|(_, c)| c.is_control()) {
-        Some((at, _)) => Err(IdentError::Control { what, at }),
-        None => Ok(()),
-    }
-}
-
-/// Checks a name, group or member.
-fn check_name(what: &'static str, text: &str) -> Result<(), IdentError> {
-    check_owner(what, text)?;
-    check_segment(what, text)
-}
-
-/// Checks the id of a lease or conflict record, or the name of a credential.
-fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
-    check_len(what, text, ID_LEN_MAX)?;
-    if !text.bytes().all(|b| b.is_ascii_graphic()) {
-        return Err(IdentError::Malformed {
-            what,
-            reason: "may contain only visible ASCII characters",
-        });
-    }
-    check_segment(what, text)
-}
-
 /// Implements conversions for a type that is parsed from a string and serialised as that string.
 macro_rules! text_conversions {
     ($type:ident) => {
@@ -236,6 +196,46 @@ ident!(
     CredentialName, "a credential's name", check_id
 );
 
+fn check_len(what: &'static str, text: &str, max: usize) -> Result<(), IdentError> {
+    match text.len() {
+        0 => Err(IdentError::Empty { what }),
+        len if len > max => Err(IdentError::TooLong { what, len, max }),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects `.` and `..`, which clients and proxies remove from paths.
+fn check_not_dots(what: &'static str, text: &str) -> Result<(), IdentError> {
+    if text == "." || text == ".." { Err(IdentError::Dots { what }) } else { Ok(()) }
+}
+
+/// Checks an owner. Unlike a name, it may be `.` or `..`.
+fn check_owner(what: &'static str, text: &str) -> Result<(), IdentError> {
+    check_len(what, text, IDENT_LEN_MAX)?;
+    match text.char_indices().find(|(_, c)| c.is_control()) {
+        Some((at, _)) => Err(IdentError::Control { what, at }),
+        None => Ok(()),
+    }
+}
+
+/// Checks a name, group or member.
+fn check_name(what: &'static str, text: &str) -> Result<(), IdentError> {
+    check_owner(what, text)?;
+    check_not_dots(what, text)
+}
+
+/// Checks the id of a lease or conflict record, or the name of a credential.
+fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
+    check_len(what, text, ID_LEN_MAX)?;
+    if !text.bytes().all(|b| b.is_ascii_graphic()) {
+        return Err(IdentError::Malformed {
+            what,
+            reason: "may contain only visible ASCII characters",
+        });
+    }
+    check_not_dots(what, text)
+}
+
 /// An entry's metadata: a JSON object of at most 16 KiB. It is kept as the text that was sent,
 /// minus white space. The registries only store and compare it.
 #[derive(Clone, PartialEq, Eq)]
@@ -351,17 +351,18 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
     let mut rest = json.trim_ascii_start();
     let mut depth = 0_usize;
 
-    // Copy the text token by token, which drops the white space and keeps everything else as it was
-    // sent. This pass checks only the limits, and tolerates invalid syntax.
+    // Copy the text one lexeme (a string, a number or a single character) at a time, which drops
+    // the white space and keeps everything else as it was sent. This pass checks only the limits,
+    // and tolerates invalid syntax.
     while let Some(first) = rest.chars().next() {
-        let (token, after) = rest.split_at(token_len(first, rest));
+        let (lexeme, after) = rest.split_at(lexeme_len(first, rest));
         match first {
             '{' | '[' if depth == JSON_DEPTH_MAX => {
                 return reject("may nest objects and arrays at most 32 levels deep");
             }
             '{' | '[' => depth += 1,
             '}' | ']' => depth = depth.saturating_sub(1),
-            '-' | '0'..='9' if !is_portable_number(token) => {
+            '-' | '0'..='9' if !is_portable_number(lexeme) => {
                 return reject(
                     "has a number that is too large for a double, or longer than 100 characters \
                      (30 with an exponent): send it as a string",
@@ -370,7 +371,7 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
             _ => {}
         }
 
-        compact.push_str(token);
+        compact.push_str(lexeme);
         rest = after.trim_ascii_start();
     }
 
@@ -384,7 +385,7 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
 }
 
 /// Returns the length of the string, number or single character at the beginning of a JSON text.
-fn token_len(first: char, text: &str) -> usize {
+fn lexeme_len(first: char, text: &str) -> usize {
     match first {
         '"' => string_len(text),
         '-' | '0'..='9' => {

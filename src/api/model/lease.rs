@@ -3,7 +3,7 @@
 //! [`KeepAlive`], [`KeepAliveReply`] and [`TokenDigest`] are [frozen](super#frozen-types).
 //! [`LeaseInfo`] and [`LeaseStatus`] are not. The JSON of all five is in `wire/lease.rs`.
 
-use std::fmt::{self, Write};
+use std::fmt;
 use std::str::FromStr;
 
 use ring::digest::{SHA256, digest};
@@ -161,17 +161,17 @@ impl FromStr for TokenDigest {
     }
 }
 
+/// The character between the group and the member in a [`cursor`]. It is a control character,
+/// which neither of them can contain.
+const CURSOR_SEPARATOR: char = '\u{1f}';
+
 /// Returns the `after` cursor that continues a lease's entries after this holder. It is opaque to
 /// clients.
 pub fn cursor(holder: &Holder) -> String {
-    let mut text = String::new();
     match holder {
-        Holder::Owner(name, _) => write!(text, "name:{name}"),
-        // Names cannot contain control characters, so this separator is unambiguous.
-        Holder::Member(group, member) => write!(text, "member:{group}\u{1f}{member}"),
+        Holder::Owner(name, _) => format!("name:{name}"),
+        Holder::Member(group, member) => format!("member:{group}{CURSOR_SEPARATOR}{member}"),
     }
-    .expect("writing to a String cannot fail");
-    text
 }
 
 /// Returns a lower bound for the holders that follow a [`cursor`], or `None` if the cursor is
@@ -182,7 +182,7 @@ pub fn first_after(cursor: &str) -> Option<Holder> {
         return Some(Holder::Owner(name.parse().ok()?, " ".parse().ok()?));
     }
 
-    let (group, member) = cursor.strip_prefix("member:")?.split_once('\u{1f}')?;
+    let (group, member) = cursor.strip_prefix("member:")?.split_once(CURSOR_SEPARATOR)?;
     Some(Holder::Member(group.parse().ok()?, member.parse().ok()?))
 }
 
@@ -196,7 +196,7 @@ pub fn is_after(holder: &Holder, cursor: &str) -> Option<bool> {
         });
     }
 
-    let (last_group, last_member) = cursor.strip_prefix("member:")?.split_once('\u{1f}')?;
+    let (last_group, last_member) = cursor.strip_prefix("member:")?.split_once(CURSOR_SEPARATOR)?;
     Some(match holder {
         Holder::Owner(..) => false,
         Holder::Member(group, member) => {

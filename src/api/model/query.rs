@@ -170,28 +170,31 @@ impl QueryResult {
         }
     }
 
-    /// Appends the next page of the same list. A rejection replaces the list.
-    pub fn followed_by(self, mut later: Self) -> Self {
-        fn prepend<T>(mut earlier: Vec<T>, later: &mut Vec<T>) {
-            earlier.append(later);
-            *later = earlier;
-        }
+    /// Appends the next page of the same list. All other fields, such as `next`, are taken from
+    /// the later page.
+    pub fn followed_by(self, later: Self) -> Self {
+        match (self, later) {
+            (Self::Entries { mut entries, .. }, Self::Entries { entries: rest, next }) => {
+                entries.extend(rest);
+                Self::Entries { entries, next }
+            }
+            (Self::Groups { mut groups, .. }, Self::Groups { groups: rest, next }) => {
+                groups.extend(rest);
+                Self::Groups { groups, next }
+            }
+            (Self::Leases { mut leases, .. }, Self::Leases { leases: rest, next }) => {
+                leases.extend(rest);
+                Self::Leases { leases, next }
+            }
+            (Self::Lease(LeaseStatus { mut entries, .. }), Self::Lease(later)) => {
+                entries.extend(later.entries);
+                Self::Lease(LeaseStatus { entries, ..later })
+            }
 
-        // Keep everything else from the later page, above all its `next`.
-        match (self, &mut later) {
-            (Self::Entries { entries, .. }, Self::Entries { entries: rest, .. }) => {
-                prepend(entries, rest)
-            }
-            (Self::Groups { groups, .. }, Self::Groups { groups: rest, .. }) => {
-                prepend(groups, rest)
-            }
-            (Self::Leases { leases, .. }, Self::Leases { leases: rest, .. }) => {
-                prepend(leases, rest)
-            }
-            (Self::Lease(status), Self::Lease(rest)) => prepend(status.entries, &mut rest.entries),
-            _ => {}
+            // The later page was rejected, for example because the lease expired between the two
+            // requests. The rejection replaces the partial list.
+            (_, later) => later,
         }
-        later
     }
 }
 

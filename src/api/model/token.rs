@@ -23,6 +23,31 @@ pub enum Token {
     Ap(ApToken),
 }
 
+impl Token {
+    /// Parses a token of this mode.
+    pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
+        let what = "a fencing token";
+        match mode {
+            Mode::Cp => parse_decimal(text)
+                .map(Token::Cp)
+                .ok_or(IdentError::Malformed { what, reason: "in cp must be a decimal number" }),
+            Mode::Ap => ApToken::parse(text).map(Token::Ap).ok_or(IdentError::Malformed {
+                what,
+                reason: "in ap must be four hexadecimal numbers joined by dots",
+            }),
+        }
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Token::Cp(revision) => write!(f, "{revision}"),
+            Token::Ap(token) => f.write_str(&token.text()),
+        }
+    }
+}
+
 /// The parts of an `ap` token: the time of the grant by the hybrid logical clock, and the id of its
 /// operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -41,18 +66,24 @@ impl ApToken {
     /// Returns the four numbers, hexadecimal and joined by dots.
     pub fn text(&self) -> String {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        // Four numbers of up to 16 digits, and three dots.
+        const LEN_MAX: usize = 4 * 16 + 3;
 
         // Every `ap` response contains tokens, and `fmt` would take longer than the rest of the
         // response.
-        let mut text = Vec::with_capacity(4 * 16 + 3);
+        let mut text = Vec::with_capacity(LEN_MAX);
         for number in [self.hlc, self.node, self.run, self.number] {
             if !text.is_empty() {
                 text.push(b'.');
             }
 
-            let digit_count = (u64::BITS - number.leading_zeros()).div_ceil(4).max(1);
-            let places = (0..digit_count).rev();
-            text.extend(places.map(|place| DIGITS[(number >> (4 * place)) as usize & 0xf]));
+            // Each digit stands for four bits. Leading zeros are omitted, but 0 needs one digit.
+            let significant_bits = u64::BITS - number.leading_zeros();
+            let digit_count = significant_bits.div_ceil(4).max(1);
+            for index in (0..digit_count).rev() {
+                let digit = (number >> (4 * index)) & 0xf;
+                text.push(DIGITS[digit as usize]);
+            }
         }
         String::from_utf8(text).expect("digits are ASCII")
     }
@@ -67,53 +98,6 @@ impl ApToken {
             number: parse_hexadecimal(parts.next()?)?,
         };
         if parts.next().is_none() { Some(token) } else { None }
-    }
-}
-
-impl Token {
-    /// Parses a token of this mode.
-    pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
-        let what = "a fencing token";
-        match mode {
-            Mode::Cp => parse_decimal(text)
-                .map(Token::Cp)
-                .ok_or(IdentError::Malformed { what, reason: "in cp must be a decimal number" }),
-            Mode::Ap => ApToken::parse(text).map(Token::Ap).ok_or(IdentError::Malformed {
-                what,
-                reason: "in ap must be four hexadecimal numbers joined by dots",
-            }),
-        }
-    }
-}
-
-/// Parses a decimal number in canonical form: no sign and no leading zeros.
-fn parse_decimal(text: &str) -> Option<u64> {
-    let has_only_digits = text.bytes().all(|b| b.is_ascii_digit());
-    if !has_only_digits || has_leading_zero(text) {
-        return None;
-    }
-    text.parse().ok()
-}
-
-/// Parses a hexadecimal number in canonical form: lower case, no sign and no leading zeros.
-fn parse_hexadecimal(text: &str) -> Option<u64> {
-    let has_only_digits = text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    if !has_only_digits || has_leading_zero(text) {
-        return None;
-    }
-    u64::from_str_radix(text, 16).ok()
-}
-
-fn has_leading_zero(number: &str) -> bool {
-    number.len() > 1 && number.starts_with('0')
-}
-
-impl fmt::Display for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Token::Cp(revision) => write!(f, "{revision}"),
-            Token::Ap(token) => f.write_str(&token.text()),
-        }
     }
 }
 
@@ -214,6 +198,28 @@ impl fmt::Display for Position {
         }
         Ok(())
     }
+}
+
+/// Parses a decimal number in canonical form: no sign and no leading zeros.
+fn parse_decimal(text: &str) -> Option<u64> {
+    let has_only_digits = text.bytes().all(|b| b.is_ascii_digit());
+    if !has_only_digits || has_leading_zero(text) {
+        return None;
+    }
+    text.parse().ok()
+}
+
+/// Parses a hexadecimal number in canonical form: lower case, no sign and no leading zeros.
+fn parse_hexadecimal(text: &str) -> Option<u64> {
+    let has_only_digits = text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if !has_only_digits || has_leading_zero(text) {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok()
+}
+
+fn has_leading_zero(number: &str) -> bool {
+    number.len() > 1 && number.starts_with('0')
 }
 
 #[cfg(test)]

@@ -88,18 +88,6 @@ pub struct EndedResultBody {
     pub ended: DeleteOutcome,
 }
 
-/// Reads one item of a batch.
-pub fn read_command(mode: Mode, item: &RawValue) -> Result<Action, InvalidCommand> {
-    match serde_json::from_str::<CommandBody>(item.get()) {
-        Ok(command) => command.action(mode),
-        // Single requests have this field, so calling it unknown would mislead.
-        Err(error) if error.to_string().starts_with("unknown field `ttl_ms`") => {
-            Err(InvalidCommand::TtlInBatch)
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
 /// Serialises a batch. Returns `None` if it contains a lease command, which batches do not support.
 pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
     let mut commands = Vec::with_capacity(actions.len());
@@ -110,6 +98,18 @@ pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
 
     let body = BatchBody { commands: commands.iter().map(AsRef::as_ref).collect() };
     Some(bytes(128 * (1 + actions.len()), &body))
+}
+
+/// Reads one item of a batch.
+pub fn read_command(mode: Mode, item: &RawValue) -> Result<Action, InvalidCommand> {
+    match serde_json::from_str::<CommandBody>(item.get()) {
+        Ok(command) => command.action(mode),
+        // Single requests have this field, so calling it unknown would mislead.
+        Err(error) if error.to_string().starts_with("unknown field `ttl_ms`") => {
+            Err(InvalidCommand::TtlInBatch)
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Serialises the response to a batch.
@@ -157,15 +157,15 @@ impl<'a> BatchResultBody<'a> {
     /// Parses a result in two passes. The first pass finds the field that identifies the variant.
     fn from_json(json: &'a str) -> serde_json::Result<Self> {
         #[derive(Deserialize)]
-        struct Kind {
+        struct FieldsPresent {
             entry: Option<IgnoredAny>,
             ended: Option<IgnoredAny>,
         }
 
         match serde_json::from_str(json)? {
-            Kind { entry: Some(_), .. } => serde_json::from_str(json).map(Self::Granted),
-            Kind { ended: Some(_), .. } => serde_json::from_str(json).map(Self::Ended),
-            Kind { .. } => serde_json::from_str(json).map(Self::Rejected),
+            FieldsPresent { entry: Some(_), .. } => serde_json::from_str(json).map(Self::Granted),
+            FieldsPresent { ended: Some(_), .. } => serde_json::from_str(json).map(Self::Ended),
+            FieldsPresent { .. } => serde_json::from_str(json).map(Self::Rejected),
         }
     }
 

@@ -167,6 +167,11 @@ fn to_mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
+/// Returns the quorum size for the given number of voters.
+pub fn quorum_of(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
 /// Removes nodes until no broken link is left between two of them. The node with the most bad
 /// neighbours goes first, so that one bad server does not disqualify the others.
 pub fn fully_connected(mut nodes: BTreeSet<NodeId>, broken: &[[NodeId; 2]]) -> BTreeSet<NodeId> {
@@ -179,9 +184,9 @@ pub fn fully_connected(mut nodes: BTreeSet<NodeId>, broken: &[[NodeId; 2]]) -> B
             return nodes;
         }
 
-        let bad_neighbours =
+        let broken_link_count =
             |id: &NodeId| broken_pairs.iter().filter(|pair| pair.contains(id)).count();
-        let Some(worst) = nodes.iter().copied().max_by_key(bad_neighbours) else { return nodes };
+        let Some(worst) = nodes.iter().copied().max_by_key(broken_link_count) else { return nodes };
         nodes.remove(&worst);
     }
 }
@@ -277,36 +282,6 @@ impl LimitedResource {
             LimitedResource::Disk => "disk",
         }
     }
-}
-
-/// The result of a server's self-check.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SelfCheckBody {
-    /// The node id of the server that checked itself.
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub node: NodeId,
-    /// The peers with which the server could not exchange a large message over a new connection.
-    /// Each key is a node id, and each value is the reason.
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
-    pub unreachable: BTreeMap<NodeId, String>,
-}
-
-/// The response of a server to a request that another server has relayed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RelayedBody {
-    /// The HTTP status.
-    pub status: u16,
-    /// The header `Quorate-Revision`, if the response has one.
-    pub revision: Option<String>,
-    /// The response body, as text.
-    pub body: String,
-}
-
-/// Returns the quorum size for the given number of voters.
-pub fn quorum_of(voters: usize) -> usize {
-    voters / 2 + 1
 }
 
 /// The contents of the server's `cp` registry.
@@ -469,6 +444,20 @@ pub struct NodeStatus {
     pub rejected: Option<String>,
 }
 
+impl NodeStatus {
+    /// Returns whether a quorum can count on this node: it responds, no handshake with it is
+    /// rejected, its disk does not hang, and log entries reach it.
+    pub fn is_healthy(&self) -> bool {
+        let is_stalled = self.disk_stalled_ms.is_some() || self.replication_stalled_ms.is_some();
+        self.responds() && self.rejected.is_none() && !is_stalled
+    }
+
+    /// Returns whether this node responds to heartbeats, directly or through a peer.
+    pub fn responds(&self) -> bool {
+        !matches!(self.state, PeerState::Down | PeerState::Unknown)
+    }
+}
+
 // Servers also send this enum to each other in postcard, so the order of its variants is frozen.
 /// The role of a server in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -481,6 +470,17 @@ pub enum Role {
     Voter,
     /// A server that replicates the log, but does not vote.
     Learner,
+}
+
+impl Role {
+    /// Returns the name that is used in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Role::Leader => "leader",
+            Role::Voter => "voter",
+            Role::Learner => "learner",
+        }
+    }
 }
 
 /// The state of a server, according to the responding server's gossip heartbeats.
@@ -499,31 +499,6 @@ pub enum PeerState {
     Down,
     /// Not seen since the responding server started.
     Unknown,
-}
-
-impl NodeStatus {
-    /// Returns whether a quorum can count on this node: it responds, no handshake with it is
-    /// rejected, its disk does not hang, and log entries reach it.
-    pub fn is_healthy(&self) -> bool {
-        let is_stalled = self.disk_stalled_ms.is_some() || self.replication_stalled_ms.is_some();
-        self.responds() && self.rejected.is_none() && !is_stalled
-    }
-
-    /// Returns whether this node responds to heartbeats, directly or through a peer.
-    pub fn responds(&self) -> bool {
-        !matches!(self.state, PeerState::Down | PeerState::Unknown)
-    }
-}
-
-impl Role {
-    /// Returns the name that is used in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Role::Leader => "leader",
-            Role::Voter => "voter",
-            Role::Learner => "learner",
-        }
-    }
 }
 
 impl PeerState {
@@ -547,4 +522,29 @@ pub struct RejectedStatus {
     pub connections: u64,
     /// Why the last of these connections was rejected.
     pub last: Option<String>,
+}
+
+/// The result of a server's self-check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SelfCheckBody {
+    /// The node id of the server that checked itself.
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub node: NodeId,
+    /// The peers with which the server could not exchange a large message over a new connection.
+    /// Each key is a node id, and each value is the reason.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    pub unreachable: BTreeMap<NodeId, String>,
+}
+
+/// The response of a server to a request that another server has relayed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RelayedBody {
+    /// The HTTP status.
+    pub status: u16,
+    /// The header `Quorate-Revision`, if the response has one.
+    pub revision: Option<String>,
+    /// The response body, as text.
+    pub body: String,
 }

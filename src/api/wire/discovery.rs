@@ -1,6 +1,7 @@
 //! Groups in the format of Prometheus's HTTP service discovery.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -45,13 +46,16 @@ impl PrometheusTargets {
 
         // Members with equal metadata share their labels, so only the first of them adds those.
         let mut added_bytes = member.len() + TARGET_BYTES;
-        let target_group = self.by_meta.entry(meta.clone()).or_insert_with(|| {
-            let labels = labels(&self.group, meta);
-            let label_bytes: usize =
-                labels.iter().map(|(name, value)| name.len() + value.len()).sum();
-            added_bytes += TARGET_GROUP_BYTES + label_bytes;
-            PrometheusTargetGroup { targets: Vec::new(), labels }
-        });
+        let target_group = match self.by_meta.entry(meta.clone()) {
+            Entry::Occupied(existing) => existing.into_mut(),
+            Entry::Vacant(vacant) => {
+                let labels = labels(&self.group, meta);
+                let label_bytes: usize =
+                    labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+                added_bytes += TARGET_GROUP_BYTES + label_bytes;
+                vacant.insert(PrometheusTargetGroup { targets: Vec::new(), labels })
+            }
+        };
 
         target_group.targets.push(member.to_owned());
         added_bytes

@@ -109,12 +109,16 @@ impl HeartbeatBody {
 /// Serialises one message as a server-sent event.
 pub fn message(message: &WatchMessage) -> Vec<u8> {
     let position = message.position.as_ref();
-    sse::event(event_name(&message.event), position, &DataBody::of(&message.event, position))
+    sse::event(
+        event_name(&message.event),
+        position,
+        &DataBody::from_event(&message.event, position),
+    )
 }
 
 /// Serialises only the `data:` field of a message.
 pub fn data(event: &WatchEvent, position: Option<&Position>) -> Vec<u8> {
-    bytes(512, &DataBody::of(event, position))
+    bytes(512, &DataBody::from_event(event, position))
 }
 
 /// Returns the `event:` of a message.
@@ -142,23 +146,23 @@ enum DataBody<'a> {
 }
 
 impl<'a> DataBody<'a> {
-    fn of(event: &'a WatchEvent, position: Option<&Position>) -> Self {
+    fn from_event(event: &'a WatchEvent, position: Option<&Position>) -> Self {
         match event {
             WatchEvent::State(entries) => {
                 Self::State(StateBody { entries: entries.iter().map(Into::into).collect() })
             }
             WatchEvent::Change(set) => Self::Changes(set.as_ref().into()),
-            WatchEvent::Progress { quorum } => Self::position(position, *quorum),
+            WatchEvent::Progress { quorum } => Self::from_position(position, *quorum),
             WatchEvent::Synced
             | WatchEvent::Stalled
             | WatchEvent::Sure
             | WatchEvent::Unsure
             | WatchEvent::Resync
-            | WatchEvent::Overflow => Self::position(position, None),
+            | WatchEvent::Overflow => Self::from_position(position, None),
         }
     }
 
-    fn position(position: Option<&Position>, quorum: Option<bool>) -> Self {
+    fn from_position(position: Option<&Position>, quorum: Option<bool>) -> Self {
         let revision = position.map(|position| position.revision.to_string());
         Self::Position(PositionBody { revision, quorum })
     }
@@ -217,11 +221,11 @@ const LEASE_EXPIRED: &str = "lease_expired";
 const LEASE_REVOKED: &str = "lease_revoked";
 const CONFLICT: &str = "conflict";
 
-/// Returns the text of a reason. `given` is the text for [`EndReason::Given`], which differs
-/// between names and memberships.
-fn reason_text(reason: &EndReason, given: &'static str) -> &'static str {
+/// Returns the text of a reason. `requested` is the text for a deletion that a client asked for,
+/// which is "unregistered" for a name and "left" for a membership.
+fn reason_text(reason: &EndReason, requested: &'static str) -> &'static str {
     match reason {
-        EndReason::Given => given,
+        EndReason::Given => requested,
         EndReason::LeaseExpired => LEASE_EXPIRED,
         EndReason::LeaseRevoked => LEASE_REVOKED,
         EndReason::Conflict { .. } => CONFLICT,
@@ -268,15 +272,21 @@ pub fn read_message(
 impl ChangeBody<'_> {
     fn into_change(self, mode: Mode) -> Result<Change, DecodeError> {
         Ok(match self.kind.as_ref() {
-            "registered" => {
-                Change::Registered { entry: self.entry(mode)?, previous: self.previous(mode)? }
+            "registered" => Change::Registered {
+                entry: self.parse_entry(mode)?,
+                previous: self.parse_previous(mode)?,
+            },
+            "updated" => Change::Updated {
+                entry: self.parse_entry(mode)?,
+                previous: self.parse_previous(mode)?,
+            },
+            "ended" => {
+                Change::Ended { entry: self.parse_entry(mode)?, reason: self.parse_reason(mode)? }
             }
-            "updated" => {
-                Change::Updated { entry: self.entry(mode)?, previous: self.previous(mode)? }
+            "joined" => Change::Joined { entry: self.parse_entry(mode)? },
+            "left" => {
+                Change::Left { entry: self.parse_entry(mode)?, reason: self.parse_reason(mode)? }
             }
-            "ended" => Change::Ended { entry: self.entry(mode)?, reason: self.reason(mode)? },
-            "joined" => Change::Joined { entry: self.entry(mode)? },
-            "left" => Change::Left { entry: self.entry(mode)?, reason: self.reason(mode)? },
             "lease_expired" => {
                 let lease = self.lease.ok_or_else(|| DecodeError::Change("lease".to_owned()))?;
                 Change::LeaseExpired { lease: lease.parse()? }
@@ -289,17 +299,17 @@ impl ChangeBody<'_> {
         })
     }
 
-    fn entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
+    fn parse_entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
         let Some(entry) = &self.entry else { return Err(DecodeError::NoEntry) };
         entry.entry(mode)
     }
 
-    fn previous(&self, mode: Mode) -> Result<Option<Box<Entry>>, DecodeError> {
+    fn parse_previous(&self, mode: Mode) -> Result<Option<Box<Entry>>, DecodeError> {
         let Some(previous) = &self.previous else { return Ok(None) };
         Ok(Some(Box::new(previous.entry(mode)?)))
     }
 
-    fn reason(&self, mode: Mode) -> Result<EndReason, DecodeError> {
+    fn parse_reason(&self, mode: Mode) -> Result<EndReason, DecodeError> {
         match (self.reason.as_deref(), &self.winner) {
             (Some(UNREGISTERED | LEFT), _) => Ok(EndReason::Given),
             (Some(LEASE_EXPIRED), _) => Ok(EndReason::LeaseExpired),

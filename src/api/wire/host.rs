@@ -47,7 +47,7 @@ pub fn without_port(authority: &str) -> &str {
 /// browser then sends no `Origin`, and lets the page read the responses.
 pub fn is_allowed(host: &str, patterns: &[String]) -> bool {
     let host = host.trim_end_matches('.');
-    is_local_name(host) || patterns.iter().any(|pattern| matches_pattern(pattern, host))
+    is_safe_from_rebinding(host) || patterns.iter().any(|pattern| matches_pattern(pattern, host))
 }
 
 /// Compares two names as DNS does, ignoring case and a trailing dot.
@@ -57,7 +57,7 @@ pub fn is_same_name(one: &str, other: &str) -> bool {
 
 /// Returns whether a host is safe from DNS rebinding: an IP address, `localhost`, or a single-label
 /// name.
-fn is_local_name(host: &str) -> bool {
+fn is_safe_from_rebinding(host: &str) -> bool {
     !host.contains('.')
         || host.parse::<Ipv4Addr>().is_ok()
         || host.starts_with('[')

@@ -205,14 +205,17 @@ pub struct KeepAliveResultBody {
     pub retryable: Option<bool>,
 }
 
-/// Writes the response to the creation of a lease.
-pub fn created(lease: &LeaseId, ttl_ms: u64, expires_in_ms: u64) -> Vec<u8> {
-    bytes(128, &LeaseBody { lease: lease.to_string(), ttl_ms, expires_in_ms })
-}
+/// The result of keeping one lease alive: the registry either renews the lease or rejects it.
+type KeepAliveResult = Result<KeepAliveReply, Rejection>;
 
 /// Writes the request to create a lease.
 pub fn create(lease: Option<&LeaseId>, ttl_ms: u64) -> Vec<u8> {
     bytes(64, &CreateLeaseBody { ttl_ms, lease: lease.map(LeaseId::to_string) })
+}
+
+/// Writes the response to the creation of a lease.
+pub fn created(lease: &LeaseId, ttl_ms: u64, expires_in_ms: u64) -> Vec<u8> {
+    bytes(128, &LeaseBody { lease: lease.to_string(), ttl_ms, expires_in_ms })
 }
 
 /// Writes one page of leases.
@@ -242,6 +245,37 @@ pub fn status(status: &LeaseStatus, revision: &Revision) -> Vec<u8> {
         revision: revision.into(),
     };
     bytes(256 * (1 + status.entries.len()), &body)
+}
+
+/// Reads one page of leases, and where the next page begins.
+pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), DecodeError> {
+    let LeasesBody { leases, next, .. } = serde_json::from_slice(body)?;
+    let leases =
+        leases.iter().map(|body| parse_info(&body.lease, body.ttl_ms, body.credential.as_deref()));
+    Ok((leases.collect::<Result<_, _>>()?, next.map(Into::into)))
+}
+
+/// Reads a lease with a page of its entries.
+pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, DecodeError> {
+    let body: LeaseStatusBody = serde_json::from_slice(body)?;
+    Ok(LeaseStatus {
+        info: parse_info(&body.lease, body.ttl_ms, body.credential.as_deref())?,
+        expires_in_ms: body.expires_in_ms,
+        entries: entries(mode, &body.entries)?,
+        next: body.next.map(Into::into),
+    })
+}
+
+fn parse_info(
+    lease: &str,
+    ttl_ms: u64,
+    credential: Option<&str>,
+) -> Result<LeaseInfo, DecodeError> {
+    Ok(LeaseInfo {
+        lease: lease.parse()?,
+        ttl_ms,
+        credential: credential.map(str::parse).transpose()?,
+    })
 }
 
 /// Writes the request to keep one lease alive.
@@ -279,20 +313,16 @@ pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
 }
 
 /// Writes the response to a keep-alive of many leases. The results are in the order of the leases.
-pub fn kept_alive_each(
-    mode: Mode,
-    leases: &[LeaseId],
-    results: &[Result<KeepAliveReply, Rejection>],
-) -> Vec<u8> {
+pub fn kept_alive_each(mode: Mode, leases: &[LeaseId], results: &[KeepAliveResult]) -> Vec<u8> {
     let results = leases
         .iter()
         .zip(results)
-        .map(|(lease, result)| KeepAliveResultBody::of(mode, lease, result));
+        .map(|(lease, result)| KeepAliveResultBody::from_result(mode, lease, result));
     bytes(96 * (1 + leases.len()), &KeptAliveEachBody { results: results.collect() })
 }
 
 impl KeepAliveResultBody {
-    fn of(mode: Mode, lease: &LeaseId, result: &Result<KeepAliveReply, Rejection>) -> Self {
+    fn from_result(mode: Mode, lease: &LeaseId, result: &KeepAliveResult) -> Self {
         let lease = lease.to_string();
         match result {
             Ok(kept) => Self {
@@ -319,8 +349,8 @@ impl KeepAliveResultBody {
         }
     }
 
-    /// Converts this body back to a result. The outer error means that the body is invalid.
-    fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Rejection>, DecodeError> {
+    /// Converts this body back to the result for its lease.
+    fn into_result(self, mode: Mode) -> Result<KeepAliveResult, DecodeError> {
         let Self { status, expires_in_ms, digest, meta_digest, lost, code, .. } = self;
 
         // A request for many leases has no `tokens`, so none can be ended or unconfirmed.
@@ -333,7 +363,7 @@ impl KeepAliveResultBody {
                 unconfirmed: Vec::new(),
                 lost,
             };
-            return Ok(Ok(kept.read(mode)?));
+            return Ok(Ok(kept.into_reply(mode)?));
         }
 
         // Any other result must be a rejection by the registry.
@@ -347,7 +377,7 @@ impl KeepAliveResultBody {
 }
 
 impl KeptAliveBody {
-    fn read(self, mode: Mode) -> Result<KeepAliveReply, DecodeError> {
+    fn into_reply(self, mode: Mode) -> Result<KeepAliveReply, DecodeError> {
         let lost = self.lost.into_iter().map(|conflict| conflict.record(mode));
         Ok(KeepAliveReply {
             expires_in_ms: self.expires_in_ms,
@@ -366,7 +396,7 @@ fn parse_tokens(mode: Mode, texts: &[String]) -> Result<Vec<Token>, IdentError> 
 
 /// Reads the response to a keep-alive.
 pub fn read_kept_alive(mode: Mode, body: &[u8]) -> Result<KeepAliveReply, DecodeError> {
-    serde_json::from_slice::<KeptAliveBody>(body)?.read(mode)
+    serde_json::from_slice::<KeptAliveBody>(body)?.into_reply(mode)
 }
 
 /// Reads the response to a keep-alive of these leases.
@@ -374,7 +404,7 @@ pub fn read_kept_alive_each(
     mode: Mode,
     leases: &[LeaseId],
     body: &[u8],
-) -> Result<Vec<Result<KeepAliveReply, Rejection>>, DecodeError> {
+) -> Result<Vec<KeepAliveResult>, DecodeError> {
     let KeptAliveEachBody { results } = serde_json::from_slice(body)?;
 
     // The caller matches results to leases by position, so the ids must agree with the request.
@@ -383,36 +413,5 @@ pub fn read_kept_alive_each(
         return Err(DecodeError::Count { wanted: leases.len(), found: results.len() });
     }
 
-    results.into_iter().map(|result| result.read(mode)).collect()
-}
-
-/// Reads one page of leases, and where the next page begins.
-pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), DecodeError> {
-    let LeasesBody { leases, next, .. } = serde_json::from_slice(body)?;
-    let leases =
-        leases.iter().map(|body| parse_info(&body.lease, body.ttl_ms, body.credential.as_deref()));
-    Ok((leases.collect::<Result<_, _>>()?, next.map(Into::into)))
-}
-
-/// Reads a lease with a page of its entries.
-pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, DecodeError> {
-    let body: LeaseStatusBody = serde_json::from_slice(body)?;
-    Ok(LeaseStatus {
-        info: parse_info(&body.lease, body.ttl_ms, body.credential.as_deref())?,
-        expires_in_ms: body.expires_in_ms,
-        entries: entries(mode, &body.entries)?,
-        next: body.next.map(Into::into),
-    })
-}
-
-fn parse_info(
-    lease: &str,
-    ttl_ms: u64,
-    credential: Option<&str>,
-) -> Result<LeaseInfo, DecodeError> {
-    Ok(LeaseInfo {
-        lease: lease.parse()?,
-        ttl_ms,
-        credential: credential.map(str::parse).transpose()?,
-    })
+    results.into_iter().map(|result| result.into_result(mode)).collect()
 }

@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// All characters but the unreserved ones of RFC 3986.
-const QUOTED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const CHARS_TO_ENCODE: AsciiSet =
+    NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The reason why a part of a URL cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,7 +21,7 @@ pub enum UnquoteError {
 
 /// Percent-encodes a string for a path segment or a query parameter.
 pub fn quote(text: &str) -> impl std::fmt::Display + '_ {
-    utf8_percent_encode(text, &QUOTED)
+    utf8_percent_encode(text, &CHARS_TO_ENCODE)
 }
 
 /// Decodes a path segment.
@@ -50,7 +51,7 @@ fn check_escapes(bytes: &[u8]) -> Result<(), UnquoteError> {
     let mut rest = bytes;
     while let Some(at) = rest.iter().position(|&b| b == b'%') {
         match rest.get(at + 1..at + 3) {
-            Some([a, b]) if a.is_ascii_hexdigit() && b.is_ascii_hexdigit() => {
+            Some([high, low]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
                 rest = &rest[at + 3..]
             }
             _ => return Err(UnquoteError::Escape),

@@ -50,14 +50,14 @@ pub struct EventTooLong {
 ///
 /// - `buffer` begins at the start of a line. Only complete lines are decoded, so a chunk may end in
 ///   the middle of a character.
-/// - The first `searched` bytes of `buffer` contain no line break, so that a long line that arrives
+/// - The first `searched_len` bytes of `buffer` contain no line break, so that a long line that arrives
 ///   in many chunks is searched only once.
 #[derive(Debug)]
 pub struct Decoder {
     /// Bytes that are not decoded yet.
     buffer: Vec<u8>,
     /// How many bytes of the buffer were searched for the end of a line.
-    searched: usize,
+    searched_len: usize,
     /// The event whose lines are being read.
     current: SentEvent,
     /// True if the current event has a `data` line, even an empty one.
@@ -72,7 +72,7 @@ impl Decoder {
     pub fn new(event_len_max: usize) -> Self {
         Self {
             buffer: Vec::new(),
-            searched: 0,
+            searched_len: 0,
             current: SentEvent::default(),
             has_data: false,
             last_id: None,
@@ -91,22 +91,25 @@ impl Decoder {
         while let Some(line_end) = self.find_line_end() {
             let line = String::from_utf8_lossy(&self.buffer[line_start..line_end]).into_owned();
             line_start = line_end + 1;
-            self.searched = line_start;
+            self.searched_len = line_start;
 
-            // An empty line ends an event. Any further events stay in the buffer for the next call.
             let line = line.trim_end_matches('\r');
             if !line.is_empty() {
                 self.read_field(line);
-            } else if let Some(event) = self.finish_event() {
+                continue;
+            }
+
+            // An empty line ends an event. Any further events stay in the buffer for the next call.
+            if let Some(event) = self.finish_event() {
                 self.buffer.drain(..line_start);
-                self.searched = 0;
+                self.searched_len = 0;
                 return Ok(Some(event));
             }
         }
 
         // At most an incomplete line is left.
         self.buffer.drain(..line_start);
-        self.searched = self.buffer.len();
+        self.searched_len = self.buffer.len();
 
         // A server that never ends its event must not exhaust the client's memory.
         if self.buffer.len() + self.current.data.len() > self.event_len_max {
@@ -117,8 +120,8 @@ impl Decoder {
 
     /// Returns the position of the next line break in the buffer.
     fn find_line_end(&self) -> Option<usize> {
-        let offset = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n')?;
-        Some(self.searched + offset)
+        let offset = self.buffer[self.searched_len..].iter().position(|byte| *byte == b'\n')?;
+        Some(self.searched_len + offset)
     }
 
     /// Ends the current event, and returns it unless it has no data. The standard ignores such

@@ -176,6 +176,7 @@ const fn row(
 pub static CODE_TABLE: &[CodeRow] = {
     use Code::*;
     use CodeKind::*;
+    // The columns: code, text, kind, status if not applied, status if unknown, title.
     &[
         row(NameTaken, "name_taken", Rejection, 409, None, "The name is taken."),
         row(NotFound, "not_found", Rejection, 404, None, "Not found."),
@@ -570,7 +571,7 @@ pub fn format_code_table() -> String {
             Some(status) => status.to_string(),
             None => "-".to_owned(),
         };
-        let again = match row.kind {
+        let retry = match row.kind {
             CodeKind::Rejection | CodeKind::RequestError => "same result",
             CodeKind::Deferral => "safe",
             CodeKind::Failure => "safe / if safe",
@@ -579,7 +580,7 @@ pub fn format_code_table() -> String {
         writeln!(
             text,
             "{:<20} {:<7} {:<11} {:<19} {}",
-            row.text, row.status, unknown, again, row.title
+            row.text, row.status, unknown, retry, row.title
         )
         .expect("writing to a String cannot fail");
     }

@@ -140,12 +140,10 @@ impl<'a> Problem<'a> {
             _ => None,
         };
 
-        Self {
-            current,
-            detail,
-            retryable: code.retryable(FailureOutcome::NotApplied, false),
-            ..Self::of(code, outcome)
-        }
+        // Idempotence matters only for an unknown outcome, and a rejection is never applied.
+        let is_idempotent = false;
+        let retryable = code.retryable(FailureOutcome::NotApplied, is_idempotent);
+        Self { current, detail, retryable, ..Self::of(code, outcome) }
     }
 
     /// Adjusts the problem to the semantics of the given mode.
