@@ -1,17 +1,31 @@
-//! The table that decides which connection is closed when a server or an agent has no room.
+//! The table that decides which connection to close when a server or an agent is at its limit.
 //!
-//! There is one rule: anybody may use free capacity, and when none is left, the holder that uses
-//! the most loses a connection. A holder is a credential or a source address. The caller enforces
-//! the limit: it asks the table for a victim, removes the victim and closes it.
+//! Rejecting all new connections at the limit would let one greedy client lock out the others.
+//! Instead, anybody may use free capacity, and when none is left, whoever uses the most loses a
+//! connection, which is called the *victim*. The caller enforces the limit: it asks the table for a
+//! victim, removes the victim and closes it.
 //!
-//! The same rule applies within a holder that has several addresses, because the machines of a
-//! fleet may share one credential.
+//! Connections are counted per *holder*, which is a credential or a source address. Each connection
+//! has a *weight*: its cost in bytes, or 1 if all cost the same. For example, with a limit of six
+//! connections:
+//!
+//! ```text
+//! a: 1, b: 5         b connects: rejected, because b is the largest holder
+//! a: 1, b: 5         c connects: b loses a connection
+//! a: 1, b: 4, c: 1   c connects: b loses another
+//! a: 1, b: 3, c: 2   c connects: rejected, because c would be as large as b is now
+//! ```
+//!
+//! The same rule applies among the addresses of one holder, because the machines of a fleet may
+//! share a credential. Connections that have not authenticated yet follow a different rule: see
+//! [`ConnectionTable::turnover`].
 
 use core::net::{IpAddr, Ipv6Addr};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The time that a new connection has to identify itself, however many others arrive.
+/// The time that a new connection has to authenticate before [`ConnectionTable::turnover`] may
+/// evict it.
 pub const GRACE_MS: u64 = 100;
 
 /// Returns the source that an address counts towards. All addresses of an IPv6 /64 network are one
@@ -30,18 +44,16 @@ pub fn source_of(address: IpAddr) -> IpAddr {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionId(u64);
 
-/// The way to make room for a connection whose holder is not known yet.
+/// The way to admit a connection that has not authenticated yet to a full table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turnover {
     /// The caller removes and closes this connection.
     Evict(ConnectionId),
-    /// The newcomer has to stay in the listener's queue for this many milliseconds.
+    /// The new connection has to stay in the listener's queue for this many milliseconds.
     WaitMs(u64),
 }
 
 /// Open connections grouped by holder. Each has a `Handle` with which it can be closed.
-///
-/// A weight is the cost of a connection, for example in bytes, or 1 if all cost the same.
 ///
 /// The table is a tree. Each holder has a `Holding`, which has a `SourceShare` for each of the
 /// holder's addresses, which lists the connections. To find a victim, the table descends into the
@@ -133,7 +145,8 @@ impl<Holder: Clone + Ord, Handle> ConnectionTable<Holder, Handle> {
         }
     }
 
-    /// Sets whether a connection is expendable. An address loses its expendable ones first.
+    /// Sets whether a connection is expendable, such as a stream whose client has stopped reading.
+    /// An address loses its expendable connections first.
     pub fn set_expendable(&mut self, id: ConnectionId, is_expendable: bool) {
         if let Some(row) = self.detach(id) {
             self.attach(id, Row { is_expendable, ..row });
@@ -145,8 +158,9 @@ impl<Holder: Clone + Ord, Handle> ConnectionTable<Holder, Handle> {
         self.rows.get(&id).is_some_and(|row| row.is_expendable)
     }
 
-    /// Returns a connection of the largest holder's largest address: an expendable one if there is
-    /// any, among those the heaviest, and among equals the oldest.
+    /// Returns the connection to evict next. It belongs to the heaviest address of the heaviest
+    /// holder. Within that address, expendable connections go first, then the heaviest, then the
+    /// oldest.
     pub fn victim(&self) -> Option<ConnectionId> {
         let share = self.largest_holding()?.shares.highest_rank()?;
         Some(share.victim())
@@ -175,7 +189,8 @@ impl<Holder: Clone + Ord, Handle> ConnectionTable<Holder, Handle> {
         if largest.weight > held + weight { Some(largest.victim()) } else { None }
     }
 
-    /// Returns whether one address other than this one has more than half of the holder's weight.
+    /// Returns whether a single address, other than `address`, has more than half of the holder's
+    /// weight.
     pub fn is_crowded_out(&self, holder: &Holder, address: Option<IpAddr>) -> bool {
         let Some(holding) = self.holdings.get(holder) else { return false };
         let Some(largest) = holding.shares.highest_rank() else { return false };
@@ -184,11 +199,13 @@ impl<Holder: Clone + Ord, Handle> ConnectionTable<Holder, Handle> {
         largest.weight > holding.weight / 2 && largest_source != address.map(source_of)
     }
 
-    /// Makes room among connections that have not identified themselves, unless there are none.
+    /// Decides how to admit a new connection to a full table of unauthenticated connections. Does
+    /// not change the table. Returns `None` if the table is empty.
     ///
-    /// A new connection of this kind is never rejected, because an honest client may share its
-    /// address with an attacker. The oldest connection of the largest holder is evicted once its
-    /// [`GRACE_MS`] have passed. At least half of the table can turn over in that time.
+    /// The new connection is delayed rather than rejected, because an honest client may share its
+    /// address with an attacker. The victim is normally the oldest connection of the largest
+    /// holder, once its [`GRACE_MS`] have passed. During a flood, at least half of the table can
+    /// thus be replaced in each grace period.
     pub fn turnover(&self, now_ms: u64) -> Option<Turnover> {
         let largest = self.largest_holding()?;
         let mut victim = *largest.by_age.first()?;
@@ -235,7 +252,7 @@ impl<Holder: Clone + Ord, Handle> ConnectionTable<Holder, Handle> {
     }
 
     /// Removes a row from every level of the tree. A row is detached before it is changed, because
-    /// its fields determine its place.
+    /// its fields determine its rank.
     fn detach(&mut self, id: ConnectionId) -> Option<Row<Holder, Handle>> {
         let row = self.rows.remove(&id)?;
         self.weight -= row.weight;
@@ -258,9 +275,11 @@ impl<Holder: Clone + Ord, Handle> ConnectionTable<Holder, Handle> {
 #[derive(Debug)]
 struct Row<Holder, Handle> {
     holder: Holder,
+    /// The result of [`source_of`], or `None` if the caller gave no address.
     source: Option<IpAddr>,
     weight: usize,
     is_expendable: bool,
+    /// The time at which the connection was added, and its grace period began.
     since_ms: u64,
     handle: Handle,
 }
@@ -271,8 +290,8 @@ impl<Holder, Handle> Row<Holder, Handle> {
     }
 }
 
-/// The place of a connection in its share. The highest is evicted first: an expendable connection
-/// before any other, then the heaviest, then the oldest.
+/// The sort key of a connection in its share. The highest is evicted first: an expendable
+/// connection before any other, then the heaviest, then the oldest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct EvictionRank {
     is_expendable: bool,
@@ -287,7 +306,7 @@ struct SourceShare {
     connections: BTreeSet<EvictionRank>,
 }
 
-/// The place of a share in its holding. The heaviest share is highest.
+/// The sort key of a share in its holding. The heaviest share is highest.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ShareRank {
     weight: usize,
@@ -312,12 +331,13 @@ impl Ranked for SourceShare {
 #[derive(Debug, Default)]
 struct Holding {
     weight: usize,
+    /// Oldest first, because ids increase.
     by_age: BTreeSet<ConnectionId>,
     shares: RankedMap<Option<IpAddr>, SourceShare>,
 }
 
-/// The place of a holding in the table. The heaviest is highest, and among equals the one with the
-/// oldest connection.
+/// The sort key of a holding in the table. The heaviest is highest, and among equals the one with
+/// the oldest connection.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct HoldingRank {
     weight: usize,

@@ -1,4 +1,12 @@
-//! Bugs that tests inject, to show that the referee and the simulation detect them.
+//! Bugs that tests inject on purpose, to show that the tests would notice them.
+//!
+//! A checker that reports no violation proves little unless it fails on a broken server. Tests
+//! therefore switch on a bug, and expect the referee (which checks real clusters) or the simulation
+//! to detect it. Product code asks for a bug like this:
+//!
+//! ```text
+//! if injected!(self.bugs, AckEarly) { /* misbehave */ }
+//! ```
 //!
 //! This crate only names the bugs, because the server and the gossip core both need the names.
 //! Their code is compiled only for unit tests and with the feature `injected-bugs`. Most of it is
@@ -9,7 +17,8 @@ use std::str::FromStr;
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 
-/// Returns whether a test has injected a bug. Outside of test builds, this is the constant `false`.
+/// Returns whether a test has injected a bug. This is the constant `false`, unless the calling
+/// crate is built for unit tests or with the feature `injected-bugs`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! injected {
@@ -57,7 +66,8 @@ pub enum InjectedBug {
     AckEarly,
     /// `cp` does not make writes durable.
     LostFsync,
-    /// sled's own syncs are not durable, so that a power failure can corrupt its files.
+    /// The syncs of the storage engine sled are not durable, so that a power failure can corrupt
+    /// its files.
     RangeSyncs,
     /// `cp` expires leases after half their TTL.
     EarlyExpiry,
@@ -87,12 +97,13 @@ pub enum InjectedBug {
     ResignOnlyAfterCommit,
     /// `cp` accepts writes and retains its log regardless of the free disk space.
     NoDiskBudget,
-    /// `ap` leaves a conflict unresolved while the winner's home node is down, and notifies neither
-    /// owner.
+    /// `ap` leaves a conflict unresolved while the node that made the winning grant is down, and
+    /// notifies neither owner.
     DoubtAbsentHome,
     /// `ap` removes the entries of a lease even though an unreachable node may be keeping it alive.
     CollectAtOnce,
-    /// An `ap` node stops being unsure as soon as it reaches a majority.
+    /// An `ap` node claims to know all live entries as soon as it reaches a majority, without
+    /// waiting for their clients to return.
     SureWithMajority,
     /// `ap` resolves each conflict in favour of the other node.
     RemoteWins,
@@ -104,7 +115,7 @@ pub enum InjectedBug {
     ForgetContext,
     /// `ap` withdraws the loser of a conflict without recording the conflict.
     ForgetRecords,
-    /// An `ap` node takes an arbiter's "wait" for a "yes".
+    /// An `ap` node grants a name although the node that it asked for a reservation said "wait".
     IgnoreWait,
     /// Both modes skip the missed events when a watch is resumed.
     DropOnResume,
@@ -121,9 +132,9 @@ pub enum InjectedBug {
     /// The second `left` event of a fencing token is dropped as a duplicate, although the member
     /// had come back.
     LeaveOnce,
-    /// An expired timer ends the lease's timers at all other nodes too.
+    /// When one node's timer for a lease expires, the timers that other nodes run for it end too.
     ExpiryEndsAll,
-    /// A node's timers are hidden as soon as the node is unreachable.
+    /// The lease timers of a node stop counting as soon as that node is unreachable.
     HideWithContact,
     /// A peer counts as alive before this node has caught up with it.
     CountOnContact,

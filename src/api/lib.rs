@@ -2,6 +2,9 @@
 //! JSON representations. This crate does no I/O and reads no clock. To send requests to a cluster,
 //! use `quorate-client`.
 //!
+//! Quorate is a registry of *names*, which have one owner each, and of *groups*, which have many
+//! members. Each server runs it in two [modes](Mode): `cp` (Raft) and `ap` (gossip).
+//!
 //! A string is validated once, when it is parsed. From then on, its type guarantees that it is
 //! valid:
 //!
@@ -36,6 +39,7 @@
 #![warn(missing_docs)]
 #![warn(unnameable_types)]
 
+// The hidden modules are shared by Quorate's own crates, and are not meant for clients.
 #[doc(hidden)]
 pub mod connection_table;
 #[doc(hidden)]

@@ -1,5 +1,17 @@
-//! The memory accounting that both registries share: the bytes that each account holds in a table
-//! (protocol M2), and the age at which a history drops its items (protocol M1).
+//! The memory accounting that both registries share. A server has a fixed memory budget, and
+//! clients can grow two kinds of data in it.
+//!
+//! A *table* holds a registry's entries and leases. So that one client cannot fill it at the
+//! expense of the others, its bytes are attributed ("charged") to accounts: one for the leases of
+//! each credential, and one for all entries without a lease (protocol M2). This file only counts
+//! the bytes, in [`TableUsage`]. The server enforces the limits.
+//!
+//! ```text
+//! TableUsage::bytes = leases of each credential + entries without a lease + garbage
+//! ```
+//!
+//! A *history* holds recent events or operations, for watchers and peers that lag. It drops items
+//! that are two minutes old, and [`HistoryAge`] says which those are (protocol M1).
 
 use std::collections::VecDeque;
 
@@ -38,8 +50,10 @@ pub struct LeaseLedger {
 }
 
 impl LeaseLedger {
-    /// Replaces a part of a credential's usage, which must have been added before. To add usage,
-    /// pass the default as `old`. To remove usage, pass the default as `new`.
+    /// Subtracts `old` from a credential's usage, and adds `new`. For example, when a lease gains
+    /// an entry, `old` and `new` are its usage before and after. `old` must have been added
+    /// earlier. It is zero (the default) for a new lease, and `new` is zero for a lease that has
+    /// ended.
     pub fn replace(
         &mut self,
         credential: &Option<CredentialName>,
@@ -66,7 +80,7 @@ impl LeaseLedger {
     }
 }
 
-/// The estimated memory of a table, and who holds it.
+/// The estimated memory of a table, in total and by account.
 #[derive(Clone, Debug, Default)]
 pub struct TableUsage {
     pub bytes: usize,
@@ -129,16 +143,20 @@ pub const AGELESS_BYTES: usize = 1 << 20;
 /// The minimum time between two samples of a history.
 const SAMPLE_PERIOD_MS: u64 = 1_000;
 
-/// The ages of a history's items, which are numbered consecutively. It spares each item a
-/// timestamp by sampling the history's progress instead.
+/// The ages of a history's items, which are numbered consecutively. Instead of a timestamp for each
+/// item, it keeps occasional samples of how far the numbering had got.
+///
+/// For example, with the samples (0 s, next item 10) and (1 s, next item 25), the items below 10
+/// are too old at 120 s, and those below 25 at 121 s.
 ///
 /// - The samples are in order of time, and at least `SAMPLE_PERIOD_MS` apart. Expired samples are
 ///   dropped, so at most 120 remain.
-/// - An item counts as too old only once a later sample is too old. It may therefore be dropped late,
-///   but never early.
+/// - An item is too old only once a sample that was taken after it is too old. An item may
+///   therefore be dropped late, but not early.
 #[derive(Clone, Debug, Default)]
 pub struct HistoryAge {
     samples: VecDeque<AgeSample>,
+    /// The number of the oldest item that is not known to be too old.
     first_young: u64,
 }
 
@@ -150,7 +168,9 @@ struct AgeSample {
 }
 
 impl HistoryAge {
-    /// Notes the number of the next item. Returns the number below which all items are too old.
+    /// Advances to `now_ms`: takes a sample if one is due, and discards the expired samples. `next`
+    /// is the number that the history's next item will get. Returns the number below which all
+    /// items are too old.
     pub fn first_young(&mut self, now_ms: u64, next: u64) -> u64 {
         if self.samples.back().is_none_or(|latest| now_ms >= latest.at_ms + SAMPLE_PERIOD_MS) {
             self.samples.push_back(AgeSample { at_ms: now_ms, next });

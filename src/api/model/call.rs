@@ -1,4 +1,10 @@
-//! Request options, and the information that is returned along with a result.
+//! What surrounds a command or query: the options with which a client sends it, and what the server
+//! says about the result.
+//!
+//! A server may lag behind the others, or be cut off from them. A client therefore chooses how
+//! current a read must be ([`Consistency`]). It receives either a [`Reply`], whose [`Provenance`]
+//! says how far the result can be trusted, or a [`FailureReason`]. A watch, which is a stream of
+//! changes, has its own options ([`WatchRequest`]).
 //!
 //! Only [`FailureReason`] is [frozen](super#frozen-types). The other types have no binary format.
 
@@ -8,7 +14,8 @@ use super::event::Filter;
 use super::ident::{Mode, NodeId};
 use super::token::{Position, Revision};
 
-/// The consistency level of a read. The first two are for `cp`, the others for `ap`.
+/// The consistency level of a read. `Linearizable` and `Stale` are for `cp` (Raft). `Local` and
+/// `Quorum` are for `ap` (gossip).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Consistency {
     /// The response reflects every write that any server acknowledged before the request.
@@ -51,21 +58,24 @@ pub struct Reply<T> {
     pub provenance: Provenance,
 }
 
-/// How current a reply is.
+/// What the server knew about its own state when it replied: how current and complete the state
+/// was, and how widely a write was confirmed. A field is `None` where it does not apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Provenance {
-    /// `ap`: how many of the known peers are reachable.
+    /// `ap`: `(reachable, total)` among the other voters. In a healthy cluster of three, this is
+    /// `(2, 2)`.
     pub peers: Option<(usize, usize)>,
     /// `ap`: whether the server is sure that it knows all live entries (protocol A15).
     pub is_sure: Option<bool>,
     /// The time since this server last heard from all peers (`ap`), or since it last had all
     /// committed entries (`stale` reads).
     pub staleness_ms: Option<u64>,
-    /// For writes with `w` above 1: the number of servers that have the write, and the number
-    /// requested.
+    /// `(confirmed, requested)` numbers of servers that have a write. Present if the client asked,
+    /// with the parameter `w`, for more than one server.
     pub acks: Option<(usize, usize)>,
-    /// `ap`, if a name was granted: whether the name's arbiter had confirmed that it was free. If
-    /// not, another server may have granted it at the same time (protocol A16).
+    /// `ap`, if a name was granted: whether the name's arbiter, the node that all others ask before
+    /// they grant it, had confirmed that it was free. If not, another server may have granted it at
+    /// the same time (protocol A16).
     pub is_reserved: Option<bool>,
 }
 
@@ -94,15 +104,17 @@ pub enum FailureReason {
     NoQuorum,
     /// This node is starting and does not serve requests yet.
     Starting,
-    /// This node has not applied `min_revision` yet.
+    /// The client asked for a state at least as new as some revision, and this node has only
+    /// reached `applied`.
     Behind { applied: Revision },
     /// This node has too many requests in progress, and did not start this one.
     Overloaded,
     /// The deadline passed before the result was known.
     Timeout,
-    /// Another node is the leader, and the options forbid forwarding.
+    /// Another node is the leader, and the client asked not to have its request forwarded. `leader`
+    /// is that node, if it is known.
     NotLeader { leader: Option<NodeId> },
-    /// A bug, or a failing node.
+    /// A bug, or a failing node. The string describes the error.
     Internal(String),
     /// The command would add data, and the registry has used its share of memory or disk.
     Full,
@@ -126,7 +138,8 @@ pub struct WatchRequest {
     pub initial: bool,
 }
 
-/// The position at which a watch begins.
+/// The position at which a watch begins. A server keeps a limited history of recent changes, so an
+/// old position may no longer be available.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFrom {
     /// At the server's current revision.

@@ -1,5 +1,17 @@
 //! Commands: the changes that clients request.
 //!
+//! An [`Action`] is what the client asks for, and a [`Command`] adds where and when the request
+//! arrived. Registering a name or joining a group creates a *grant*, which is identified by its
+//! fencing token. Later commands can name that token, so that they cannot affect a successor's
+//! grant. For example, in `cp`:
+//!
+//! | action | condition or token | result |
+//! |---|---|---|
+//! | register x for Alice | `Free` | granted, token 7 |
+//! | register x for Bob | `Free` | rejected: the name is taken |
+//! | register x for Bob | `Takeover` | granted, token 8 |
+//! | unregister x | token 7 | Bob keeps x |
+//!
 //! All types here are [frozen](super#frozen-types), because they are the content of the Raft log.
 //! Their JSON is in `wire/command.rs` and `wire/lease.rs`.
 
@@ -41,8 +53,8 @@ pub enum Action {
     CreateLease {
         /// If `None`, the registry chooses the id.
         lease: Option<LeaseId>,
-        /// Within [`TTL_MS_MIN`](super::lease::TTL_MS_MIN) and
-        /// [`TTL_MS_MAX`](super::lease::TTL_MS_MAX).
+        /// The time after which the lease expires without a keep-alive, from
+        /// [`TTL_MS_MIN`](super::lease::TTL_MS_MIN) to [`TTL_MS_MAX`](super::lease::TTL_MS_MAX).
         ttl_ms: u64,
         /// The creator's credential, which is required to renew or revoke the lease. If `None`,
         /// anybody may do so.
@@ -75,12 +87,12 @@ pub enum Condition {
 }
 
 impl Action {
-    /// Returns a command that registers a name if it is free.
+    /// Returns an action that registers a name if it is free.
     pub fn register(name: Name, owner: Owner, meta: Meta, lease: Option<LeaseId>) -> Self {
         Action::Register { name, owner, meta, lease, condition: Condition::Free }
     }
 
-    /// Replaces the condition of a registration. Other commands are returned unchanged.
+    /// Replaces the condition of a registration. Other actions are returned unchanged.
     pub fn with_condition(mut self, new: Condition) -> Self {
         if let Action::Register { condition, .. } = &mut self {
             *condition = new;
@@ -88,7 +100,7 @@ impl Action {
         self
     }
 
-    /// Returns the lease that the command binds an entry to.
+    /// Returns the lease that the action binds an entry to.
     pub fn lease_bound_to(&self) -> Option<&LeaseId> {
         match self {
             Action::Register { lease, .. } | Action::Join { lease, .. } => lease.as_ref(),
@@ -99,11 +111,12 @@ impl Action {
         }
     }
 
-    /// Returns whether the command is idempotent, and so can be retried after an unknown outcome.
+    /// Returns whether a client may send the action again after an unknown outcome, such as a
+    /// timeout. The first attempt may have been applied, and other commands may have followed it.
     pub fn retry_is_safe(&self) -> bool {
         match self {
-            // A retried takeover could undo a later one. Without a lease, a retry could register a
-            // name that its owner has since released.
+            // A retried takeover could take the name from somebody who took it over in between.
+            // Without a lease, a retry could register a name that its owner has since released.
             Action::Register { lease, condition, .. } => {
                 lease.is_some() && *condition == Condition::Free
             }

@@ -1,5 +1,10 @@
-//! Decodes committed data without validating its strings again. Otherwise a release with stricter
-//! rules could not read the log of an earlier release, and no node would start.
+//! Decodes committed data, such as the log, without validating its strings again.
+//!
+//! Deserializing a name normally validates it. If a release tightened the rules, it would then fail
+//! to read a name that an earlier release had committed, and no node would start.
+//!
+//! serde cannot pass an option down to a nested `Deserialize`. [`decode`] therefore sets a flag for
+//! the current thread, which the string types in `ident.rs` check with [`is_decoding`].
 
 use std::cell::Cell;
 
@@ -14,7 +19,7 @@ pub fn is_decoding() -> bool {
 
 /// Runs `decode` with string validation turned off on this thread.
 pub fn decode<T>(decode: impl FnOnce() -> T) -> T {
-    /// A guard that resets the flag even after a panic, because the thread may later decode
+    /// A guard that restores the flag even after a panic, because the thread may later decode
     /// untrusted data.
     struct Reset {
         was_decoding: bool,

@@ -1,4 +1,11 @@
-//! Registrations and memberships as clients see them, and conflict records.
+//! Entries, which are the contents of a registry, and the records of conflicts between them.
+//!
+//! An entry says either that a name has an owner (`scheduler` belongs to `worker-3`), or that a
+//! group has a member (`web` contains `10.0.0.5:80`). Each registration or join that creates an
+//! entry is a *grant*, and has its own fencing token.
+//!
+//! In `ap`, two nodes that cannot reach each other may grant the same name. When they meet again,
+//! one grant is removed, and a [`ConflictRecord`] lets its owner find out.
 //!
 //! All types here are [frozen](super#frozen-types). The `cp` leader sends entries to its followers
 //! in outcomes, and conflict records are part of the reply to a keep-alive. [`Holder`] and
@@ -37,8 +44,9 @@ pub struct Entry {
     pub node: NodeId,
     /// The time of the registration, by that node's clock.
     pub since: UnixMillis,
-    /// `ap`: true if this node shows the entry only on request, because it has not heard from any
-    /// node that keeps the entry's lease alive.
+    /// `ap`: true if this node omits the entry from ordinary reads, because it has not heard from
+    /// any node that keeps the entry's lease alive. A client sees such entries with
+    /// `include=hidden`.
     pub hidden: bool,
 }
 
@@ -65,7 +73,7 @@ pub struct ConflictRecord {
     pub winner: Contender,
     /// The time at which the losing grant was removed, by the clock of the node that removed it.
     pub at: UnixMillis,
-    /// True if the loser has acknowledged the record.
+    /// True if a client has acknowledged the record.
     pub acknowledged: bool,
 }
 

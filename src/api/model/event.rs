@@ -1,4 +1,18 @@
-//! The changes that a watch reports, and the filters that select them.
+//! The events that a watch reports, and the filters that select them.
+//!
+//! A watch is a stream with which a client keeps its own copy of some entries current. Each
+//! [`WatchMessage`] carries a [`WatchEvent`]. A typical stream is:
+//!
+//! ```text
+//! State, State   the existing entries in pages, if the client asked for them
+//! Synced         the copy is complete
+//! Change         revision 7: w2 joined the group staff
+//! Change         revision 8: a lease expired, and with it w2 left staff
+//! Progress       nothing else has changed so far
+//! ```
+//!
+//! All [`Change`]s of one revision form a [`ChangeSet`]. A watcher receives the part of each set
+//! that matches its [`Filter`].
 //!
 //! Only [`EndReason`] is [frozen](super#frozen-types). Each server derives events from its own
 //! state, and neither stores them nor sends them to peers. Their JSON is in `wire/event.rs`.
@@ -38,12 +52,13 @@ pub enum WatchEvent {
     /// `cp`: the node has lost contact with the leader or cannot keep up, so changes may be missing
     /// (protocol C10).
     Stalled,
-    /// `ap`: the node is sure from here on. A stream begins with this or [`Unsure`](Self::Unsure).
+    /// `ap`: from here on, the node is sure that it knows all live entries. A stream begins with
+    /// this event or with [`Unsure`](Self::Unsure).
     Sure,
     /// `ap`: the following events may omit live entries (protocol A15).
     Unsure,
-    /// The history no longer has the position: read the state again. Later changes follow
-    /// the position of this message.
+    /// The server no longer has the changes that follow the requested position. The client must
+    /// read the state again. The stream continues from the position of this message.
     Resync,
     /// The watcher was too slow and has missed changes. This is the last event of the stream.
     Overflow,
@@ -52,9 +67,10 @@ pub enum WatchEvent {
 /// All changes made at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeSet {
-    /// In `cp`, consecutive change sets have consecutive revisions. In `ap`, this identifies one
-    /// operation of one incarnation. For changes caused by a state transfer or by this node's own
-    /// view, it identifies everything that the node had applied at the time.
+    /// In `cp`, consecutive change sets have consecutive revisions. In `ap`, this is the id of the
+    /// operation that caused the changes. Some `ap` changes have no single operation, for example
+    /// those that result from copying a peer's state. Their revision stands for all operations that
+    /// the node had applied at the time.
     pub revision: Revision,
     /// The changes, in the order in which to apply them.
     pub changes: Vec<Change>,
@@ -64,8 +80,8 @@ impl ChangeSet {
     /// Returns the changes whose subjects match `wants`, or `None` if there are none. If all
     /// changes match, the set is shared instead of copied.
     ///
-    /// A lease expiry is included only if it deleted a matching entry. One set may contain many
-    /// leases, and a watcher must not learn the id of another client's lease.
+    /// The expiry of a lease is included only if it deleted a matching entry. One set may contain
+    /// the expiries of many leases, and a watcher must not learn the ids of unrelated leases.
     pub fn part(set: &Arc<Self>, wants: impl Fn(Subject) -> bool) -> Option<Arc<Self>> {
         let has_wanted_subject = |change: &Change| change.subject().is_some_and(&wants);
         let mut matching =
@@ -74,7 +90,7 @@ impl ChangeSet {
         // Without a matching change, the watcher gets nothing from this revision.
         matching.peek()?;
 
-        // The expiry of a lease has no subject, so the entries that it deleted decide for it.
+        // The expiry of a lease has no subject. It is visible if the lease had a matching entry.
         let visible_leases: BTreeSet<_> = matching.filter_map(Change::expired_lease).collect();
         let is_visible = |change: &Change| match change {
             Change::LeaseExpired { lease } => visible_leases.contains(lease),
@@ -160,7 +176,7 @@ impl Change {
     }
 }
 
-/// The key of an entry.
+/// The name or group that a change is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Subject<'a> {
     /// The key of a registration.

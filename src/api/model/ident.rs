@@ -1,4 +1,16 @@
-//! Names, ids and metadata. Each is parsed once, where it enters the process.
+//! The validated values that requests consist of: names, ids, metadata, and the [`Mode`].
+//!
+//! Each kind of string has its own type, and is validated when it is parsed. Code that receives
+//! such a type need not check it again, and cannot pass an owner where a name is expected.
+//!
+//! | type | rule |
+//! |---|---|
+//! | [`Name`], [`Group`], [`Member`], [`Owner`] | 1 to 512 bytes, without control characters |
+//! | [`LeaseId`], [`RecordId`], [`CredentialName`] | 1 to 128 visible ASCII characters |
+//! | [`Meta`] | a JSON object of at most 16 KiB that passes [`portable_json`] |
+//!
+//! Only an owner may be `.` or `..`, because the other strings can be segments of a URL's path.
+//! Data that a server has already [committed] is not validated again.
 //!
 //! Every type here that implements `Serialize` is [frozen](super#frozen-types), because it is part
 //! of the log, of snapshots or of messages between servers.
@@ -325,7 +337,8 @@ impl FromStr for Meta {
 
         match portable_json(what, text) {
             Ok(compact) => Ok(Self::committed(&compact)),
-            // `portable_json` blames a limit or a parser even if the text is not JSON at all.
+            // `portable_json` assumes that its input is JSON. If the text is not even that, an
+            // error about a limit or a surrogate would mislead.
             Err(_) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() => {
                 Err(not_an_object)
             }
@@ -337,14 +350,15 @@ impl FromStr for Meta {
 /// Maximum nesting depth of objects and arrays. Responses add up to six levels, and common parsers
 /// stop at 64.
 const JSON_DEPTH_MAX: usize = 32;
-/// Maximum length of a number in characters, without and with an exponent. Python rejects long
-/// integers, and jiffy overflows on long numbers with an exponent.
+/// Maximum length of a number without an exponent, in characters. Python rejects long integers.
 const NUMBER_LEN_MAX: usize = 100;
+/// Maximum length of a number with an exponent. Erlang's parser jiffy overflows on longer ones.
 const EXPONENT_NUMBER_LEN_MAX: usize = 30;
 
-/// Checks that common parsers can read a JSON text, because one bad entry would break every list
-/// and stream that contains it. Returns the text without white space, preserving all digits of
-/// numbers and the order of keys.
+/// Checks that the JSON parsers of common languages can read a text. Servers pass the text on as it
+/// was sent, so one bad entry would break every list and stream that contains it. Returns the text
+/// without white space, preserving all digits of numbers and the order of keys. `what` names the
+/// value in error messages.
 pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
     let reject = |reason| Err(IdentError::Malformed { what, reason });
     let mut compact = String::with_capacity(json.len());

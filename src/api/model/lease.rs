@@ -1,4 +1,15 @@
-//! Leases as clients see them, and the pagination of their entries.
+//! Leases as clients see them: their status, keep-alives, and the pagination of their entries.
+//!
+//! A lease ties entries to a running process. The process sends a [`KeepAlive`] regularly. If none
+//! arrives for the lease's time to live (TTL), the lease expires, and its entries are deleted.
+//!
+//! An entry can also disappear while its lease lives, for example through a takeover. So that the
+//! client notices, each [`KeepAliveReply`] has a [`TokenDigest`] of the fencing tokens that the
+//! lease still holds (protocol H1). For example:
+//!
+//! - Alice holds the tokens 7 and 9, and Bob takes over the name with token 7.
+//! - Her next reply has the digest of 9 alone, which differs from the digest that she computes.
+//! - She sends a keep-alive with the tokens 7 and 9, and the reply lists 7 as `ended`.
 //!
 //! [`KeepAlive`], [`KeepAliveReply`] and [`TokenDigest`] are [frozen](super#frozen-types).
 //! [`LeaseInfo`] and [`LeaseStatus`] are not. The JSON of all five is in `wire/lease.rs`.
@@ -52,7 +63,8 @@ pub struct LeaseStatus {
 pub struct KeepAlive {
     /// The leases to renew. Each succeeds or fails separately.
     pub leases: Vec<LeaseId>,
-    /// The fencing tokens that the client believes the first lease holds.
+    /// The fencing tokens that the client believes the first lease holds. The HTTP API accepts
+    /// tokens only in a keep-alive for a single lease.
     pub tokens: Vec<Token>,
     /// `ap`: conflict records that the client has seen, and that need not be sent again.
     pub seen: Vec<RecordId>,
@@ -129,7 +141,7 @@ impl TokenDigest {
         self.0 ^= u64::from_be_bytes(*hash.as_ref().first_chunk().expect("a SHA-256 has 32 bytes"));
     }
 
-    /// Toggles all tokens of another digest.
+    /// Toggles all tokens of another digest: adds a disjoint set, or removes a subset.
     pub fn toggle_all(&mut self, other: Self) {
         self.0 ^= other.0;
     }
@@ -165,8 +177,9 @@ impl FromStr for TokenDigest {
 /// which neither of them can contain.
 const CURSOR_SEPARATOR: char = '\u{1f}';
 
-/// Returns the `after` cursor that continues a lease's entries after this holder. It is opaque to
-/// clients.
+/// Returns the `after` cursor that continues a lease's entries after this holder, for example
+/// `name:scheduler`. The prefix is needed because the list has names first, and then memberships.
+/// Clients treat the cursor as opaque.
 pub fn cursor(holder: &Holder) -> String {
     match holder {
         Holder::Owner(name, _) => format!("name:{name}"),
@@ -174,11 +187,12 @@ pub fn cursor(holder: &Holder) -> String {
     }
 }
 
-/// Returns a lower bound for the holders that follow a [`cursor`], or `None` if the cursor is
-/// malformed.
+/// Returns the holder at which to begin scanning a sorted map for the entries after a [`cursor`],
+/// or `None` if the cursor is malformed. The scan can still include the cursor's own entry, so
+/// filter it with [`is_after`].
 pub fn first_after(cursor: &str) -> Option<Holder> {
     if let Some(name) = cursor.strip_prefix("name:") {
-        // A single space is the smallest valid owner.
+        // The cursor does not contain the owner, so use the smallest valid one: a single space.
         return Some(Holder::Owner(name.parse().ok()?, " ".parse().ok()?));
     }
 

@@ -1,5 +1,10 @@
 //! Messages to the owner of a name, or to the members of a group.
 //!
+//! A sender addresses a name or group ([`Recipient`]), and need not know who holds it. An owner or
+//! member receives messages by keeping an *inbox* open, which is a stream from a server. For
+//! example, a message to the name `reporter` arrives in the inbox of its owner `w1`, as an
+//! [`InboxMessage`].
+//!
 //! [`Recipient`] is [frozen](super#frozen-types), because servers route messages to each other. The
 //! JSON is in `wire/message.rs`.
 
@@ -45,8 +50,8 @@ pub struct InboxMessage {
 }
 
 impl InboxMessage {
-    /// Returns the recipient's key together with this owner or member, or `None` if that string is
-    /// not valid.
+    /// Returns the holder that the message was meant for, given the owner or member whose inbox
+    /// received it. Returns `None` if `owner` is not a valid owner or member.
     pub fn holder(&self, owner: &str) -> Option<Holder> {
         match &self.to {
             Recipient::Name(name) => Some(Holder::Owner(name.clone(), owner.parse().ok()?)),

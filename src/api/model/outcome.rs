@@ -1,4 +1,9 @@
-//! The outcomes of commands. Every replica computes the same outcome.
+//! The outcomes of commands.
+//!
+//! A command that reaches the registry has an [`Outcome`]: it took effect, there was nothing left
+//! to do, or it was rejected. For example, Alice's registration of a free name is `Granted`, her
+//! retry is `Held`, and Bob's attempt is `Rejected` with `NameTaken`. In `cp`, every replica
+//! computes the same outcome. A request whose result is not known has a `FailureReason` instead.
 //!
 //! All types here are [frozen](super#frozen-types), because the leader sends an outcome to the
 //! follower that forwarded the command. A new JSON field belongs in `EntryBody`, `LeaseBody` or
@@ -10,7 +15,7 @@ use super::entry::Entry;
 use super::ident::{LeaseId, Owner};
 use super::token::Token;
 
-/// The outcome of a command that was applied.
+/// The outcome of a command that the registry has executed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Outcome {
@@ -38,7 +43,7 @@ pub struct HiddenOwner {
     pub token: Token,
 }
 
-/// When a grant or lease was deleted.
+/// The result of a deletion, which succeeds even if there is nothing left to delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DeleteOutcome {
@@ -48,7 +53,8 @@ pub enum DeleteOutcome {
     Before,
 }
 
-/// The reason why the registry rejected a command. A rejected command changes nothing.
+/// The reason why the registry rejected a command. A rejected command changes nothing. In each
+/// variant, `current` is the entry that the command found.
 //
 // A new rejection needs three changes:
 //
@@ -58,9 +64,10 @@ pub enum DeleteOutcome {
 //   releases would diverge (protocol V2).
 // - An error code: see `wire/status.rs`.
 //
-// A limit rarely needs a rejection. It is simpler to check it before the command is proposed, as
-// for `FailureReason::Full`, unless it must never be exceeded. A limit that depends on a server's
-// settings has to be checked there, because replicas could disagree about it.
+// A new limit rarely needs a rejection. It is simpler to check the limit before the command is
+// proposed, as for `FailureReason::Full`, although concurrent commands can then exceed it. A limit
+// that depends on a server's settings must be checked before proposing, because replicas with
+// different settings would compute different outcomes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Rejection {
@@ -70,7 +77,7 @@ pub enum Rejection {
     NotFound,
     /// The fencing token does not match the current grant.
     TokenStale { current: Option<Entry> },
-    /// The entry has been changed or deleted since that revision.
+    /// The entry has been changed or deleted since the revision that the condition names.
     RevisionStale { current: Option<Entry> },
     /// There is an entry, and the condition was [`Absent`](super::command::Condition::Absent).
     NameExists { current: Entry },
@@ -82,6 +89,6 @@ pub enum Rejection {
     LeaseTaken,
     /// The lease belongs to another credential.
     LeaseForeign,
-    /// The member has a live lease, and the join has none.
+    /// The member is bound to a live lease, and the command tried to join it again without a lease.
     MemberLeased { current: Entry },
 }

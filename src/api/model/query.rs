@@ -1,4 +1,16 @@
-//! Queries and their paginated results.
+//! Queries, their results, and the pagination of lists.
+//!
+//! A list can be too long for one response, so a client reads it in pages, ordered by key. Each
+//! result has a *cursor*, `next`, which the client passes as `after` to get the following page.
+//! With the names a, b and c, and a limit of 2:
+//!
+//! | `after` | items | `next` |
+//! |---|---|---|
+//! | `None` | a, b | `Some("b")` |
+//! | `Some("b")` | c | `None` |
+//!
+//! The work for one page is bounded, so a page may be short or even empty (see [`truncate_page`]).
+//! Only a `next` of `None` means that the list has ended.
 //!
 //! No type here is [frozen](super#frozen-types), because the server that receives a query executes
 //! it on its own state. The JSON of the results is in `wire/body.rs` and `wire/lease.rs`.
@@ -39,10 +51,12 @@ pub enum Query {
     Members { group: Group, page: Page, node: Option<NodeId> },
     /// The non-empty groups with their numbers of members, in byte order.
     Groups { page: Page },
-    /// A live lease with a page of its entries, in the order of [`Holder`](super::entry::Holder).
-    /// The `after` is a [`cursor`](super::lease::cursor).
+    /// A live lease with a page of its entries: names first, then memberships. Because this list
+    /// mixes two kinds of keys, `page.after` is not a plain key, but a string from
+    /// [`cursor`](super::lease::cursor).
     Lease { lease: LeaseId, page: Page },
-    /// The live leases in byte order of their ids, or only those of one credential.
+    /// The live leases in byte order of their ids. If `of` is given, only the leases that this
+    /// credential created.
     Leases { page: Page, of: Option<CredentialName> },
 }
 
@@ -67,7 +81,7 @@ pub struct Page {
     pub prefix: String,
     /// Only keys greater than this one.
     pub after: Option<String>,
-    /// From 1 to [`PAGE_LIMIT_MAX`].
+    /// The maximum number of items, from 1 to [`PAGE_LIMIT_MAX`].
     pub limit: usize,
 }
 
@@ -95,8 +109,9 @@ impl Default for Page {
     }
 }
 
-/// Returns one page of a list, and the `after` of the next page if there may be one. In `list`,
-/// keys that are filtered out have the item `None`.
+/// Returns the items of one page, and the cursor of the next page if there may be one. `list`
+/// yields every key that is scanned. The item is `None` if the caller has filtered the key out, for
+/// example because the member joined at another node.
 ///
 /// A page ends at `limit` items, at [`PAGE_BYTES_MAX`] bytes as measured by `meta_len`, or after
 /// [`PAGE_KEYS_MAX`] keys, whichever comes first.

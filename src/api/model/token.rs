@@ -1,5 +1,17 @@
 //! Fencing tokens, revisions and positions, and the strings that represent them to clients.
 //!
+//! - A [`Token`] identifies one grant, that is, one registration or join. An owner passes it along
+//!   with its writes to other systems, which can then reject a former owner's smaller token.
+//! - A [`Revision`] identifies a state of the registry.
+//! - A [`Position`] is a revision from which a watch resumes, with an optional check of the
+//!   cluster.
+//!
+//! | | `cp` | `ap` |
+//! |---|---|---|
+//! | token | `7` | `1a2b3c.2.9f41.1c` |
+//! | revision | `7` | opaque |
+//! | position | `7` or `7-00000abc` | opaque |
+//!
 //! All types except [`Position`] are [frozen](super#frozen-types), because they are part of the log
 //! and of messages between servers. In JSON they are strings instead (see `wire/json.rs`).
 
@@ -56,7 +68,7 @@ pub struct ApToken {
     pub hlc: u64,
     /// The node that made the grant.
     pub node: NodeId,
-    /// The random id of that node's incarnation.
+    /// The random id of that node's incarnation, which changes with each restart.
     pub run: u64,
     /// The number of the operation within that incarnation, counted from 1.
     pub number: u64,
@@ -69,8 +81,8 @@ impl ApToken {
         // Four numbers of up to 16 digits, and three dots.
         const LEN_MAX: usize = 4 * 16 + 3;
 
-        // Every `ap` response contains tokens, and `fmt` would take longer than the rest of the
-        // response.
+        // The digits are written by hand for speed: `format!` would take longer than serialising
+        // the rest of a response.
         let mut text = Vec::with_capacity(LEN_MAX);
         for number in [self.hlc, self.node, self.run, self.number] {
             if !text.is_empty() {
@@ -101,7 +113,7 @@ impl ApToken {
     }
 }
 
-/// A position in the history of a registry. In JSON, headers and URLs it is a string.
+/// A state in the history of a registry. In JSON, headers and URLs it is a string.
 ///
 /// `cp`: a decimal counter of changes. `ap`: opaque.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -1,4 +1,20 @@
-//! The JSON bodies of batches: many commands go in, and one result comes out for each.
+//! The JSON bodies of batches, and their conversion to and from the model.
+//!
+//! A batch sends many commands in one request. It is not a transaction: each command has its own
+//! result, with the HTTP status that it would have had as a single request. For example:
+//!
+//! ```text
+//! {"commands": [{"register": {"name": "x", "owner": "alice"}},
+//!               {"register": {"name": "x", "owner": "bob"}}]}
+//!
+//! {"results": [{"status": 201, "entry": {...}},
+//!              {"status": 409, "code": "name_taken", "current": {...}, ...}],
+//!  "revision": "7"}
+//! ```
+//!
+//! The client writes the request with [`commands`], and the server parses each item with
+//! [`read_command`]. The server responds with [`results`], which the client parses with
+//! [`read_results`].
 
 use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -104,7 +120,7 @@ pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
 pub fn read_command(mode: Mode, item: &RawValue) -> Result<Action, InvalidCommand> {
     match serde_json::from_str::<CommandBody>(item.get()) {
         Ok(command) => command.action(mode),
-        // Single requests have this field, so calling it unknown would mislead.
+        // `ttl_ms` is valid in a single request, so "unknown field" would confuse the client.
         Err(error) if error.to_string().starts_with("unknown field `ttl_ms`") => {
             Err(InvalidCommand::TtlInBatch)
         }

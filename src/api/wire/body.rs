@@ -1,7 +1,18 @@
-//! Response bodies for names and groups. Each is serialised and parsed by the same definition.
+//! The response bodies for names and groups: single entries, pages of lists, and errors
+//! ([`ProblemBody`]). The server serialises and the client parses each body with the same type.
 //!
-//! Fencing tokens, revisions and lease ids are strings, because they can exceed 2^53. Times are RFC
-//! 3339 in UTC.
+//! Most of them contain an [`EntryBody`], which for a name looks like this:
+//!
+//! ```text
+//! {"name":"reporter","owner":"w1","meta":{},"lease":null,"token":"5","revision":"5",
+//!  "node":1,"registered_at":"2026-12-17T11:17:06.016Z"}
+//! ```
+//!
+//! The bodies borrow their strings where they can, so that a server does not copy the entries of a
+//! page. The strings are not validated until a body is converted back to the model.
+//!
+//! Fencing tokens, revisions and lease ids are strings, because many JSON parsers round numbers
+//! above 2^53. Times are RFC 3339 in UTC.
 
 use std::borrow::Cow;
 
@@ -126,7 +137,8 @@ impl<'a> EntryBody<'a> {
         body
     }
 
-    /// Converts this body back to an entry.
+    /// Validates this body, and converts it back to an entry. `mode` determines the format of the
+    /// fencing token and the revision.
     pub fn entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
         // The body has no tag, so the fields that are present tell a membership from a name.
         let (holder, since) = match self {

@@ -1,4 +1,16 @@
 //! The change check, which asks whether names have changed without reading them (protocol G3).
+//!
+//! A client that polls a long list would mostly read the same data again. Instead, it reads the
+//! list once, and then asks whether anything has changed since the position of its previous check:
+//!
+//! ```text
+//! GET changed?prefix=rep            {"changed":true,"position":P1,...}    read the names
+//! GET changed?prefix=rep&since=P1   {"changed":false,"position":P2,...}   keep the copy
+//! ```
+//!
+//! This works only if the read includes everything up to P1. A read from a lagging server could
+//! miss an earlier change, which no later check would report. [`ChangedBody::precedes`] tests for
+//! that.
 
 use serde::{Deserialize, Serialize};
 
@@ -49,8 +61,10 @@ impl ChangedBody {
                 Ok(Position { revision: Revision::Cp(checked), .. }) if checked <= *revision
             ),
 
-            // The revision of an `ap` response ends with `~` and a position. The positions of one
-            // incarnation only rise, so a later read at the same incarnation includes the check.
+            // The revision of an `ap` response has the form `OPERATIONS~POSITION`. A position is
+            // meaningful only within one incarnation, that is, one process of one server, where it
+            // never decreases. The read was sent after the check, so it includes the check if the
+            // same incarnation served both.
             Revision::Ap(text) => {
                 let Some((_applied, read_position)) = text.split_once('~') else { return false };
                 match (incarnation_of(read_position), incarnation_of(position)) {

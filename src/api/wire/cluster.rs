@@ -1,4 +1,13 @@
-//! The JSON bodies for cluster changes, a client's permissions, and conflicts.
+//! The JSON bodies of the small administrative endpoints, in this order:
+//!
+//! - Changes to the cluster: upgrading it, promoting and removing servers, transferring leadership,
+//!   and taking a snapshot.
+//! - The client's own permissions ([`CredentialBody`]), with the checks that interpret them.
+//! - Conflict records ([`ConflictBody`]). In `ap`, both sides of a partition can grant the same
+//!   name. When the partition heals, one grant is removed, and a record says who lost to whom.
+//! - Readiness ([`ReadyBody`]).
+//!
+//! The body of `GET /v1/cluster` is in `cluster_status.rs`.
 
 use serde::{Deserialize, Serialize};
 
@@ -97,7 +106,8 @@ impl CredentialBody {
         self.may_read(group) || self.read_groups.iter().any(|prefix| group.starts_with(prefix))
     }
 
-    /// Returns whether the client may read both the name and the group with this key.
+    /// Returns whether the client may read this key, whether it is a name or a group. A group can
+    /// also be readable through `read_groups`: see [`may_read_group`](Self::may_read_group).
     pub fn may_read(&self, key: &str) -> bool {
         self.read.iter().any(|prefix| key.starts_with(prefix))
             || self.read_exact.iter().any(|exact| exact == key)

@@ -1,4 +1,16 @@
-//! The body of `GET /v1/cluster`: the cluster as one node sees it.
+//! The body of `GET /v1/cluster`, and the conclusions about the cluster's health that servers and
+//! tools draw from it.
+//!
+//! A [`ClusterStatus`] is one server's view, and two servers may disagree. It describes the
+//! responding server (its registries, disk and memory), each member ([`NodeStatus`]), and the links
+//! between members that do not work ([`BrokenLink`]).
+//!
+//! The main conclusion is how many more failures `cp` can survive. A running voter is of no use to
+//! a quorum if it cannot talk to the other voters. For example, take five running voters, with a
+//! broken link between nodes 1 and 2. Only one of those two counts, which leaves four healthy
+//! voters. The quorum is three, so [`ClusterStatus::spare_voters`] is 1.
+//!
+//! The file ends with two other bodies for diagnosis: [`SelfCheckBody`] and [`RelayedBody`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -77,19 +89,20 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Returns whether a member is known to be running. Gossip considers a member down if nobody
-    /// can dial it, but its broken links are still reported.
+    /// Returns whether a member is known to be running. A member that nobody can connect to is down
+    /// according to gossip. But broken links are reported only between running servers, so being
+    /// the end of one also counts.
     pub fn hears(&self, id: NodeId) -> bool {
         self.member(id).is_some_and(NodeStatus::responds)
             || self.broken_links.iter().any(|link| [link.from, link.to].contains(&id))
     }
 
-    /// Returns healthy voters among which no link is broken.
+    /// Returns a set of healthy voters that can all reach each other. See [`fully_connected`].
     pub fn healthy_voters(&self) -> BTreeSet<NodeId> {
         let mut healthy = BTreeSet::new();
         for voter in self.voters() {
-            // This server knows nothing about a link of which it hears neither end. It therefore
-            // counts only the voters that it hears directly.
+            // If this server is cut off from two voters, it cannot know whether the link between
+            // those two works. It therefore counts only the voters that it reaches directly.
             let severed =
                 BrokenLink { from: self.node, to: voter.id, lost: LostTraffic::Everything };
             if voter.is_healthy() && !self.broken_links.contains(&severed) {
@@ -114,8 +127,8 @@ impl ClusterStatus {
             return false;
         };
 
-        // The key of a digest is a secret of the first member. Two digests are comparable only if
-        // both servers agree on who that member is.
+        // Each digest is keyed with a secret of the member with the lowest id, which is listed
+        // first. Two digests are comparable only if both servers agree on who that member is.
         let (Some(our_first), Some(their_first)) = (self.nodes.first(), other.nodes.first()) else {
             return false;
         };
@@ -134,8 +147,8 @@ impl ClusterStatus {
         }
     }
 
-    /// Returns a sentence that names the server and the limit, if a registry has only its reserve
-    /// left.
+    /// Returns advice for the operator if a registry is so full that it may reject writes (see
+    /// [`without_reserve`]). The advice names the server and the resource that cause the limit.
     pub fn explain_full(&self, mode: Mode) -> Option<String> {
         let TableLimit { bytes, server, resource, .. } =
             self.table_limits.iter().find(|limit| limit.mode == mode)?;
@@ -172,8 +185,9 @@ pub fn quorum_of(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Removes nodes until no broken link is left between two of them. The node with the most bad
-/// neighbours goes first, so that one bad server does not disqualify the others.
+/// Removes nodes until no broken link is left between two of them. The node with the most broken
+/// links goes first: if 1-2 and 1-3 are broken, removing node 1 keeps both 2 and 3. This is a
+/// greedy choice, so the result is not always the largest possible set.
 pub fn fully_connected(mut nodes: BTreeSet<NodeId>, broken: &[[NodeId; 2]]) -> BTreeSet<NodeId> {
     // Ignore the direction, so that a link that is broken both ways counts once.
     let mut broken_pairs: BTreeSet<_> = broken.iter().copied().map(BTreeSet::from).collect();
@@ -393,8 +407,9 @@ impl MemoryShare {
     }
 }
 
-/// Returns the limit of a table without its reserve, the last fifth. From this size on, some
-/// commands that add data are rejected, so that locks and members still fit.
+/// Returns 80 % of the limit of a table, which holds a registry's entries and leases. The last
+/// fifth is the *reserve*. Once it is reached, some commands that add data are rejected, so that
+/// one leaking client leaves space for the locks and members of the others (protocol M2).
 pub fn without_reserve(limit_bytes: u64) -> u64 {
     limit_bytes - limit_bytes / 5
 }

@@ -1,9 +1,16 @@
 //! Commands as clients send them, individually or in a batch.
 //!
 //! A single request carries its key in the path, and its condition in parameters and headers. A
-//! batch carries both as fields of the body. In either case, the same functions validate them and
-//! build the [`Action`]: [`ConditionFields::parse`], [`RegisterBody::action`] and
-//! [`JoinBody::action`].
+//! batch carries both as fields of the body. These two mean the same:
+//!
+//! ```text
+//! PUT /v1/cp/names/x?token=7   {"owner": "bob"}              RegisterBody
+//! {"register": {"name": "x", "owner": "bob", "token": "7"}}   CommandBody
+//! ```
+//!
+//! In either case, the same functions validate the strings and build the [`Action`]:
+//! [`ConditionFields::parse`], [`RegisterBody::action`] and [`JoinBody::action`]. The two `action`
+//! methods ignore `ttl_ms`: creating that lease is a separate command, and is up to the caller.
 
 use std::borrow::Cow;
 
@@ -65,14 +72,14 @@ pub struct ConditionFields<'a> {
     pub token: Option<&'a str>,
     /// The entry that must exist.
     pub if_match: Option<IfMatch<'a>>,
-    /// Only `*` is valid.
+    /// The value of `If-None-Match`. Only `*` is valid, which requires that there is no entry.
     pub if_none_match: Option<&'a str>,
 }
 
 /// The entry that a registration expects to find.
 #[derive(Clone, Copy, Debug)]
 pub enum IfMatch<'a> {
-    /// `*`.
+    /// Any entry, written as `*`.
     Any,
     /// An entry that is unchanged since this revision.
     Revision(&'a str),
@@ -198,8 +205,8 @@ fn parse_lease(text: Option<Cow<str>>) -> Result<Option<LeaseId>, IdentError> {
     text.map(|text| text.parse()).transpose()
 }
 
-// These types repeat the fields of the bodies above, because with `serde(flatten)` a struct can
-// neither reject unknown fields nor preserve metadata as it was sent.
+// The batch commands below repeat the fields of `RegisterBody` and `JoinBody`, because with
+// `serde(flatten)` a struct can neither reject unknown fields nor preserve metadata as it was sent.
 
 /// One command of a batch: the equivalent of a single request, with its path and parameters as
 /// fields.

@@ -1,4 +1,7 @@
-//! The JSON bodies of a deletion by prefix.
+//! The JSON bodies of `POST /v1/{mode}/delete-prefix`, which deletes all entries under a prefix.
+//!
+//! One request deletes one page, so that its work is bounded. The client repeats the request, with
+//! the response's `next` as `after`, until `next` is null.
 
 use serde::{Deserialize, Serialize};
 

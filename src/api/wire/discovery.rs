@@ -1,4 +1,13 @@
-//! Groups in the format of Prometheus's HTTP service discovery.
+//! The members of a group, in the format of Prometheus's HTTP service discovery.
+//!
+//! Prometheus polls a URL for the addresses that it should scrape (*targets*). It expects a list of
+//! *target groups*, each with labels that its targets share. Members with equal metadata form one
+//! target group. For example, two members of `web` with the metadata `{"rack":"b2"}` become:
+//!
+//! ```text
+//! [{"targets": ["10.0.0.5:80", "10.0.0.6:80"],
+//!   "labels": {"__meta_quorate_group": "web", "__meta_quorate_meta_rack": "b2"}}]
+//! ```
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -12,8 +21,9 @@ use crate::model::ident::{Group, Meta};
 
 const GROUP_LABEL: &str = "__meta_quorate_group";
 const META_LABEL_PREFIX: &str = "__meta_quorate_meta_";
-/// Maximum JSON overhead of a target and of a target group, in bytes.
+/// The JSON around a target: two quotes and a comma.
 const TARGET_BYTES: usize = 3;
+/// An estimate of the JSON around the targets and labels of a target group.
 const TARGET_GROUP_BYTES: usize = 64;
 
 /// Targets that have the same labels.
@@ -38,7 +48,8 @@ impl PrometheusTargets {
         Self { group, by_meta: BTreeMap::new() }
     }
 
-    /// Adds a member if it is a HOST:PORT. Returns about how many bytes of JSON were added.
+    /// Adds a member as a target, unless it is not of the form `HOST:PORT`. Returns about how many
+    /// bytes of JSON were added, so that the caller can limit the size of the response.
     pub fn add(&mut self, member: &str, meta: &Meta) -> usize {
         if split_address(member).is_none() {
             return 0;

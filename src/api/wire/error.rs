@@ -1,4 +1,5 @@
-//! The error type of every function that parses a response.
+//! The error for a response that a client cannot decode, for example because it comes from a proxy
+//! or from a later release. An error that a server reports properly is a `ReceivedProblem` instead.
 
 use crate::model::ident::IdentError;
 
@@ -28,13 +29,14 @@ pub enum DecodeError {
     /// An entry has neither all fields of a name nor all fields of a membership.
     #[error("an entry must have name, owner and registered_at, or group, member and joined_at")]
     NoHolder,
-    /// The `found` results do not correspond to the `wanted` items of the request.
+    /// The response to a batch or keep-alive has `found` results for `wanted` items. The numbers
+    /// can be equal if the results are for other leases than the request named.
     #[error("expected {wanted} results, found {found}")]
     Count { wanted: usize, found: usize },
     /// A message has both a name and a group, or neither.
     #[error("a message must be addressed to exactly one name or group")]
     NoRecipient,
-    /// An event has a change that this release cannot interpret.
+    /// A change in a watch has an unknown kind or reason, or lacks a field. The string says which.
     #[error("unknown kind of change: {0}")]
     Change(String),
 }

@@ -1,5 +1,23 @@
-//! The events of a watch: `event:`, `id:` (the position to resume from), and one line of JSON as
-//! `data:`.
+//! The JSON of a watch, and its conversion to and from [`WatchMessage`].
+//!
+//! A watch is a stream of server-sent events. `event:` names the type, `id:` is the position from
+//! which a client can resume, and `data:` is one line of JSON:
+//!
+//! ```text
+//! event: change
+//! id: 7-00000abc
+//! data: {"revision":"7","changes":[{"kind":"joined","entry":{...}}]}
+//! ```
+//!
+//! | `event:` | `data:` |
+//! |---|---|
+//! | `state` | [`StateBody`] |
+//! | `change` | [`ChangesBody`] |
+//! | `heartbeat` | [`HeartbeatBody`], with which a client measures how far it lags |
+//! | all others | [`PositionBody`] |
+//!
+//! The server writes an event with [`message`], and the client parses it with [`read_message`].
+//! Heartbeats are not `WatchMessage`s, and both ends handle them separately.
 
 use std::borrow::Cow;
 use std::sync::Arc;

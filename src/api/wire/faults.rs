@@ -1,4 +1,11 @@
-//! The bodies of `/v1/faults`: faults that a test injects between nodes, and at a node's disk.
+//! The bodies of `/v1/faults`, with which a test makes a server simulate a bad network or disk.
+//!
+//! Each direction of each link has its own fault. For example, this body drops all traffic from the
+//! server to node 2, and delays each disk sync by 50 ms:
+//!
+//! ```text
+//! {"peers": {"2": {"outgoing": {"drop": true}}}, "disk": {"sync_delay_ms": 50}}
+//! ```
 
 use std::collections::BTreeMap;
 

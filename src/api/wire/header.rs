@@ -1,4 +1,8 @@
-//! The names of the response headers.
+//! The names of Quorate's own HTTP headers.
+//!
+//! Most are response headers, which say who responded and how far the result can be trusted. They
+//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`] is a request header, and
+//! [`CLUSTER_ID`] is used in both directions.
 
 /// The id of the server's cluster. In a request, the id of the cluster that the client expects.
 pub const CLUSTER_ID: &str = "quorate-cluster-id";
@@ -8,12 +12,12 @@ pub const MODE: &str = "quorate-mode";
 pub const NODE: &str = "quorate-node";
 /// The revision of the state that the response reflects.
 pub const REVISION: &str = "quorate-revision";
-/// `ap`: how many of the known peers are reachable, for example `2/3`.
+/// `ap`: how many of the other voters are reachable, for example `1/2`.
 pub const PEERS: &str = "quorate-peers";
 /// `ap`: `true`, or `false` if the response may omit live entries.
 pub const SURE: &str = "quorate-sure";
-/// For writes with `w` above 1: the number of servers that have the write and the number requested,
-/// for example `1/2`.
+/// The number of servers that have a write and the number requested, for example `1/2`. Present if
+/// the client asked, with the parameter `w`, for more than one server.
 pub const ACKS: &str = "quorate-acks";
 /// `ap`, if a name was granted: `true`, or `false` if no other server confirmed that it was free.
 pub const RESERVED: &str = "quorate-reserved";
@@ -23,7 +27,7 @@ pub const STALENESS_MS: &str = "quorate-staleness-ms";
 /// servers reject unknown parameters.
 pub const HEARTBEATS: &str = "quorate-heartbeats";
 
-/// Parses two numbers like `2/3`.
+/// Parses the value of [`PEERS`] or [`ACKS`], such as `1/2`, into `(part, total)`.
 pub fn parse_share(text: &str) -> Option<(usize, usize)> {
     let (part, total) = text.split_once('/')?;
     Some((part.parse().ok()?, total.parse().ok()?))

@@ -1,4 +1,10 @@
-//! Host names: in the `Host` header of a request, and in members that are addresses.
+//! Host names: parsing `HOST:PORT`, and deciding which `Host` headers a server accepts.
+//!
+//! The `Host` check defends against DNS rebinding. An attacker serves a web page from
+//! `evil.example`, and then points that name at the address of a server in the victim's network.
+//! The browser takes the server for the page's own origin, and lets the page read its responses.
+//! Such requests still say `Host: evil.example`, so [`is_allowed`] accepts a public DNS name only
+//! if the operator has listed it.
 
 use core::net::Ipv4Addr;
 
@@ -42,9 +48,6 @@ pub fn without_port(authority: &str) -> &str {
 }
 
 /// Returns whether a request may name this host. `patterns` are the values of `--allow-host`.
-///
-/// The owner of a web page can point the page's own host name at this machine (DNS rebinding). The
-/// browser then sends no `Origin`, and lets the page read the responses.
 pub fn is_allowed(host: &str, patterns: &[String]) -> bool {
     let host = host.trim_end_matches('.');
     is_safe_from_rebinding(host) || patterns.iter().any(|pattern| matches_pattern(pattern, host))
@@ -55,8 +58,8 @@ pub fn is_same_name(one: &str, other: &str) -> bool {
     one.trim_end_matches('.').eq_ignore_ascii_case(other.trim_end_matches('.'))
 }
 
-/// Returns whether a host is safe from DNS rebinding: an IP address, `localhost`, or a single-label
-/// name.
+/// Returns whether a host is one that an attacker cannot register in public DNS: an IP address, a
+/// name without dots such as `localhost`, or a name below `.localhost`.
 fn is_safe_from_rebinding(host: &str) -> bool {
     !host.contains('.')
         || host.parse::<Ipv4Addr>().is_ok()

@@ -1,4 +1,13 @@
-//! The values that all JSON bodies share: fencing tokens, revisions, times and metadata.
+//! The JSON form of the values that many bodies share, and the helper that serialises a body.
+//!
+//! | value | JSON | see |
+//! |---|---|---|
+//! | fencing token, revision | `"7"` | [`NumberText`] |
+//! | time | `"2026-12-17T11:17:06.016Z"` | [`time`] |
+//! | metadata | the object as the client sent it | `raw` |
+//!
+//! Fencing tokens and revisions are strings even in `cp`, where they are integers, because many
+//! JSON parsers round numbers above 2^53.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -11,11 +20,12 @@ use crate::model::entry::UnixMillis;
 use crate::model::ident::{IdentError, Meta, Mode};
 use crate::model::token::{Revision, Token};
 
-/// A fencing token or revision, represented in JSON as a string. Serialising `Number` does not
-/// allocate.
+/// A fencing token or revision, represented in JSON as a string. The JSON does not say which of the
+/// two it is, or of which mode, so a parsed value is always `Text` until [`token`](Self::token) or
+/// [`revision`](Self::revision) interprets it.
 #[derive(Debug)]
 pub enum NumberText<'a> {
-    /// A `cp` value, which is written in decimal.
+    /// A `cp` value, which is written in decimal without allocating a string.
     Number(u64),
     /// A value that is already a string.
     Text(Cow<'a, str>),
@@ -92,7 +102,8 @@ pub(super) fn parse_time(text: &str) -> Result<UnixMillis, jiff::Error> {
     Ok(UnixMillis(stamp.as_millisecond().try_into().unwrap_or(0)))
 }
 
-/// Writes and reads a time that may be missing.
+/// The serde adapter (`with = "rfc3339"`) for an optional time. It cannot read `null`, so the field
+/// must be omitted when it is `None`.
 pub(super) mod rfc3339 {
     use serde::de::Error;
 

@@ -1,4 +1,10 @@
-//! The JSON bodies of leases: creating them, listing them, keeping them alive.
+//! The JSON bodies of leases, and their conversion to and from the model.
+//!
+//! A client creates a lease with a time to live (TTL), binds entries to it, and sends keep-alives.
+//! If they stop for a TTL, the lease expires and its entries are deleted. The bodies come first,
+//! and then the functions for each operation: creating, listing and inspecting leases, and keeping
+//! them alive. The functions named `read_*` parse a response, and the other public ones write a
+//! body.
 //!
 //! A keep-alive has two forms. The names of the bodies follow the tense: a request asks to *keep*
 //! leases alive, and a response says that they were *kept* alive.

@@ -1,4 +1,15 @@
-//! The JSON bodies of messages: sending them, and the events of an inbox.
+//! The JSON bodies of messages, which clients send to the owner of a name or the members of a
+//! group.
+//!
+//! A receiver keeps an *inbox* open, which is a stream of server-sent events. If the client `w1`
+//! owns the name `reporter` and has one inbox open:
+//!
+//! ```text
+//! POST /v1/cp/names/reporter/messages   {"message":"hi"}              MessageBody
+//! the response                          {"receivers":1}               SentBody
+//! the event in w1's inbox               {"name":"reporter",           InboxMessageBody
+//!                                        "token":"5","message":"hi"}
+//! ```
 
 use std::borrow::Cow;
 

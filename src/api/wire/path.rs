@@ -1,4 +1,8 @@
-//! Names as path segments, percent-encoded.
+//! Percent-encoding (RFC 3986) of names and ids in URLs.
+//!
+//! A name may contain characters that have a meaning in a URL, so a client encodes ("quotes") it:
+//! the name `jobs/a b` becomes the path segment `jobs%2Fa%20b`. The server decodes path segments
+//! with [`unquote`], and query parameters with [`unquote_parameter`].
 
 use std::borrow::Cow;
 
@@ -30,7 +34,9 @@ pub fn unquote(segment: &str) -> Result<Cow<'_, str>, UnquoteError> {
         return Ok(Cow::Borrowed(segment));
     }
 
-    // The decoder would accept a broken escape as plain text, and two URLs would name one key.
+    // `percent_decode_str` passes an invalid escape such as `%zz` through as text. That would hide
+    // the mistake of a client that does not encode its names, until a name such as `a%41` silently
+    // turned into `aA`.
     check_escapes(segment.as_bytes())?;
     percent_decode_str(segment).decode_utf8().map_err(|_| UnquoteError::Utf8)
 }

@@ -1,4 +1,14 @@
-//! Parses responses into model types. Strings from a server are validated like those from a client.
+//! Parses responses into model types. This is the client's counterpart of `write.rs`.
+//!
+//! A body does not name its own type, so the caller chooses the function by the HTTP status, and
+//! passes the request that it sent:
+//!
+//! - A successful command is parsed by [`outcome`], and a successful query by [`query_result`].
+//! - An error response has a *problem body* (RFC 9457), which is parsed by [`problem`].
+//!   [`rejection`] then tells a decision of the registry, such as `name_taken`, from any other
+//!   error, such as `no_leader`.
+//!
+//! Strings from a server are validated like those from a client.
 
 use super::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody, entries,
@@ -25,6 +35,7 @@ pub struct ReceivedProblem<'a> {
     pub leader: Option<NodeId>,
     /// The revision that the server has applied, if it is behind the requested revision.
     pub applied: Option<Revision>,
+    /// The entry that caused a rejection. It is validated only by [`rejection`].
     current: Option<EntryBody<'a>>,
 }
 
@@ -50,8 +61,8 @@ pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeErr
     ReceivedProblem::from_body(mode, serde_json::from_slice(body)?)
 }
 
-/// Converts a problem to the registry's reason for rejecting the request, if it is such a
-/// rejection.
+/// Returns the registry's reason for rejecting the request, or `None` if the problem has another
+/// cause, such as a timeout or a missing permission.
 pub fn rejection(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Rejection>, DecodeError> {
     let current = problem.current.as_ref().map(|body| body.entry(mode)).transpose()?;
     code_rejection(problem.code, current)
@@ -89,7 +100,8 @@ pub fn outcome(
     }
 }
 
-/// Returns the outcome of a successful registration or join.
+/// Returns the outcome of a successful registration or join. Only the status tells a new grant
+/// (201) from one that the client already held (200).
 pub(super) fn granted(mode: Mode, status: u16, body: &EntryBody) -> Result<Outcome, DecodeError> {
     let entry = body.entry(mode)?;
     match status {

@@ -1,4 +1,17 @@
-//! Encoding and decoding of server-sent events.
+//! Encoding and decoding of server-sent events, the text format in which watches and inboxes are
+//! streamed over HTTP. It is defined by the HTML standard.
+//!
+//! An event is a few lines of the form `field: value`, and ends with an empty line:
+//!
+//! ```text
+//! event: synced
+//! id: 6-00000abc
+//! data: {"revision":"6"}
+//!
+//! ```
+//!
+//! A client that reconnects resumes after the last `id` that it has seen. Servers write events with
+//! [`event`], and clients parse them with a [`Decoder`].
 
 use serde::Serialize;
 
@@ -50,13 +63,13 @@ pub struct EventTooLong {
 ///
 /// - `buffer` begins at the start of a line. Only complete lines are decoded, so a chunk may end in
 ///   the middle of a character.
-/// - The first `searched_len` bytes of `buffer` contain no line break, so that a long line that arrives
-///   in many chunks is searched only once.
+/// - The first `searched_len` bytes of `buffer` contain no line break, so that a long line that
+///   arrives in many chunks is searched only once.
 #[derive(Debug)]
 pub struct Decoder {
     /// Bytes that are not decoded yet.
     buffer: Vec<u8>,
-    /// How many bytes of the buffer were searched for the end of a line.
+    /// The length of the part of `buffer` that has been searched for a line break.
     searched_len: usize,
     /// The event whose lines are being read.
     current: SentEvent,
@@ -64,11 +77,12 @@ pub struct Decoder {
     has_data: bool,
     /// The latest id. By the standard, it also applies to later events that have none.
     last_id: Option<String>,
+    /// The maximum number of bytes to hold while an event is incomplete.
     event_len_max: usize,
 }
 
 impl Decoder {
-    /// Returns a decoder for events of at most this many bytes.
+    /// Returns a decoder that fails once it holds more than this many bytes of an incomplete event.
     pub fn new(event_len_max: usize) -> Self {
         Self {
             buffer: Vec::new(),

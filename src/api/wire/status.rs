@@ -1,6 +1,20 @@
 //! The table of error codes and their HTTP statuses. The server uses it to build responses, and the
 //! client to interpret them.
 //!
+//! After an error, a client must know whether its command may have been applied
+//! ([`FailureOutcome`]), and whether to send it again ([`CodeKind`]). The same cause can leave
+//! either outcome: a leader may be lost before or after the command was sent to it. Such a code has
+//! two statuses. For example:
+//!
+//! | code | outcome | status | retry? |
+//! |---|---|---|---|
+//! | `name_taken` | not applied | 409 | no, the result would be the same |
+//! | `no_leader` | not applied | 503 | yes |
+//! | `no_leader` | unknown | 504 | only if the command is idempotent |
+//!
+//! The file also maps the registry's outcomes and rejections to statuses and codes, and formats the
+//! table for the documentation.
+//!
 //! To add an error code, add a variant to [`Code`], and a row at the same position of
 //! [`CODE_TABLE`]. Any position will do, because a code is sent only as text. Then declare the code
 //! in each route that can return it, in `src/server/http/`. A code that stands for a [`Rejection`]
@@ -27,7 +41,7 @@ pub enum Code {
     RevisionStale,
     /// The name is registered, and the request had `If-None-Match: *`.
     NameExists,
-    /// The member has a live lease, and the join has none.
+    /// The member is bound to a live lease, and the request tried to join it again without one.
     MemberLeased,
     /// No lease with that id is known. In `ap`, it may not have been replicated yet.
     LeaseUnknown,
@@ -101,7 +115,7 @@ pub enum Code {
     Internal,
 }
 
-/// The knowledge of whether a failed command was applied.
+/// What is known about the effect of a command that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FailureOutcome {
     /// Not applied, and never will be.
@@ -132,7 +146,8 @@ impl FailureOutcome {
 pub enum CodeKind {
     /// The registry rejected the request. A retry gets the same response until an entry changes.
     Rejection,
-    /// The request was rejected before it reached the registry, and will never be accepted.
+    /// The request itself is at fault, for example its syntax or its access token. Sending it again
+    /// does not help.
     RequestError,
     /// The request was rejected temporarily, and can be retried.
     Deferral,
@@ -171,8 +186,8 @@ const fn row(
     CodeRow { code, text, kind, status, unknown, title }
 }
 
-/// All error codes, in the order of [`Code`]. 429 and 503 always mean "not applied", and 504 always
-/// "unknown".
+/// All error codes, in the order of [`Code`], which [`Code::row`] relies on. For a command, 429 and
+/// 503 always mean "not applied", and 504 always means "unknown".
 pub static CODE_TABLE: &[CodeRow] = {
     use Code::*;
     use CodeKind::*;
@@ -503,7 +518,9 @@ pub fn rejection_code(rejection: &Rejection) -> Code {
     }
 }
 
-/// Converts an error code to the registry's reason for a rejection, if it denotes one.
+/// Returns the rejection that an error code stands for, or `None` for other codes. This is the
+/// inverse of [`rejection_code`]. `current` is the entry in the response. Fails if the rejection
+/// needs an entry and there is none.
 pub(super) fn code_rejection(
     code: Code,
     current: Option<Entry>,

@@ -1,4 +1,11 @@
-//! The bodies that say who uses a server and its registries. All sizes are estimates.
+//! The bodies with which an operator finds out who fills a server, and frees that space.
+//!
+//! [`UsageBody`] breaks the memory of each registry down in two independent ways: by the credential
+//! that created the leases, and by the first segment of the key (`jobs/` for `jobs/17`). It also
+//! lists the connections of each credential. All sizes are estimates.
+//!
+//! Once a leaking credential is found, its leases can be revoked page by page
+//! ([`RevokedLeasesBody`]).
 
 use serde::{Deserialize, Serialize};
 

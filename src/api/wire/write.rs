@@ -1,4 +1,14 @@
-//! Serialises requests and responses as JSON, directly from model types.
+//! Serialises model types as the JSON bodies of names, groups and errors. `read.rs` parses the
+//! responses again.
+//!
+//! Each function fills in a body type from `body.rs` or `command.rs`, and returns its bytes. An
+//! error takes one more step: the server assembles a [`Problem`], which is written as a *problem
+//! body* (RFC 9457). For example:
+//!
+//! ```text
+//! {"title":"The name is taken.","status":409,"code":"name_taken",
+//!  "outcome":"not_applied","retryable":false,"current":{...}}
+//! ```
 //!
 //! The first argument of [`bytes`] is an estimate of the length, which usually avoids reallocation.
 
@@ -82,7 +92,7 @@ pub struct Problem<'a> {
     pub status: u16,
     /// The reason why this request failed.
     pub detail: Option<&'a str>,
-    /// None for queries: they have no outcome.
+    /// Whether the failed command may have been applied. `None` for a query.
     pub outcome: Option<FailureOutcome>,
     /// True if the same request is safe to retry and may succeed.
     pub retryable: bool,
@@ -146,9 +156,9 @@ impl<'a> Problem<'a> {
         Self { current, detail, retryable, ..Self::of(code, outcome) }
     }
 
-    /// Adjusts the problem to the semantics of the given mode.
+    /// Marks an unknown lease as retryable in `ap`, where a lease that was created at another
+    /// server may arrive a moment later. Any other problem is returned unchanged.
     pub fn of_mode(self, mode: Mode) -> Self {
-        // In `ap`, the node may learn of the lease a moment later.
         if mode == Mode::Ap && self.code == Code::LeaseUnknown {
             let detail = "the lease has expired or was revoked, or has not been replicated to this \
                 server yet";
