@@ -8,7 +8,7 @@
 //! To follow the start of a node, read in this order:
 //!
 //! - [`config`], [`flags`]: flags and environment variables
-//! - [`security`]: certificates, credentials and keys, which are reloaded when they change
+//! - [`security`], [`reload`]: certificates, credentials and keys, and how they are reloaded
 //! - [`startup`]: the stages of the start
 //! - [`settings`]: what the configuration means for the transport and the registries
 //! - [`node`]: the running node, and its stop
@@ -52,6 +52,7 @@ mod newcomers;
 pub mod node;
 mod poll;
 mod relay;
+mod reload;
 pub mod restore;
 pub mod security;
 mod seed_check;

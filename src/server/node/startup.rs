@@ -28,7 +28,7 @@ use super::monitor::Monitor;
 use super::newcomers::{self, Seed};
 use super::node::RunningNode;
 use super::relay::Relay;
-use super::security::FileReloader;
+use super::reload::FileReloader;
 use super::seed_check::SeedCheck;
 use super::self_check::SelfCheck;
 use super::settings::{advertised, gossip_config, own_info, raft_config};
