@@ -25,8 +25,11 @@ use crate::registry::CommandOptions;
 
 /// How long a member must be unreachable before another node may replace it.
 const REPLACE_AFTER: Duration = Duration::from_secs(10);
-/// A newcomer has to reach the members that the leader has heard within this time.
-const HEARD_WITHIN: Duration = Duration::from_secs(2);
+/// Responding newcomer has to reach the members that the leader has heard within this time.
+const LIVE_MEMBER_SILENCE_MAX: Duration = Duration::from_secs(2);
+const MIB: usize = 1 << 20;
+/// The memory budget that a rejected newcomer is advised to use is a multiple of this many MiB.
+const ADVICE_STEP_MIB: usize = 16;
 
 /// The details of a requesting node, from its handshake.
 pub struct Requester {
@@ -38,16 +41,18 @@ pub struct Requester {
 }
 
 /// Serves seed requests until the task is aborted.
-pub async fn respond_to_all<F, A>(mut accepted: mpsc::Receiver<Connection>, respond: F)
-where
-    F: Fn(Requester, SeedQuestion) -> A + Clone + Send + 'static,
-    A: Future<Output = SeedResponse> + Send + 'static,
+pub async fn respond_to_all<Respond, Responding>(
+    mut accepted: mpsc::Receiver<Connection>,
+    respond: Respond,
+) where
+    Respond: Fn(Requester, SeedQuestion) -> Responding + Clone + Send + 'static,
+    Responding: Future<Output = SeedResponse> + Send + 'static,
 {
     // Each request gets its own task, because a join takes seconds and must not delay the polls of
     // other nodes. Dropping the set aborts the requests in progress.
     let mut requests = JoinSet::new();
     while let Some(connection) = accepted.recv().await {
-        let request = respond_to_one(connection, respond.clone());
+        let request = serve_connection(connection, respond.clone());
         requests.spawn(contained(timeout(JOIN_TIMEOUT, request)));
 
         // The set keeps the result of each finished task until it is collected.
@@ -56,11 +61,12 @@ where
 }
 
 /// Serves the only request of a connection.
-async fn respond_to_one<A: Future<Output = SeedResponse>>(
+async fn serve_connection<Responding: Future<Output = SeedResponse>>(
     mut connection: Connection,
-    respond: impl FnOnce(Requester, SeedQuestion) -> A,
+    respond: impl FnOnce(Requester, SeedQuestion) -> Responding,
 ) -> io::Result<()> {
-    let question = from_payload(&timeout(RESPONSE_TIMEOUT, connection.reader.recv()).await??)?;
+    let received = timeout(RESPONSE_TIMEOUT, connection.reader.recv()).await?;
+    let question = from_payload(&received?)?;
     let requester = Requester {
         name: connection.peer_name,
         version: connection.version,
@@ -71,13 +77,13 @@ async fn respond_to_one<A: Future<Output = SeedResponse>>(
     connection.writer.send(&to_payload(&response)).await
 }
 
-/// A member in its role as a seed for new nodes.
+/// Responding member in its role as a seed for new nodes.
 ///
-/// - A seed keeps no record of a join in progress. After a crash or a change of leader, the
+/// - Responding seed keeps no record of a join in progress. After a crash or a change of leader, the
 ///   newcomer asks again, and its disk id shows whether it has already been added.
-/// - Only the leader adds a node, and only at that node's own request. A follower never forwards
+/// - Only the leader adds a node, and only at that node's own request. Responding follower never forwards
 ///   the request, so that no member can change the membership on behalf of others (protocol T3).
-/// - A member's id is never given to another disk. A node that has lost its disk has forgotten its
+/// - Responding member's id is never given to another disk. Responding node that has lost its disk has forgotten its
 ///   votes and acknowledgements, so it can return only as a new member.
 #[derive(Clone)]
 pub struct Seed {
@@ -107,12 +113,12 @@ impl Seed {
 
         // The node is already a member. This must not need a leader, because the initial members
         // can elect one only after they have received the record.
-        let namesake = identity.member_named(&name);
-        if namesake.is_some_and(|id| identity.members[&id].disk == disk) {
+        let same_name = identity.member_named(&name);
+        if same_name.is_some_and(|id| identity.members[&id].disk == disk) {
             return Ok(SeedResponse::Member(identity.record()));
         }
 
-        // A cluster that may exist only by accident must not grow (protocol T11).
+        // Responding cluster that may exist only by accident must not grow (protocol T11).
         if let Some(reason) = self.view.suspension.borrow().clone() {
             return Err(reason);
         }
@@ -120,9 +126,9 @@ impl Seed {
         let raft = self.view.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
 
-        // A member has this name, but another disk. Either that member has lost its disk, or two
+        // Responding member has this name, but another disk. Either that member has lost its disk, or two
         // machines share a name, and only the operator knows which.
-        if !replaces && let Some(id) = namesake {
+        if !replaces && let Some(id) = same_name {
             let reason = empty_disk_message(id, &name);
             if id != identity.node {
                 self.view.transport.note_rejection(id, &reason);
@@ -138,16 +144,16 @@ impl Seed {
             ));
         };
 
-        // A follower only redirects the node.
+        // Responding follower only redirects the node.
         if leader_id != identity.node {
-            let address = self.address_of(leader_id, leader);
+            let address = self.current_address(leader_id, leader);
             return Ok(SeedResponse::Leader { address, others: Vec::new() });
         }
 
         // Before the node asks to be added, it has to check that it reaches the other members.
         let Some(address) = join_at else {
             let others = self.members_to_reach(&raft, &status.members, leader_id, &name);
-            let address = self.address_of(leader_id, leader);
+            let address = self.current_address(leader_id, leader);
             return Ok(SeedResponse::Leader { address, others });
         };
 
@@ -168,7 +174,7 @@ impl Seed {
     }
 
     /// Returns a member's current address, which may be newer than that in the log (protocol T8).
-    fn address_of(&self, id: NodeId, member: &MemberStatus) -> String {
+    fn current_address(&self, id: NodeId, member: &MemberStatus) -> String {
         self.view.transport.address(id).unwrap_or(member.peer.clone())
     }
 
@@ -183,9 +189,9 @@ impl Seed {
         // Neither a member that is down nor the one that is being replaced may block the join.
         members
             .iter()
-            .filter(|(id, _)| **id != leader && raft.silence(**id) < HEARD_WITHIN)
+            .filter(|(id, _)| **id != leader && raft.silence(**id) < LIVE_MEMBER_SILENCE_MAX)
             .filter(|(_, member)| member.name != newcomer_name)
-            .map(|(id, member)| self.address_of(*id, member))
+            .map(|(id, member)| self.current_address(*id, member))
             .collect()
     }
 
@@ -212,16 +218,16 @@ impl Seed {
         };
 
         // Round up, so that the message stays the same while the data changes a little.
-        let needed_mib = needed.div_ceil(1 << 20).next_multiple_of(16);
+        let needed_mib = needed.div_ceil(MIB).next_multiple_of(ADVICE_STEP_MIB);
+        let offered_mib = memory / MIB as u64;
         Err(format!(
-            "server {name} is not admitted, because its memory budget of {} MiB cannot hold the \
-             cluster's data: start it with at least --memory {needed_mib}MiB, and preferably with \
-             the budget of the other servers",
-            memory >> 20
+            "server {name} is not admitted, because its memory budget of {offered_mib} MiB cannot \
+             hold the cluster's data: start it with at least --memory {needed_mib}MiB, and \
+             preferably with the budget of the other servers"
         ))
     }
 
-    /// Checks that the newcomer itself responds at its address. A member that nobody can dial would
+    /// Checks that the newcomer itself responds at its address. Responding member that nobody can dial would
     /// have to be removed by hand.
     async fn dial_back(&self, member: &ClusterMember) -> Result<(), String> {
         let ClusterMember { name, addr, disk, .. } = member;
@@ -278,7 +284,7 @@ async fn remove_predecessor(
     Ok(())
 }
 
-/// Adds a newcomer to the cluster. A repeated request changes nothing, and is not audited again.
+/// Adds a newcomer to the cluster. Responding repeated request changes nothing, and is not audited again.
 async fn add_member(
     raft: &RaftNode,
     newcomer: &ClusterMember,

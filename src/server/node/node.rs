@@ -33,11 +33,11 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RunningNode {
     pub(super) id: NodeId,
     /// The mode of requests whose path names none.
-    pub(super) mode: Mode,
+    pub(super) default_mode: Mode,
     /// The address of the listener for clients.
-    pub(super) http: SocketAddr,
+    pub(super) http_address: SocketAddr,
     /// The address of the listener for peers.
-    pub(super) peer: SocketAddr,
+    pub(super) peer_address: SocketAddr,
     /// The URL scheme for clients, which depends on whether they use TLS.
     pub(super) scheme: &'static str,
     /// Warnings for the operator, which precede the greeting.
@@ -47,15 +47,15 @@ pub struct RunningNode {
     pub(super) gossip: Arc<GossipNode>,
     pub(super) transport: PeerTransport,
     /// The reason why this node does not serve, for its clients. Empty while it serves.
-    pub(super) waiting: watch::Sender<String>,
+    pub(super) unready_reason: watch::Sender<String>,
     pub(super) stop_http: oneshot::Sender<()>,
     /// The task of the HTTP server.
-    pub(super) serving: JoinHandle<io::Result<()>>,
+    pub(super) http_task: JoinHandle<io::Result<()>>,
     /// The background tasks, which run until they are aborted.
     pub(super) tasks: Vec<AbortHandle>,
     pub(super) rejected_clients: RejectedClients,
     /// The lock that keeps other processes away from the data directory.
-    pub(super) _starts: StartsFile,
+    pub(super) _directory_lock: StartsFile,
     /// True if this node had not finished joining its cluster when it started.
     pub(super) is_joining: bool,
     /// A message for the operator, once this node has been removed from its cluster.
@@ -72,36 +72,15 @@ impl RunningNode {
         Box::pin(self.api.check_ready())
     }
 
-    /// Returns the internal state of the HTTP API, for tests.
-    #[doc(hidden)]
-    pub fn client_insight(&self) -> ClientInsight {
-        self.api.insight()
-    }
-
-    /// Returns the memory budget, for tests.
-    #[doc(hidden)]
-    pub fn budget(&self) -> &Budget {
-        &self.gossip.registry.budget
-    }
-
-    /// Returns the internal state of Raft while `cp` runs, for tests.
-    #[doc(hidden)]
-    pub fn raft_insight(&self) -> Option<RaftInsight> {
-        self.cp.get().map(|cp| cp.insight())
-    }
-
-    #[cfg(feature = "injected-bugs")]
-    #[doc(hidden)]
-    pub fn ap_leftovers(
-        &self,
-    ) -> (quorate_gossip::Incarnation, quorate_gossip::insight::Leftovers) {
-        self.gossip.registry.runtime.leftovers()
-    }
-
-    #[cfg(any(test, feature = "injected-bugs"))]
-    #[doc(hidden)]
-    pub fn inspect_raft<T>(&self, inspect: impl FnOnce(&crate::raft::RaftNode) -> T) -> Option<T> {
-        self.cp.get().map(|cp| inspect(&cp))
+    /// Returns the lines for the operator after the start.
+    pub fn greeting(&self) -> String {
+        let mut lines =
+            self.notices.iter().map(|notice| format!("note: {notice}\n")).collect::<String>();
+        lines += &format!(
+            "server {} serves {}://{} ({} unless a path says otherwise), peers at {}",
+            self.id, self.scheme, self.http_address, self.default_mode, self.peer_address
+        );
+        lines
     }
 
     /// Waits until this node has finished joining, and returns a message for the operator. Never
@@ -123,17 +102,6 @@ impl RunningNode {
         format!("server {} has joined the cluster as a {role}", self.id)
     }
 
-    /// Returns the lines for the operator after the start.
-    pub fn greeting(&self) -> String {
-        let mut lines =
-            self.notices.iter().map(|notice| format!("note: {notice}\n")).collect::<String>();
-        lines += &format!(
-            "server {} serves {}://{} ({} unless a path says otherwise), peers at {}",
-            self.id, self.scheme, self.http, self.mode, self.peer
-        );
-        lines
-    }
-
     /// Waits until this node is removed from its cluster. Returns one line for the operator.
     pub fn removed(&self) -> impl Future<Output = String> + use<> {
         let mut removed = self.removed.clone();
@@ -145,12 +113,12 @@ impl RunningNode {
         }
     }
 
-    /// Starts failing `/readyz` with 503, transfers leadership, and keeps serving for `time`, so
+    /// Starts failing `/readyz` with 503, transfers leadership, and keeps serving for `duration`, so
     /// that load balancers can move clients away. Each response closes its connection.
-    pub async fn drain(&self, time: Duration) {
-        self.waiting.send_replace("this server is about to stop".to_owned());
-        if !time.is_zero() {
-            tokio::join!(sleep(time), self.resign());
+    pub async fn drain(&self, duration: Duration) {
+        self.unready_reason.send_replace("this server is about to stop".to_owned());
+        if !duration.is_zero() {
+            tokio::join!(sleep(duration), self.resign());
         }
     }
 
@@ -172,17 +140,18 @@ impl RunningNode {
 
         // Requests in progress may finish, but a slow client must not hold up the stop.
         let _ = self.stop_http.send(());
-        let mut serving = self.serving;
-        if timeout(REQUESTS_TIMEOUT, &mut serving).await.is_err() {
-            serving.abort();
-            let _ = serving.await;
+        let mut http_task = self.http_task;
+        if timeout(REQUESTS_TIMEOUT, &mut http_task).await.is_err() {
+            http_task.abort();
+            let _ = http_task.await;
         }
         drop(self.api);
         self.rejected_clients.log();
 
         // A stuck request may still hold a reference to Raft. The data is durable even without a
         // clean stop.
-        if let Some(raft) = self.cp.take().and_then(Arc::into_inner) {
+        let shared_raft = self.cp.take();
+        if let Some(raft) = shared_raft.and_then(Arc::into_inner) {
             raft.stop().await;
         }
 
@@ -190,5 +159,40 @@ impl RunningNode {
         // respond until then (protocol A16).
         self.gossip.stop().await;
         self.transport.close();
+    }
+}
+
+/// Access to the internal state, for tests.
+impl RunningNode {
+    /// Returns the internal state of the HTTP API.
+    #[doc(hidden)]
+    pub fn client_insight(&self) -> ClientInsight {
+        self.api.insight()
+    }
+
+    /// Returns the memory budget.
+    #[doc(hidden)]
+    pub fn budget(&self) -> &Budget {
+        &self.gossip.registry.budget
+    }
+
+    /// Returns the internal state of Raft while `cp` runs.
+    #[doc(hidden)]
+    pub fn raft_insight(&self) -> Option<RaftInsight> {
+        self.cp.get().map(|cp| cp.insight())
+    }
+
+    #[cfg(feature = "injected-bugs")]
+    #[doc(hidden)]
+    pub fn ap_leftovers(
+        &self,
+    ) -> (quorate_gossip::Incarnation, quorate_gossip::insight::Leftovers) {
+        self.gossip.registry.runtime.leftovers()
+    }
+
+    #[cfg(any(test, feature = "injected-bugs"))]
+    #[doc(hidden)]
+    pub fn inspect_raft<T>(&self, inspect: impl FnOnce(&crate::raft::RaftNode) -> T) -> Option<T> {
+        self.cp.get().map(|cp| inspect(&cp))
     }
 }

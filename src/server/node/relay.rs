@@ -17,6 +17,10 @@ use crate::service::{Principal, Rights};
 
 /// Maximum number of requests that wait for the connection to one member.
 const QUEUE_LEN_MAX: usize = 256;
+/// The initial capacity of a response's buffer, in bytes.
+const RESPONSE_CAPACITY: usize = 1_024;
+/// A key prefix that no valid key begins with.
+const UNUSED_PREFIX: &str = "\0";
 
 /// Both ends of the relay on one node: it sends requests to members, and serves theirs.
 pub struct Relay {
@@ -30,13 +34,14 @@ pub struct Relay {
 
 impl Relay {
     pub fn new(transport: PeerTransport) -> Self {
-        let late = LateResponse::ClosesSilentConnection;
-        let peers = RpcClients::new(transport.clone(), Purpose::Relay, QUEUE_LEN_MAX, late);
+        let on_late_response = LateResponse::ClosesSilentConnection;
+        let peers =
+            RpcClients::new(transport.clone(), Purpose::Relay, QUEUE_LEN_MAX, on_late_response);
 
         // The self-check needs a caller that may write, and the relaying node has verified that
         // its client may. This prefix gives no access to data, because no key can begin with it.
         let rights = Rights::none("relayed".parse().expect("the name is valid"));
-        let caller = Principal::with(Rights { write: vec!["\0".to_owned()], ..rights });
+        let caller = Principal::with(Rights { write: vec![UNUSED_PREFIX.to_owned()], ..rights });
 
         Self { transport, peers, caller, api: OnceLock::new() }
     }
@@ -44,34 +49,35 @@ impl Relay {
     /// Responds to the requests about this node, until the future is dropped.
     pub fn serve(&self, api: HttpApi) -> impl Future<Output = ()> + use<> {
         let api = Arc::new(api);
-        assert!(self.api.set(Arc::downgrade(&api)).is_ok(), "one API, set once");
+        let is_first_call = self.api.set(Arc::downgrade(&api)).is_ok();
+        assert!(is_first_call, "one API, set once");
 
         let caller = self.caller.clone();
         rpc::serve(self.transport.accept(Purpose::Relay), move |_, request| {
             let path = str::from_utf8(request).ok()?;
             let responding = api.respond_to_relayed(path, &caller)?;
-            Some(async { Bytes::from(write::bytes(1_024, &responding.await)) })
+            Some(async { Bytes::from(write::bytes(RESPONSE_CAPACITY, &responding.await)) })
         })
     }
 
-    /// Sends a request to the member `to`. Returns `None` if that node is unknown or down, or gives
+    /// Sends a request to the member `target`. Returns `None` if that node is unknown or down, or gives
     /// no valid response by the deadline. `members` must be ordered by id.
     pub async fn request(
         &self,
         mut members: Vec<NodeStatus>,
-        to: NodeId,
+        target: NodeId,
         path: &str,
         deadline: Instant,
     ) -> Option<RelayedBody> {
         // The request may be about this node itself, because a client behind a load balancer cannot
         // choose the node that it asks.
-        if to == self.transport.identity().node {
+        if target == self.transport.identity().node {
             let responding = self.api.get()?.upgrade()?.respond_to_relayed(path, &self.caller)?;
             return Some(responding.await);
         }
 
         members.retain(|member| member.state != PeerState::Me && member.responds());
-        let index = members.iter().position(|member| member.id == to)?;
+        let index = members.iter().position(|member| member.id == target)?;
 
         // `connect` gets all responding members, because it closes the connections to the others.
         // It returns their clients in the order of their ids.

@@ -27,7 +27,7 @@ pub(super) struct FileReloader {
     /// For each flag: 1 if its files cannot be used as they are now, and otherwise 0.
     failures: FileGauges,
     /// For each flag: a function that calls [`WatchedFiles::check`], and hides the value's type.
-    items: Vec<Box<dyn FnMut(Trigger) + Send>>,
+    watchers: Vec<Box<dyn FnMut(Trigger) + Send>>,
 }
 
 /// The cause of a check for changes.
@@ -41,17 +41,17 @@ enum Trigger {
 
 /// The checks that content must pass to be used.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Checks {
+pub(super) enum Validation {
     /// The content must be well formed.
-    Format,
+    FormatOnly,
     /// A certificate must also be one that the other side would accept now.
-    All,
+    Full,
 }
 
 /// The metadata by which a change is detected. A write, a rename or a changed symbolic link changes
 /// at least one field.
 #[derive(PartialEq, Eq)]
-struct Stamp {
+struct FileStamp {
     inode: u64,
     len: u64,
     modified_secs: i64,
@@ -60,7 +60,7 @@ struct Stamp {
 
 impl FileReloader {
     pub(super) fn new(meter: &Meter) -> Self {
-        Self { failures: meter.reload_failures.clone(), items: Vec::new() }
+        Self { failures: meter.reload_failures.clone(), watchers: Vec::new() }
     }
 
     /// Loads the files of a flag, and reloads them whenever they change. If the new content is
@@ -69,37 +69,38 @@ impl FileReloader {
     /// At startup there is no old content, so content that is at least well formed is used, and the
     /// error is logged. A node that exited instead would not recover when its clock is set or its
     /// certificate is renewed.
-    pub(super) fn add<T: Send + Sync + 'static, E: Display + 'static>(
+    pub(super) fn watch<T: Send + Sync + 'static, E: Display + 'static>(
         &mut self,
         flag: &'static str,
         files: Vec<PathBuf>,
-        read: impl Fn(Checks) -> Result<T, E> + Send + 'static,
+        read: impl Fn(Validation) -> Result<T, E> + Send + 'static,
     ) -> Result<Arc<Trusted<T>>, E> {
-        self.add_with_salvage(flag, files, read, || None)
+        self.watch_with_salvage(flag, files, read, || None)
     }
 
-    /// Loads files like [`FileReloader::add`]. If they become invalid and stay so, the value that
+    /// Loads files like [`FileReloader::watch`]. If they become invalid and stay so, the value that
     /// `salvage` recovers from them replaces the old content.
-    pub(super) fn add_with_salvage<T: Send + Sync + 'static, E: Display + 'static>(
+    pub(super) fn watch_with_salvage<T: Send + Sync + 'static, E: Display + 'static>(
         &mut self,
         flag: &'static str,
         files: Vec<PathBuf>,
-        read: impl Fn(Checks) -> Result<T, E> + Send + 'static,
+        read: impl Fn(Validation) -> Result<T, E> + Send + 'static,
         salvage: impl Fn() -> Option<T> + Send + 'static,
     ) -> Result<Arc<Trusted<T>>, E> {
         // The stamps come first, so that a change during the read is seen at the next check.
         let stamps = read_stamps(&files);
 
-        let (value, error) = match read(Checks::All) {
+        let (value, error) = match read(Validation::Full) {
             Ok(value) => (value, None),
             Err(error) => {
-                let value = read(Checks::Format)?;
+                let value = read(Validation::FormatOnly)?;
                 tracing::error!("{error}; this server uses it until the files are valid");
                 (value, Some(error.to_string()))
             }
         };
         let current = Trusted::new(value);
-        self.failures.note(flag, error.is_some().into());
+        let has_failed = error.is_some();
+        self.failures.note(flag, has_failed.into());
 
         let mut watched = WatchedFiles {
             flag,
@@ -112,13 +113,13 @@ impl FileReloader {
             error,
             is_salvaged: false,
         };
-        self.items.push(Box::new(move |trigger| watched.check(trigger)));
+        self.watchers.push(Box::new(move |trigger| watched.check(trigger)));
         Ok(current)
     }
 
-    /// Checks the files until the returned task is aborted. Returns `None` if there are no files.
+    /// Validation the files until the returned task is aborted. Returns `None` if there are no files.
     pub(super) fn start(self) -> Option<JoinHandle<()>> {
-        if self.items.is_empty() {
+        if self.watchers.is_empty() {
             return None;
         }
 
@@ -134,17 +135,17 @@ impl FileReloader {
     }
 
     async fn run(mut self, mut hangups: Option<Signal>) {
-        let mut checks = interval(CHECK_PERIOD);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = interval(CHECK_PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let trigger = tokio::select! {
-                _ = checks.tick() => Trigger::Timer,
+                _ = ticks.tick() => Trigger::Timer,
                 () = next_signal(&mut hangups) => Trigger::Signal,
             };
 
             // File I/O blocks, so the reloader moves to another thread for the check, and back.
             let checking = spawn_blocking(move || {
-                for check in &mut self.items {
+                for check in &mut self.watchers {
                     check(trigger);
                 }
                 self
@@ -175,12 +176,12 @@ async fn next_signal(signals: &mut Option<Signal>) {
 struct WatchedFiles<T, E> {
     flag: &'static str,
     files: Vec<PathBuf>,
-    read: Box<dyn Fn(Checks) -> Result<T, E> + Send>,
+    read: Box<dyn Fn(Validation) -> Result<T, E> + Send>,
     salvage: Box<dyn Fn() -> Option<T> + Send>,
     current: Arc<Trusted<T>>,
     failures: FileGauges,
 
-    stamps: Vec<Option<Stamp>>,
+    stamps: Vec<Option<FileStamp>>,
     /// Why the last read failed, if it did.
     error: Option<String>,
     /// Whether the files have been salvaged since they last changed.
@@ -203,7 +204,7 @@ impl<T, E: Display> WatchedFiles<T, E> {
             return;
         }
 
-        match (self.read)(Checks::All) {
+        match (self.read)(Validation::Full) {
             Ok(value) => self.on_valid(value),
             Err(error) => self.on_invalid(error.to_string(), has_changed),
         }
@@ -236,10 +237,10 @@ impl<T, E: Display> WatchedFiles<T, E> {
 }
 
 /// Returns the stamp of each file, or `None` for a file that is missing or inaccessible.
-fn read_stamps(files: &[PathBuf]) -> Vec<Option<Stamp>> {
+fn read_stamps(files: &[PathBuf]) -> Vec<Option<FileStamp>> {
     let stamps = files.iter().map(|file| {
         let metadata = std::fs::metadata(file).ok()?;
-        Some(Stamp {
+        Some(FileStamp {
             inode: metadata.ino(),
             len: metadata.len(),
             modified_secs: metadata.mtime(),
@@ -261,12 +262,12 @@ mod tests {
         let mut reloader = FileReloader::new(&Meter::default());
         let from = file.clone();
         let number = reloader
-            .add("number", vec![file.clone()], move |_| {
+            .watch("number", vec![file.clone()], move |_| {
                 let text = std::fs::read_to_string(&from).map_err(|e| e.to_string())?;
                 text.parse::<u64>().map_err(|e| e.to_string())
             })
             .unwrap();
-        let mut check = |trigger| (reloader.items[0])(trigger);
+        let mut check = |trigger| (reloader.watchers[0])(trigger);
         let replace = |text: &str| {
             // Tools rename a new file to the old name.
             std::fs::write(dir.path().join("new"), text).unwrap();

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use futures_util::future::BoxFuture;
-use quorate_api::{LeaseStatus, Page, Query, QueryResult};
+use quorate_api::{LeaseStatus, NodeId, Page, Query, QueryResult};
 
 use super::directory::{IDENTITY_FILE, RESTORE_MARK, RESTORED, SURVIVOR_COPY};
 use super::flags::{default_name, host_name};
@@ -38,6 +38,8 @@ pub const RESTORED_REVISION_MAX: u64 = 9_000_000_000_000_000;
 /// The number of leases that a restore lists, and the number of entries for each of them.
 const LISTED_LEASES: usize = 5;
 const LISTED_ENTRIES: usize = 3;
+/// The id of the new cluster's only node.
+const FIRST_NODE: NodeId = 1;
 
 /// The source of a new cluster's table.
 pub enum Source<'a> {
@@ -150,13 +152,13 @@ pub fn restore<'a>(
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
     // Boxed, so that it is compiled only in this crate.
     Box::pin(async move {
-        let target = RestoreTarget::claim(dir)?;
-        let restored = fill(source, &target, name, peer, revision_above).await;
+        let target = RestoreTarget::lock(dir)?;
+        let restored = write_new_cluster(source, &target, name, peer, revision_above).await;
 
         // The first error is the one to report. If the cleanup fails too, no node will start from
         // what remains.
         if restored.is_err() {
-            let _ = target.abandon();
+            let _ = target.roll_back();
         }
         restored
     })
@@ -164,44 +166,45 @@ pub fn restore<'a>(
 
 /// The directory that a restore writes (protocol S6).
 ///
-/// - Its mark is durable before the source is read, so a node never takes the directory of an
+/// - Its marker is durable before the source is read, so a node never takes the directory of an
 ///   interrupted restore for a new one.
-/// - The mark becomes the identity in one rename. No node has ever run in a marked directory, so
+/// - The marker becomes the identity in one rename. No node has ever run in a marked directory, so
 ///   the next restore may delete what it finds there.
-/// - The mark is locked, so that the files of a running restore are not deleted.
+/// - The marker is locked, so that the files of a running restore are not deleted.
 struct RestoreTarget<'a> {
     dir: &'a Path,
     /// The open file [`RESTORE_MARK`], which holds the lock.
-    mark: File,
+    marker: File,
     /// True if the directory existed before this restore.
     had_directory: bool,
-    /// True if an interrupted restore had left its mark.
-    had_mark: bool,
+    /// True if an interrupted restore had left its marker.
+    had_marker: bool,
 }
 
 impl<'a> RestoreTarget<'a> {
     /// Marks a directory that is missing or empty, or has only an interrupted restore.
-    fn claim(dir: &'a Path) -> Result<Self, RestoreError> {
+    fn lock(dir: &'a Path) -> Result<Self, RestoreError> {
         let unusable = |source| RestoreError::unusable(dir, source);
         let had_directory = SystemDisk.exists(dir).map_err(unusable)?;
         SystemDisk.create_directory(dir).map_err(unusable)?;
 
-        // Without a mark, files with the same names may be the data of a node. A new volume has the
+        // Without a marker, files with the same names may be the data of a node. A new volume has the
         // directory `lost+found`.
         let files = SystemDisk.list(dir).map_err(unusable)?;
-        let mark_path = dir.join(RESTORE_MARK);
-        let had_mark = files.contains(&mark_path);
+        let marker_path = dir.join(RESTORE_MARK);
+        let had_marker = files.contains(&marker_path);
         for file in &files {
-            let is_restored =
-                *file == mark_path || RESTORED.iter().any(|name| file.ends_with(name));
-            let is_leftover = had_mark && is_restored;
+            let is_written_by_restore =
+                *file == marker_path || RESTORED.iter().any(|name| file.ends_with(name));
+            let is_leftover = had_marker && is_written_by_restore;
             if !is_leftover && !file.ends_with("lost+found") {
                 return Err(RestoreError::NotEmpty { dir: dir.display().to_string() });
             }
         }
 
-        let mark = File::options().append(true).create(true).open(&mark_path).map_err(unusable)?;
-        let is_locked = match mark.try_lock() {
+        let marker =
+            File::options().append(true).create(true).open(&marker_path).map_err(unusable)?;
+        let is_locked = match marker.try_lock() {
             Ok(()) => true,
             Err(TryLockError::WouldBlock) => false,
             Err(TryLockError::Error(source)) => return Err(unusable(source)),
@@ -212,46 +215,46 @@ impl<'a> RestoreTarget<'a> {
             return Err(RestoreError::Running { dir: dir.display().to_string() });
         }
 
-        // The mark must be durable before any other file is written.
+        // The marker must be durable before any other file is written.
         SystemDisk.sync_directory(dir).map_err(unusable)?;
-        let target = Self { dir, mark, had_directory, had_mark };
+        let target = Self { dir, marker, had_directory, had_marker };
         target.clear().map_err(unusable)?;
         Ok(target)
     }
 
-    /// Deletes what a restore has written, including an unfinished identity in the mark.
+    /// Deletes what a restore has written, including an unfinished identity in the marker.
     fn clear(&self) -> io::Result<()> {
         for path in RESTORED.map(|name| self.dir.join(name)) {
             if path.is_dir() { fs::remove_dir_all(path)? } else { SystemDisk.remove(&path)? }
         }
-        self.mark.set_len(0)
+        self.marker.set_len(0)
     }
 
-    /// Turns the mark into the identity, after which a node can start.
-    fn finish(&self, cluster: String, member: ClusterMember) -> io::Result<()> {
+    /// Turns the marker into the identity, after which a node can start.
+    fn commit(&self, cluster: String, member: ClusterMember) -> io::Result<()> {
         // The content is synced before the rename, so that a power failure cannot leave an empty
         // identity.
-        (&self.mark).write_all(&identity::encode_restored(cluster, member)?)?;
-        self.mark.sync_data()?;
+        (&self.marker).write_all(&identity::encode_restored(cluster, member)?)?;
+        self.marker.sync_data()?;
 
         fs::rename(self.dir.join(RESTORE_MARK), self.dir.join(IDENTITY_FILE))?;
         SystemDisk.sync_directory(self.dir)
     }
 
-    /// Removes what this restore has created. The mark of an earlier restore stays.
-    fn abandon(&self) -> io::Result<()> {
-        // If only the last sync has failed, the mark is already the identity. That is undone first,
+    /// Removes what this restore has created. The marker of an earlier restore stays.
+    fn roll_back(&self) -> io::Result<()> {
+        // If only the last sync has failed, the marker is already the identity. That is undone first,
         // because an identity without data would block both a node and the next restore.
-        let mark_path = self.dir.join(RESTORE_MARK);
-        if !SystemDisk.exists(&mark_path)? {
-            fs::rename(self.dir.join(IDENTITY_FILE), &mark_path)?;
+        let marker_path = self.dir.join(RESTORE_MARK);
+        if !SystemDisk.exists(&marker_path)? {
+            fs::rename(self.dir.join(IDENTITY_FILE), &marker_path)?;
             SystemDisk.sync_directory(self.dir)?;
         }
 
-        // The mark goes after the data, so that a crash in between leaves an interrupted restore.
+        // The marker goes after the data, so that a crash in between leaves an interrupted restore.
         self.clear()?;
-        if !self.had_mark {
-            SystemDisk.remove(&mark_path)?;
+        if !self.had_marker {
+            SystemDisk.remove(&marker_path)?;
         }
 
         if self.had_directory { Ok(()) } else { fs::remove_dir(self.dir) }
@@ -270,7 +273,7 @@ struct SourceState {
 }
 
 /// Writes the files of the new cluster's first node into a claimed directory.
-async fn fill(
+async fn write_new_cluster(
     source: Source<'_>,
     target: &RestoreTarget<'_>,
     name: Option<String>,
@@ -295,11 +298,11 @@ async fn fill(
 
     let cluster = format!("{:016x}", rand::random::<u64>());
     let member = first_member(name.or(old.name), peer);
-    let owner = DataOwner { cluster: cluster.clone(), node: 1 };
+    let owner = DataOwner { cluster: cluster.clone(), node: FIRST_NODE };
     backup::restore(dir, &owner, &member, table, old.term + 1).await?;
 
     // The identity comes last, because a node can start as soon as it exists.
-    target.finish(cluster.clone(), member).map_err(|error| RestoreError::unusable(dir, error))?;
+    target.commit(cluster.clone(), member).map_err(|error| RestoreError::unusable(dir, error))?;
     Ok(Restored { cluster, from: (old.cluster, old_revision), revision, longest_leases, leases })
 }
 
@@ -327,25 +330,25 @@ fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
 fn first_revision(
     now: SystemTime,
     written_at: Option<SystemTime>,
-    revision: u64,
-    above: Option<u64>,
+    source_revision: u64,
+    revision_above: Option<u64>,
 ) -> Result<u64, RestoreError> {
-    let micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
+    let now_micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
 
     // The operator vouches for a number, unless the source itself proves it too low.
-    if let Some(above) = above
-        && above >= revision
+    if let Some(above) = revision_above
+        && above >= source_revision
     {
-        return Ok(above.max(micros));
+        return Ok(above.max(now_micros));
     }
 
     // A clock that is behind the source is wrong, and may also be behind an earlier restore.
-    let is_clock_behind = micros <= revision || written_at.is_some_and(|at| at > now);
+    let is_clock_behind = now_micros <= source_revision || written_at.is_some_and(|at| at > now);
     if is_clock_behind {
-        return Err(RestoreError::ClockBehind { revision });
+        return Err(RestoreError::ClockBehind { revision: source_revision });
     }
 
-    Ok(micros)
+    Ok(now_micros)
 }
 
 fn read_backup(file: &Path) -> Result<SourceState, BackupError> {
@@ -369,7 +372,8 @@ async fn read_survivor(data: &Path, target: &Path) -> Result<SourceState, Restor
         Err(error) => Err(error),
     };
     fs::remove_dir_all(&copy).map_err(unusable)?;
-    let Survivor { table, term } = survivor.map_err(|error| survivor_error(error, data, target))?;
+    let Survivor { table, term } =
+        survivor.map_err(|error| translate_survivor_error(error, data, target))?;
 
     let written_at = fs::metadata(data.join("raft/journal")).and_then(|wal| wal.modified()).ok();
     Ok(SourceState { cluster, name: Some(name), term, written_at, table })
@@ -403,7 +407,7 @@ fn read_survivor_identity(data: &Path) -> Result<StoredIdentity, RestoreError> {
 
 /// Translates an error from copying or opening a survivor's files. Its own advice would point the
 /// operator to `--data` or back to this command.
-fn survivor_error(error: RaftStartError, data: &Path, target: &Path) -> RestoreError {
+fn translate_survivor_error(error: RaftStartError, data: &Path, target: &Path) -> RestoreError {
     match error {
         RaftStartError::InUse { .. } => {
             RestoreError::SurvivorRuns { dir: data.display().to_string() }
@@ -427,26 +431,28 @@ fn survivor_error(error: RaftStartError, data: &Path, target: &Path) -> RestoreE
 fn copy_survivor(data: &Path, copy: &Path, owner: &DataOwner) -> Result<(), RaftStartError> {
     // The lock is held until the copy is complete. If the file is missing, no node is running.
     let lock = File::open(data.join("raft/lock"));
-    if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
+    if let Ok(file) = &lock
+        && let Err(TryLockError::WouldBlock) = file.try_lock_shared()
+    {
         return Err(RaftStartError::InUse { path: data.to_owned() });
     }
 
     // If `cp` has never claimed the directory, there is nothing to copy.
-    let is_claimed = owner.check(&SystemDisk, data)?;
-    if !is_claimed {
+    let has_cp_data = owner.check(&SystemDisk, data)?;
+    if !has_cp_data {
         return Ok(());
     }
 
     let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
     for part in ["raft", "snap"] {
-        copy_all(&data.join(part), &copy.join(part)).map_err(unusable)?;
+        copy_recursively(&data.join(part), &copy.join(part)).map_err(unusable)?;
     }
     owner.claim(&SystemDisk, copy).map_err(unusable)?;
     Ok(())
 }
 
 /// Copies a file or a directory, without its permissions: the source may be read-only.
-fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_recursively(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
         io::copy(&mut File::open(from)?, &mut File::create(to)?)?;
         return Ok(());
@@ -455,7 +461,7 @@ fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
-        copy_all(&from.join(&name), &to.join(&name))?;
+        copy_recursively(&from.join(&name), &to.join(&name))?;
     }
     Ok(())
 }
@@ -467,15 +473,15 @@ mod tests {
     #[test]
     fn s6_a_restore_that_fails_after_its_rename_can_be_repeated() {
         let dir = tempfile::tempdir().unwrap();
-        let target = RestoreTarget::claim(dir.path()).unwrap();
+        let target = RestoreTarget::lock(dir.path()).unwrap();
 
         // A failure of the last sync leaves the same files as a success.
-        target.finish("blue".to_owned(), first_member(Some("a".to_owned()), "a:7501")).unwrap();
-        target.abandon().unwrap();
+        target.commit("blue".to_owned(), first_member(Some("a".to_owned()), "a:7501")).unwrap();
+        target.roll_back().unwrap();
         drop(target);
 
         assert!(!dir.path().join(IDENTITY_FILE).exists());
-        RestoreTarget::claim(dir.path()).unwrap();
+        RestoreTarget::lock(dir.path()).unwrap();
     }
 
     #[test]

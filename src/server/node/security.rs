@@ -16,7 +16,7 @@ use std::sync::Arc;
 use clap::Args;
 
 use super::flags::number;
-use super::reload::{Checks, FileReloader};
+use super::reload::{FileReloader, Validation};
 use crate::http::ServeOptions;
 use crate::metrics::{FileGauges, Meter};
 use crate::net::cluster_key::ClusterKeys;
@@ -220,7 +220,7 @@ impl Security {
     }
 
     /// Reads the files for connections between nodes, and adds them to the reloader.
-    pub(super) fn open_peers(
+    pub(super) fn load_peer_files(
         &self,
         node_name: String,
         reloader: &mut FileReloader,
@@ -232,18 +232,18 @@ impl Security {
 
         let files = vec![cert.clone(), key.clone(), ca.clone()];
         let expiries = meter.certificates.clone();
-        let tls = reloader.add("peer-cert", files, move |checks| {
+        let tls = reloader.watch("peer-cert", files, move |validation| {
             let tls = PeerTls::read(&cert, &key, &ca, &node_name)?;
-            if checks == Checks::All {
+            if validation == Validation::Full {
                 tls.verify(&cert, &ca)?;
             }
 
-            note_expiry(&expiries, "peer-cert", &cert);
-            note_expiry(&expiries, "peer-ca", &ca);
+            record_expiry(&expiries, "peer-cert", &cert);
+            record_expiry(&expiries, "peer-ca", &ca);
             Ok::<_, TlsError>(tls)
         });
 
-        let keys = reloader.add("cluster-key-file", vec![cluster_key.clone()], move |_| {
+        let keys = reloader.watch("cluster-key-file", vec![cluster_key.clone()], move |_| {
             read_cluster_keys(&cluster_key)
                 .map_err(|error| format!("--cluster-key-file {}: {error}", cluster_key.display()))
         });
@@ -253,23 +253,23 @@ impl Security {
     }
 
     /// Reads the TLS files and the credentials for clients, and adds them to the reloader.
-    pub(super) fn open_http(
+    pub(super) fn load_client_files(
         &self,
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<(ServeOptions, Option<CurrentCredentials>), String> {
         let mut options = ServeOptions::default();
         if let Some(files) = self.http_tls.clone() {
-            let tls = open_http_tls(files, reloader, meter);
+            let tls = load_http_tls(files, reloader, meter);
             options.tls = Some(tls.map_err(|error| format!("TLS for clients: {error}"))?);
         }
 
-        let credentials = self.open_credentials(reloader)?;
+        let credentials = self.load_credentials(reloader)?;
         Ok((options, credentials))
     }
 
     /// Returns the credentials, or `None` if this node accepts clients without an access token.
-    fn open_credentials(
+    fn load_credentials(
         &self,
         reloader: &mut FileReloader,
     ) -> Result<Option<CurrentCredentials>, String> {
@@ -291,12 +291,12 @@ impl Security {
         let salvage = move || Credentials::salvage(&read_lossy(&path).ok()?);
 
         let current =
-            reloader.add_with_salvage("credentials", vec![file.clone()], read, salvage)?;
+            reloader.watch_with_salvage("credentials", vec![file.clone()], read, salvage)?;
         Ok(Some(current))
     }
 }
 
-fn open_http_tls(
+fn load_http_tls(
     HttpTlsFiles { cert, key, client_ca }: HttpTlsFiles,
     reloader: &mut FileReloader,
     meter: &Meter,
@@ -305,15 +305,15 @@ fn open_http_tls(
     files.extend(client_ca.clone());
     let expiries = meter.certificates.clone();
 
-    reloader.add("tls-cert", files, move |checks| {
-        if checks == Checks::All {
+    reloader.watch("tls-cert", files, move |validation| {
+        if validation == Validation::Full {
             tls::verify_http_certificate(&cert)?;
         }
         let tls = HttpTls::read(&cert, &key, client_ca.as_deref())?;
 
-        note_expiry(&expiries, "tls-cert", &cert);
+        record_expiry(&expiries, "tls-cert", &cert);
         if let Some(client_ca) = &client_ca {
-            note_expiry(&expiries, "tls-client-ca", client_ca);
+            record_expiry(&expiries, "tls-client-ca", client_ca);
         }
         Ok(tls)
     })
@@ -336,7 +336,7 @@ fn read_lossy(file: &Path) -> std::io::Result<String> {
 }
 
 /// Records in the metrics when the certificate of a flag expires.
-fn note_expiry(expiries: &FileGauges, flag: &'static str, certificate: &Path) {
+fn record_expiry(expiries: &FileGauges, flag: &'static str, certificate: &Path) {
     if let Some(expires_at) = tls::expiry(certificate) {
         expiries.note(flag, expires_at);
     }

@@ -36,9 +36,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 enum Finding {
     ThisNode,
     /// The node is in this cluster, or in none.
-    Harmless,
+    NoOtherCluster,
     /// The node has not said which cluster it is in, for this reason.
-    Unknown(String),
+    Undetermined(String),
     /// The node with this name is in another cluster.
     OtherCluster(String),
 }
@@ -49,7 +49,7 @@ impl Finding {
             DialError::Unreachable(_) => "it does not respond: start it, or check the network",
             DialError::Rejected(reason) => reason,
         };
-        Self::Unknown(reason.to_owned())
+        Self::Undetermined(reason.to_owned())
     }
 }
 
@@ -68,7 +68,7 @@ pub struct SeedCheck {
     /// The identity at startup. During log replay, the store temporarily has old memberships.
     at_start: StoredIdentity,
     /// Returns this node's part of a handshake, for an address that it advertises.
-    info_at: Box<dyn Fn(String) -> NodeInfo + Send + Sync>,
+    build_node_info: Box<dyn Fn(String) -> NodeInfo + Send + Sync>,
     /// The findings by the addresses that the seeds have resolved to.
     findings: BTreeMap<String, Finding>,
     /// The reason why this node must not serve, if there is one.
@@ -83,7 +83,7 @@ impl SeedCheck {
         transport: PeerTransport,
         config: Arc<Config>,
         identity: Arc<IdentityStore>,
-        info_at: impl Fn(String) -> NodeInfo + Send + Sync + 'static,
+        build_node_info: impl Fn(String) -> NodeInfo + Send + Sync + 'static,
     ) -> Self {
         let check = Self {
             env,
@@ -91,7 +91,7 @@ impl SeedCheck {
             config,
             at_start: identity.current(),
             identity,
-            info_at: Box::new(info_at),
+            build_node_info: Box::new(build_node_info),
             findings: BTreeMap::new(),
             suspension: watch::Sender::default(),
         };
@@ -101,7 +101,7 @@ impl SeedCheck {
             check.identity.set_dialled_by(None);
         }
 
-        if let Some(reason) = objection_to_dial(&check.identity.current()) {
+        if let Some(reason) = suspension_for_foreign_dial(&check.identity.current()) {
             tracing::warn!("this server does not serve: {reason}");
             check.suspension.send_replace(Some(reason));
         } else if check.may_be_accidental() && check.has_other_seeds() {
@@ -136,12 +136,12 @@ impl SeedCheck {
                 return;
             }
 
-            let dialled = rejections.wait_for(|all| all.foreign.is_some()).await;
-            let Ok(member) = dialled.map(|all| all.foreign.clone()) else { return };
+            let dialled = rejections.wait_for(|rejections| rejections.foreign.is_some()).await;
+            let Ok(dialler) = dialled.map(|rejections| rejections.foreign.clone()) else { return };
 
             // The dial is stored, because the other cluster may be out of reach after a restart.
-            identity.set_dialled_by(member);
-            if let Some(reason) = objection_to_dial(&identity.current()) {
+            identity.set_dialled_by(dialler);
+            if let Some(reason) = suspension_for_foreign_dial(&identity.current()) {
                 tracing::warn!("this server does not serve: {reason}");
                 suspension.send_replace(Some(reason));
             }
@@ -183,13 +183,13 @@ impl SeedCheck {
 
         // This node corrects its own address first, because the probes below advertise it.
         if let Some((address, _)) = nodes.iter().find(|(_, reply)| self.is_me(reply)) {
-            self.locate_self(address).await;
+            self.update_own_address(address).await;
         }
 
-        self.note_findings(&surveys);
+        self.update_findings(&surveys);
         self.update_suspension();
 
-        let probes = nodes.iter().map(|(address, reply)| self.locate_peer(address, reply));
+        let probes = nodes.iter().map(|(address, reply)| self.update_peer_address(address, reply));
         join_all(probes).await;
     }
 
@@ -202,8 +202,8 @@ impl SeedCheck {
     }
 
     fn has_other_seeds(&self) -> bool {
-        let own = self.transport.own_info().peer;
-        self.config.seeds.iter().any(|seed| *seed != own)
+        let own_address = self.transport.own_info().peer;
+        self.config.seeds.iter().any(|seed| *seed != own_address)
     }
 
     fn is_me(&self, reply: &SeedReply) -> bool {
@@ -232,14 +232,14 @@ impl SeedCheck {
     }
 
     /// Updates the findings from one round of requests, which has one survey for each seed.
-    fn note_findings(&mut self, surveys: &[SeedSurvey]) {
+    fn update_findings(&mut self, surveys: &[SeedSurvey]) {
         debug_assert_eq!(surveys.len(), self.config.seeds.len(), "one survey for each seed");
 
-        // `Unknown` lasts for only one round, because the address may have left DNS since.
-        self.findings.retain(|_, finding| !matches!(finding, Finding::Unknown(_)));
+        // `Undetermined` lasts for only one round, because the address may have left DNS since.
+        self.findings.retain(|_, finding| !matches!(finding, Finding::Undetermined(_)));
 
         for (address, reply) in surveys.iter().flat_map(|survey| &survey.nodes) {
-            self.note_reply(address, reply);
+            self.record_reply(address, reply);
         }
 
         let own_address = self.transport.own_info().peer;
@@ -256,7 +256,7 @@ impl SeedCheck {
         }
     }
 
-    fn note_reply(&mut self, address: &str, reply: &SeedReply) {
+    fn record_reply(&mut self, address: &str, reply: &SeedReply) {
         let finding = self.classify(reply);
 
         // A cluster of one is suspended instead, and logs the reason for that.
@@ -287,17 +287,17 @@ impl SeedCheck {
 
         match &reply.response {
             SeedResponse::OtherCluster => Finding::OtherCluster(reply.name.clone()),
-            SeedResponse::Wait(reason) => Finding::Unknown(reason.clone()),
+            SeedResponse::Wait(reason) => Finding::Undetermined(reason.clone()),
             SeedResponse::Member(_)
             | SeedResponse::Leader { .. }
             | SeedResponse::Empty { .. }
-            | SeedResponse::Bootstrapping(_) => Finding::Harmless,
+            | SeedResponse::Bootstrapping(_) => Finding::NoOtherCluster,
         }
     }
 
     /// Suspends or resumes this node according to the findings, and logs any change.
     fn update_suspension(&self) {
-        let reason = self.objection();
+        let reason = self.suspension_reason();
         let previous = self.suspension.send_replace(reason.clone());
         if reason == previous {
             return;
@@ -312,9 +312,9 @@ impl SeedCheck {
     }
 
     /// Returns the reason why this node must not serve, if there is one (protocol T11).
-    fn objection(&self) -> Option<String> {
+    fn suspension_reason(&self) -> Option<String> {
         // No finding can outweigh a dial from another cluster.
-        if let Some(reason) = objection_to_dial(&self.identity.current()) {
+        if let Some(reason) = suspension_for_foreign_dial(&self.identity.current()) {
             return Some(reason);
         }
 
@@ -322,10 +322,10 @@ impl SeedCheck {
             return None;
         }
 
-        let doubt = self.find_doubt()?;
+        let sign = self.find_sign_of_other_cluster()?;
         let StoredIdentity { name, cluster, .. } = &self.at_start;
         Some(format!(
-            "server {name} is a cluster of one, and {doubt}. To join the cluster of its seeds, \
+            "server {name} is a cluster of one, and {sign}. To join the cluster of its seeds, \
              restart server {name} with an empty --data, which discards its entries. Only if its \
              own cluster is the one to keep, and no other cluster is in use, restart it with \
              --cluster-id {cluster}"
@@ -333,7 +333,7 @@ impl SeedCheck {
     }
 
     /// Returns the strongest sign that the seeds of this cluster of one are in another cluster.
-    fn find_doubt(&self) -> Option<String> {
+    fn find_sign_of_other_cluster(&self) -> Option<String> {
         for (address, finding) in &self.findings {
             if let Finding::OtherCluster(name) = finding {
                 return Some(format!("its seed {name} at {address} belongs to another cluster"));
@@ -347,7 +347,7 @@ impl SeedCheck {
 
         // A firewall may be hiding the other cluster.
         for (address, finding) in &self.findings {
-            if let Finding::Unknown(reason) = finding {
+            if let Finding::Undetermined(reason) = finding {
                 return Some(format!(
                     "it waits to learn the cluster of its seed at {address} ({reason})"
                 ));
@@ -357,8 +357,8 @@ impl SeedCheck {
         // DNS may not have the addresses of the other servers yet.
         let others = self.findings.values().filter(|finding| !matches!(finding, Finding::ThisNode));
         let found = 1 + others.count();
-        let at_least = if self.has_other_seeds() { 2 } else { 1 };
-        let expected = self.config.expected_nodes().unwrap_or(at_least);
+        let expected_by_default = if self.has_other_seeds() { 2 } else { 1 };
+        let expected = self.config.expected_nodes().unwrap_or(expected_by_default);
         if found < expected {
             return Some(format!("its seeds lead to only {found} of at least {expected} servers"));
         }
@@ -368,7 +368,7 @@ impl SeedCheck {
 
     /// Advertises the address at which the seeds lead to this node, if the IP address on record
     /// does not lead other machines here. A container often gets a new address with each start.
-    async fn locate_self(&self, found: &str) {
+    async fn update_own_address(&self, found: &str) {
         let advertised = self.transport.own_info().peer;
 
         // An address from the flags is the operator's choice, and a host name moves with its host.
@@ -388,7 +388,8 @@ impl SeedCheck {
              there"
         );
         let versions = self.transport.own_info().versions;
-        self.transport.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });
+        self.transport
+            .set_own_info(NodeInfo { versions, ..(self.build_node_info)(found.to_owned()) });
     }
 
     /// Returns whether other machines should dial this node at `found` instead of `advertised`.
@@ -405,7 +406,7 @@ impl SeedCheck {
 
     /// Dials a member where a seed leads to it, unless it responds at its known address. The probe
     /// also carries this node's address to the member, so that all nodes can move at the same time.
-    async fn locate_peer(&self, found: &str, reply: &SeedReply) {
+    async fn update_peer_address(&self, found: &str, reply: &SeedReply) {
         let Some(id) = self.identity.current().member_named(&reply.name) else { return };
 
         // A node of another cluster may have the same name as a member.
@@ -413,7 +414,10 @@ impl SeedCheck {
             return;
         }
 
-        if !self.transport.probe(id, found, Instant::now() + RESPONSE_TIMEOUT).await {
+        // The probe dials the member's known address, if there is one.
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let is_reachable = self.transport.probe(id, found, deadline).await;
+        if !is_reachable {
             self.transport.relocate(id, reply.incarnation, found).await;
         }
     }
@@ -429,7 +433,7 @@ fn has_always_been_alone(identity: &StoredIdentity) -> bool {
 }
 
 /// Returns why a node must not serve, if another cluster counts it as a member.
-fn objection_to_dial(identity: &StoredIdentity) -> Option<String> {
+fn suspension_for_foreign_dial(identity: &StoredIdentity) -> Option<String> {
     if !has_always_been_alone(identity) {
         return None;
     }

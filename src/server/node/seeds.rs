@@ -137,7 +137,12 @@ impl SeedSurvey {
     /// Sorts the results of all addresses into distinct nodes and failures.
     fn from_results(results: Vec<(SocketAddr, Result<SeedReply, DialError>)>) -> Self {
         let responding = results.iter().filter(|(_, result)| result.is_ok());
-        let families = responding.map(|(address, _)| address.is_ipv4()).collect::<BTreeSet<_>>();
+        let ipv4_responds = responding.clone().any(|(address, _)| address.is_ipv4());
+        let ipv6_responds = responding.clone().any(|(address, _)| address.is_ipv6());
+        let has_unused_ip_version = |address: SocketAddr| match address {
+            SocketAddr::V4(_) => ipv6_responds && !ipv4_responds,
+            SocketAddr::V6(_) => ipv4_responds && !ipv6_responds,
+        };
 
         let mut survey = Self::default();
         for (address, result) in results {
@@ -148,7 +153,7 @@ impl SeedSurvey {
 
                 // A name often has addresses of both IP versions, although the nodes listen on only
                 // one. A failure in the unused version is no sign of a further node.
-                Err(_) if families.len() == 1 && !families.contains(&address.is_ipv4()) => {}
+                Err(_) if has_unused_ip_version(address) => {}
                 Err(error) => survey.failures.push((address.to_string(), error)),
             }
         }
@@ -194,6 +199,7 @@ pub async fn survey(
 
 /// Returns the addresses of a seed, in an order that does not depend on the name server.
 async fn resolve(transport: &PeerTransport, seed: &str) -> io::Result<BTreeSet<SocketAddr>> {
-    let addresses = timeout(RESOLVE_TIMEOUT, transport.resolve(seed)).await??;
+    let resolved = timeout(RESOLVE_TIMEOUT, transport.resolve(seed)).await?;
+    let addresses = resolved?;
     Ok(addresses.iter().copied().collect())
 }

@@ -37,7 +37,7 @@ pub struct SelfCheck {
 }
 
 struct FinishedCheck {
-    began: Instant,
+    started_at: Instant,
     result: CheckResult,
 }
 
@@ -53,19 +53,19 @@ impl SelfCheck {
         cp: &CpSlot,
         members: Vec<NodeStatus>,
     ) -> CheckResult {
-        let arrived = Instant::now();
+        let called_at = Instant::now();
         let mut last = self.last.lock().await;
 
         // A check that began while this call waited for the lock is recent enough to be shared.
         if let Some(check) = last.as_ref()
-            && check.began > arrived
+            && check.started_at > called_at
         {
             return check.result.clone();
         }
 
-        let began = Instant::now();
-        let result = self.check(transport, cp, &members, began + self.timeout).await;
-        *last = Some(FinishedCheck { began, result: result.clone() });
+        let started_at = Instant::now();
+        let result = self.check(transport, cp, &members, started_at + self.timeout).await;
+        *last = Some(FinishedCheck { started_at, result: result.clone() });
         result
     }
 
@@ -79,18 +79,19 @@ impl SelfCheck {
         deadline: Instant,
     ) -> CheckResult {
         let peers = members.iter().filter(|member| member.state != PeerState::Me);
-        let exchanges = peers.map(async |peer| {
-            exchange_message(transport, peer, deadline).await.map_err(|reason| (peer.id, reason))
+        let link_checks = peers.map(async |peer| {
+            check_link(transport, peer, deadline).await.map_err(|reason| (peer.id, reason))
         });
-        let (written, exchanged) = join(self.write(cp, deadline), join_all(exchanges)).await;
-        written?;
+        let (write_result, link_results) =
+            join(self.check_write(cp, deadline), join_all(link_checks)).await;
+        write_result?;
 
-        let unreachable = exchanged.into_iter().filter_map(Result::err).collect();
+        let unreachable = link_results.into_iter().filter_map(Result::err).collect();
         Ok(SelfCheckBody { node: transport.identity().node, unreachable })
     }
 
     /// Commits a command that changes nothing, and waits until this node's disk has it.
-    async fn write(&self, cp: &CpSlot, deadline: Instant) -> Result<(), FailureReason> {
+    async fn check_write(&self, cp: &CpSlot, deadline: Instant) -> Result<(), FailureReason> {
         // No lease has this random id, so its revocation passes through the log without effect.
         let lease = format!("check-{:016x}", self.env.random()).parse().expect("the id is valid");
         let revoke = Action::RevokeLease { lease, by: None };
@@ -103,7 +104,7 @@ impl SelfCheck {
 }
 
 /// Opens a new connection to a peer, which echoes a large message. The error is for the operator.
-async fn exchange_message(
+async fn check_link(
     transport: &PeerTransport,
     peer: &NodeStatus,
     deadline: Instant,
@@ -119,11 +120,11 @@ async fn exchange_message(
 
     // After a failure, the stage that the attempt has reached decides the advice.
     let address = &peer.peer;
-    let mut reached = Measurement::NoConnection;
-    match timeout_at(deadline, transport.try_link(peer.id, address, &mut reached)).await {
+    let mut progress = Measurement::NoConnection;
+    match timeout_at(deadline, transport.try_link(peer.id, address, &mut progress)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(DialError::Rejected(reason))) => Err(reason),
-        _ if reached == Measurement::NoConnection => {
+        _ if progress == Measurement::NoConnection => {
             Err(format!("a new connection to {address} fails: check DNS, the firewall and the MTU"))
         }
         _ => Err(format!("{address} accepts a connection, but large packets fail: check the MTU")),

@@ -16,33 +16,35 @@ use crate::raft::RaftConfig;
 use crate::raft::replication::autopilot::DeadMemberPolicy;
 use crate::raft::storage::log::store::LogLimits;
 
+const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 4;
+
 /// Returns the part of this node's handshake information that comes from its flags and data
 /// directory.
 pub fn own_info(
     config: &Config,
     identity: &StoredIdentity,
-    http: SocketAddr,
-    peer: String,
+    http_listener: SocketAddr,
+    peer_address: String,
 ) -> NodeInfo {
     NodeInfo {
         name: identity.name.clone(),
         release: RELEASE.to_owned(),
         versions: config.versions,
         disk: identity.disk,
-        http: advertised_url(config, http, &peer),
-        peer,
+        http: advertised_http_url(config, http_listener, &peer_address),
+        peer: peer_address,
         ..NodeInfo::default()
     }
 }
 
 /// Returns the URL at which clients reach this node, given its HTTP listener and peer address.
-fn advertised_url(config: &Config, listener: SocketAddr, peer: &str) -> String {
+fn advertised_http_url(config: &Config, listener: SocketAddr, peer_address: &str) -> String {
     if let Some(url) = &config.advertise_http {
         return url.clone();
     }
 
     // A node that listens on all addresses is reached at the host that its peers dial.
-    let address = match peer.rsplit_once(':') {
+    let address = match peer_address.rsplit_once(':') {
         Some((host, _)) if listener.ip().is_unspecified() => format!("{host}:{}", listener.port()),
         _ => listener.to_string(),
     };
@@ -50,7 +52,11 @@ fn advertised_url(config: &Config, listener: SocketAddr, peer: &str) -> String {
 }
 
 /// Returns the address at which peers should dial this node's listener.
-pub fn advertised(config: &Config, identity: &StoredIdentity, listener: SocketAddr) -> String {
+pub fn advertised_peer_address(
+    config: &Config,
+    identity: &StoredIdentity,
+    listener: SocketAddr,
+) -> String {
     if let Some(address) = &config.advertise_peer {
         return address.clone();
     }
@@ -80,7 +86,7 @@ pub fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> R
     // One flag scales all timers, so that four heartbeats always fit into an election timeout.
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
-    raft.timing.heartbeat = config.election_timeout / 4;
+    raft.timing.heartbeat = config.election_timeout / HEARTBEATS_PER_ELECTION_TIMEOUT;
 
     let min_voters = config.min_voters;
     raft.dead_members =
@@ -90,11 +96,12 @@ pub fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> R
     raft.log_limits.cache_bytes = budget.log_cache();
 
     // The simulation lowers the thresholds, so that a short run reaches snapshots and compaction.
-    if let Some(tiny) = config.thresholds {
-        raft.snapshot_every = tiny.snapshot_every;
-        raft.log_kept = tiny.log_kept;
-        raft.log_bytes_max = tiny.log_bytes;
-        raft.log_limits = LogLimits { cache_bytes: tiny.cache_bytes, wal_bytes: tiny.wal_bytes };
+    if let Some(thresholds) = config.thresholds {
+        raft.snapshot_every = thresholds.snapshot_every;
+        raft.log_kept = thresholds.log_kept;
+        raft.log_bytes_max = thresholds.log_bytes;
+        raft.log_limits =
+            LogLimits { cache_bytes: thresholds.cache_bytes, wal_bytes: thresholds.wal_bytes };
     }
     raft
 }
@@ -115,9 +122,9 @@ pub fn gossip_config(
     // The API is served only once `cp` has started too, which a slow disk can delay.
     gossip.is_open_to_clients = false;
 
-    if let Some(tiny) = config.thresholds {
-        gossip.kept_operations = tiny.kept_operations;
-        gossip.page_bytes = tiny.page_bytes;
+    if let Some(thresholds) = config.thresholds {
+        gossip.kept_operations = thresholds.kept_operations;
+        gossip.page_bytes = thresholds.page_bytes;
     }
     gossip
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::env::disk::{Disk, DiskFile};
 
-const FILE: &str = "starts";
+const FILE_NAME: &str = "starts";
 const ID_LEN: usize = size_of::<u64>();
 
 /// The file with a random id for each start.
@@ -27,7 +27,7 @@ pub struct StartsFile {
 impl StartsFile {
     /// Opens or creates the file. Returns `None` if another process has locked it.
     pub fn lock(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
-        let path = dir.join(FILE);
+        let path = dir.join(FILE_NAME);
         let file = disk.open(&path)?;
         if !file.try_lock()? {
             return Ok(None);
@@ -39,11 +39,11 @@ impl StartsFile {
     }
 
     /// Appends the id of this start, and returns all ids once it is durable. Call this only once.
-    pub fn add(&mut self, disk: &dyn Disk, start: u64) -> io::Result<Vec<u64>> {
+    pub fn append(&mut self, disk: &dyn Disk, start: u64) -> io::Result<Vec<u64>> {
         let bytes = disk.read(&self.path)?;
 
         // A power failure can leave a partial id, which no peer has seen. It is overwritten.
-        let (ids, _) = bytes.as_chunks::<ID_LEN>();
+        let (ids, _partial_id) = bytes.as_chunks::<ID_LEN>();
         let end = (ids.len() * ID_LEN) as u64;
         self.file.write_at(&start.to_le_bytes(), end)?;
         self.file.sync()?;
@@ -60,12 +60,12 @@ mod tests {
     #[test]
     fn a_torn_id_does_not_affect_other_ids() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(FILE), [&7_u64.to_le_bytes()[..], b"torn"].concat())
+        std::fs::write(dir.path().join(FILE_NAME), [&7_u64.to_le_bytes()[..], b"torn"].concat())
             .unwrap();
         let mut file = StartsFile::lock(&SystemDisk, dir.path()).unwrap().unwrap();
-        assert_eq!(file.add(&SystemDisk, 8).unwrap(), [7, 8]);
+        assert_eq!(file.append(&SystemDisk, 8).unwrap(), [7, 8]);
         assert_eq!(
-            std::fs::read(dir.path().join(FILE)).unwrap(),
+            std::fs::read(dir.path().join(FILE_NAME)).unwrap(),
             [7, 8].map(u64::to_le_bytes).concat()
         );
         assert!(StartsFile::lock(&SystemDisk, dir.path()).unwrap().is_none());

@@ -31,7 +31,7 @@ use super::relay::Relay;
 use super::reload::FileReloader;
 use super::seed_check::SeedCheck;
 use super::self_check::SelfCheck;
-use super::settings::{advertised, gossip_config, own_info, raft_config};
+use super::settings::{advertised_peer_address, gossip_config, own_info, raft_config};
 use super::starts::StartsFile;
 use crate::delivery::MessageRouter;
 use crate::env::Env;
@@ -102,9 +102,9 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
 
     // The watch misses the deletion of a file that it has never seen. It has to see the files of
     // `cp` before the first client's write.
-    waiting_for_disk(directory.check(), &node.config.data, &node.waiting).await;
+    report_if_slow(directory.check(), &node.config.data, &node.unready_reason).await;
 
-    let removed = node.follow_cluster(identity.node, &view, seed_requests);
+    let removed = node.spawn_cluster_tasks(identity.node, &view, seed_requests);
     let service = node.build_service(&view, peers.addresses);
     Ok(node.open_to_clients(identity, &view, service, removed))
 }
@@ -135,15 +135,15 @@ struct StartingNode {
     peer_security: Option<PeerSecurity>,
     faults: FaultTable,
 
-    http: SocketAddr,
+    http_address: SocketAddr,
     credentials: Option<CurrentCredentials>,
     connections: Arc<OpenConnections>,
     /// The place where the HTTP server, which is already running, finds the API once it exists.
     api_slot: ApiSlot,
     /// What this node is waiting for, as clients see it.
-    waiting: watch::Sender<String>,
+    unready_reason: watch::Sender<String>,
     stop_http: oneshot::Sender<()>,
-    serving: JoinHandle<io::Result<()>>,
+    http_task: JoinHandle<io::Result<()>>,
 }
 
 /// A member's connections to its cluster.
@@ -164,13 +164,15 @@ impl StartingNode {
 
         // Certificates and keys are checked before anything is written to the disk.
         let mut reloader = FileReloader::new(&meter);
-        let (mut options, credentials) =
-            config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
+        let (mut options, credentials) = config
+            .security
+            .load_client_files(&mut reloader, &meter)
+            .map_err(NodeError::Security)?;
         options.limits = config.client_limits().connections;
         let name = choose_name(&config, &env).await?;
         let peer_security = config
             .security
-            .open_peers(name.clone(), &mut reloader, &meter)
+            .load_peer_files(name.clone(), &mut reloader, &meter)
             .map_err(NodeError::Security)?;
 
         let identity = open_identity(config.clone(), &env, name).await?;
@@ -178,28 +180,31 @@ impl StartingNode {
             config.security.check_new_node(config.peer).map_err(NodeError::Security)?;
         }
 
-        let http_error = |e| listen_error("clients", "--http", config.http, e);
-        let peer_error = |e| listen_error("peers", "--peer", config.peer, e);
+        let http_error = |error| listen_error("clients", "--http", config.http, error);
+        let peer_error = |error| listen_error("peers", "--peer", config.peer, error);
         let listener = env.network.listen(config.http).await.map_err(http_error)?;
-        let http = listener.address().map_err(http_error)?;
+        let http_address = listener.address().map_err(http_error)?;
         let peer_port = env.network.bind(config.peer).await.map_err(peer_error)?;
 
         // The HTTP server runs from here on, so that an operator can ask a node that waits for its
         // disk or its cluster why it does not serve.
-        let (waiting, waiting_seen) = watch::channel("this server is starting".to_owned());
+        let (unready_reason, unready_receiver) =
+            watch::channel("this server is starting".to_owned());
         let connections = OpenConnections::new(meter.clone());
         let service = WaitingService::new(meter.clone(), credentials.clone());
-        let api_slot = ApiSlot::new(identity.node, waiting_seen, service, connections.clone());
+        let api_slot = ApiSlot::new(identity.node, unready_receiver, service, connections.clone());
         api_slot.set_cluster_id(&identity.cluster);
         let (stop_http, stopped) = oneshot::channel::<()>();
-        let serving = tokio::spawn(http::serve_with(options, listener, api_slot.clone(), async {
-            let _ = stopped.await;
-        }));
+        let http_task =
+            tokio::spawn(http::serve_with(options, listener, api_slot.clone(), async {
+                let _ = stopped.await;
+            }));
 
         // No peer may learn the incarnation before it is durable.
         let incarnation = env.random();
-        let adding = add_start(&env, config.data.clone(), incarnation);
-        let (starts_file, starts) = waiting_for_disk(adding, &config.data, &waiting).await?;
+        let recording = record_start(&env, config.data.clone(), incarnation);
+        let (starts_file, starts) =
+            report_if_slow(recording, &config.data, &unready_reason).await?;
 
         Ok(Self {
             store: Arc::new(IdentityStore::new(&env, &config.data, identity, starts)),
@@ -215,13 +220,13 @@ impl StartingNode {
             starts_file,
             peer_port,
             peer_security,
-            http,
+            http_address,
             credentials,
             connections,
             api_slot,
-            waiting,
+            unready_reason,
             stop_http,
-            serving,
+            http_task,
         })
     }
 
@@ -240,18 +245,19 @@ impl StartingNode {
             transport,
             config: self.config.clone(),
             identity: self.store.clone(),
-            address: advertised(&self.config, &identity, self.peer_port.at),
+            address: self.own_address(&identity),
             name: identity.name,
             disk: identity.disk,
             own_proposal: watch::Sender::default(),
         };
-        let record = find_cluster(newcomer, &self.waiting).await;
+        let record = find_cluster(newcomer, &self.unready_reason).await;
 
         // For a coordinator, this write is the commit point of the bootstrap. No other node can
         // have seen the record, so a crash before it leaves no cluster behind.
         let store = self.store.clone();
         let storing = self.env.spawn_blocking(move || store.set_cluster(record));
-        storing.await.map_err(stopped_early)??;
+        let stored = storing.await.map_err(task_error)?;
+        stored?;
 
         // The handshake shows only that the seed shares a version with this node. The cluster may
         // still be at an older version, which this node does not support (protocol V2).
@@ -267,7 +273,7 @@ impl StartingNode {
         debug_assert_ne!(identity.node, NO_ID, "{} connects without a cluster", identity.name);
 
         let mut addresses = identity.addresses();
-        addresses.insert(identity.node, advertised(&self.config, identity, self.peer_port.at));
+        addresses.insert(identity.node, self.own_address(identity));
 
         // Peers may be dialling already. None is accepted before the transport knows the rules.
         let accepting = self.peer_port.streams.clone().lock_owned().await;
@@ -291,7 +297,7 @@ impl StartingNode {
             transport.clone(),
             self.config.clone(),
             self.store.clone(),
-            self.describer(identity),
+            self.node_info_builder(identity),
         );
         let suspension = seed_check.suspension();
         self.spawn(seed_check.run());
@@ -315,17 +321,22 @@ impl StartingNode {
             self.peer_security.clone(),
         );
 
-        let describe = self.describer(identity);
-        transport.set_own_info(describe(advertised(&self.config, identity, self.peer_port.at)));
+        let build_node_info = self.node_info_builder(identity);
+        transport.set_own_info(build_node_info(self.own_address(identity)));
         transport.require_version(identity.version);
         transport
     }
 
+    /// Returns the address at which peers should dial this node.
+    fn own_address(&self, identity: &StoredIdentity) -> String {
+        advertised_peer_address(&self.config, identity, self.peer_port.at)
+    }
+
     /// Returns a function that describes this node to its peers, given the address that they dial.
-    fn describer(&self, identity: &StoredIdentity) -> impl Fn(String) -> NodeInfo + use<> {
+    fn node_info_builder(&self, identity: &StoredIdentity) -> impl Fn(String) -> NodeInfo + use<> {
         let config = self.config.clone();
         let identity = identity.clone();
-        let http = self.http;
+        let http = self.http_address;
         let start = Some(self.incarnation);
         let memory = Some(self.budget.bytes() as u64);
         move |peer| NodeInfo { start, memory, ..own_info(&config, &identity, http, peer) }
@@ -361,7 +372,7 @@ impl StartingNode {
         let starting_ap =
             async { gossip::start(gossip, transport.clone()).await.map_err(NodeError::from) };
         let starting = async { tokio::try_join!(starting_cp, starting_ap) };
-        let (_, gossip) = waiting_for_disk(starting, &self.config.data, &self.waiting).await?;
+        let (_, gossip) = report_if_slow(starting, &self.config.data, &self.unready_reason).await?;
         self.spawn(cp.clone().start_when_there_is_room(raft, transport.clone()));
 
         Ok(Arc::new(NodeView {
@@ -385,17 +396,17 @@ impl StartingNode {
 
     /// Spawns the tasks that admit newcomers, follow the membership and monitor the node. Returns
     /// a channel that reports this node's removal.
-    fn follow_cluster(
+    fn spawn_cluster_tasks(
         &mut self,
         id: NodeId,
         view: &Arc<NodeView>,
         seed_requests: mpsc::Receiver<Connection>,
     ) -> watch::Receiver<Option<String>> {
         let seed = Seed { view: view.clone() };
-        let respond = move |asker, request| seed.clone().respond(asker, request);
+        let respond = move |requester, request| seed.clone().respond(requester, request);
         self.spawn(newcomers::respond_to_all(seed_requests, respond));
 
-        let (removed, removed_seen) = watch::channel(None);
+        let (removed, removed_receiver) = watch::channel(None);
         let follower = Follower {
             id,
             speaks: self.config.versions,
@@ -413,7 +424,7 @@ impl StartingNode {
             Monitor::new(self.meter.clone(), self.connections.clone(), self.config.data.clone());
         self.spawn(monitor.run(Arc::downgrade(view)));
         self.spawn(observe_usage(Arc::downgrade(view)));
-        removed_seen
+        removed_receiver
     }
 
     /// Builds the service that the HTTP API calls, given the members as of this start.
@@ -471,25 +482,25 @@ impl StartingNode {
         view.gossip.open_to_clients();
         self.spawn(view.relay.serve(api.clone()));
         self.api_slot.set(api.clone());
-        self.waiting.send_replace(String::new());
+        self.unready_reason.send_replace(String::new());
 
         RunningNode {
             id: identity.node,
-            mode: config.mode,
-            http: self.http,
-            peer: view.transport.local_addr(),
+            default_mode: config.mode,
+            http_address: self.http_address,
+            peer_address: view.transport.local_addr(),
             scheme: config.security.http_scheme(),
             notices: Vec::from_iter(memory_notice(&config)),
             api,
             cp: view.cp.clone(),
             gossip: view.gossip.clone(),
             transport: view.transport.clone(),
-            waiting: self.waiting,
+            unready_reason: self.unready_reason,
             stop_http: self.stop_http,
-            serving: self.serving,
+            http_task: self.http_task,
             tasks: self.tasks,
             rejected_clients,
-            _starts: self.starts_file,
+            _directory_lock: self.starts_file,
             is_joining: identity.joining,
             removed,
         }
@@ -517,7 +528,7 @@ async fn choose_name(config: &Config, env: &Env) -> Result<String, NodeError> {
     let disk = env.disk.clone();
     let data = config.data.clone();
     let reading = env.spawn_blocking(move || identity::stored_name(&*disk, &data));
-    let stored_name = reading.await.map_err(stopped_early)?;
+    let stored_name = reading.await.map_err(task_error)?;
 
     let name = config.name.clone().or(stored_name);
     Ok(name.unwrap_or_else(|| default_name(&host_name(), config.peer.port())))
@@ -533,7 +544,8 @@ async fn open_identity(
     let opening = move || {
         identity::open(&own_env, &config.data, &name, config.cluster_id.as_deref(), config.versions)
     };
-    Ok(env.spawn_blocking(opening).await.map_err(stopped_early)??)
+    let opened = env.spawn_blocking(opening).await.map_err(task_error)?;
+    Ok(opened?)
 }
 
 /// Returns the peer addresses of the members in the log, or `at_start` until the log has any.
@@ -553,15 +565,15 @@ fn memory_notice(config: &Config) -> Option<String> {
         return None;
     }
 
-    let has = config.memory >> 20;
-    let needs = BUDGET_MIN >> 20;
+    let has_mib = config.memory >> 20;
+    let needs_mib = BUDGET_MIN >> 20;
     Some(format!(
-        "this server may be killed: its cgroup has {has} MiB; give it {needs} MiB or more"
+        "this server may be killed: its cgroup has {has_mib} MiB; give it {needs_mib} MiB or more"
     ))
 }
 
 /// Waits until a node with an empty disk has a cluster, and closes its transport.
-async fn find_cluster(newcomer: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
+async fn find_cluster(newcomer: Newcomer, unready_reason: &watch::Sender<String>) -> ClusterRecord {
     // The node responds to polls while it polls, because the other empty nodes wait for it too.
     let requests = newcomer.transport.accept(Purpose::Bootstrap);
     let responder = newcomer.clone();
@@ -569,7 +581,7 @@ async fn find_cluster(newcomer: Newcomer, waiting: &watch::Sender<String>) -> Cl
     let record = tokio::select! {
         biased;
         () = newcomers::respond_to_all(requests, respond) => pending().await,
-        record = newcomer.find_cluster(waiting) => record,
+        record = newcomer.find_cluster(unready_reason) => record,
     };
 
     // This transport has no node id. The member's transport takes over its port.
@@ -579,15 +591,15 @@ async fn find_cluster(newcomer: Newcomer, waiting: &watch::Sender<String>) -> Cl
 
 /// Runs a startup step that depends only on the disk. If the step is slow, that is reported in the
 /// log and by `/readyz`.
-async fn waiting_for_disk<T>(
+async fn report_if_slow<T>(
     work: impl Future<Output = T>,
     data: &Path,
-    waiting: &watch::Sender<String>,
+    unready_reason: &watch::Sender<String>,
 ) -> T {
-    const SILENCE_MAX: Duration = Duration::from_secs(5);
+    const REPORT_AFTER: Duration = Duration::from_secs(5);
 
     let mut work = pin!(work);
-    if let Ok(output) = timeout(SILENCE_MAX, &mut work).await {
+    if let Ok(output) = timeout(REPORT_AFTER, &mut work).await {
         return output;
     }
 
@@ -599,31 +611,31 @@ async fn waiting_for_disk<T>(
     );
     tracing::warn!("{reason}");
 
-    let previous_reason = waiting.send_replace(reason);
+    let previous_reason = unready_reason.send_replace(reason);
     let output = work.await;
-    waiting.send_replace(previous_reason);
+    unready_reason.send_replace(previous_reason);
     output
 }
 
 /// Locks the data directory, and adds this start to its list. Returns the lock and the list.
-async fn add_start(
+async fn record_start(
     env: &Env,
     data: PathBuf,
     start: u64,
 ) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
     let disk = env.disk.clone();
-    let adding = env.spawn_blocking(move || {
+    let recording = env.spawn_blocking(move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         let locked = StartsFile::lock(&*disk, &data).map_err(unusable)?;
         let mut file = locked.ok_or_else(|| RaftStartError::InUse { path: data.clone() })?;
-        let starts = file.add(&*disk, start).map_err(unusable)?;
+        let starts = file.append(&*disk, start).map_err(unusable)?;
         Ok((file, starts))
     });
-    adding.await.map_err(stopped_early)?
+    recording.await.map_err(task_error)?
 }
 
 /// Converts the error of a blocking task that did not run to its end.
-fn stopped_early(reason: io::Error) -> RaftStartError {
+fn task_error(reason: io::Error) -> RaftStartError {
     RaftStartError::Raft(reason.to_string())
 }
 

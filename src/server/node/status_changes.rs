@@ -13,14 +13,19 @@ use crate::raft::election::leadership::DISK_TIMEOUT;
 /// A disk counts as slow when the median of the latest log writes reaches this latency, and as fast
 /// again below half of it.
 const SLOW_MS: f64 = 100.0;
-/// The number of checks before logging a peer that has never responded, or a cluster without a
-/// leader.
+/// The number of checks before reporting a peer that has never responded.
 const CHECKS_UNTIL_DOWN: u32 = 10;
+/// The number of checks before reporting a cluster without a leader.
+const CHECKS_UNTIL_NO_LEADER: u32 = 10;
 /// The number of checks before logging a node that has not been sure since its start. A healthy
 /// start takes 10 s.
 const CHECKS_UNTIL_UNSURE: u32 = 30;
 /// The number of checks between two log lines about rejected requests.
 const OVERLOAD_PERIOD: u32 = 60;
+/// Low disk space ends when the `cp` table is below this many tenths of the size at which it began.
+const LOW_SPACE_END_TENTHS: u64 = 9;
+/// A full table has room again when it uses at most this many tenths of its limit.
+const FULL_TABLE_END_TENTHS: u64 = 7;
 
 /// What the previous checks have seen and reported. It needs no clock, because checks are one
 /// second apart, so that a number of checks is a number of seconds. Invariants:
@@ -35,29 +40,31 @@ pub(super) struct LastCheck {
     /// The last leader that was reported, and its term.
     leader: Option<(NodeId, u64)>,
     /// The number of checks with a majority but without a leader, since the last leader was seen.
-    leaderless: u32,
+    checks_without_leader: u32,
     /// The number of consecutive checks without a majority.
-    without_quorum: u32,
+    checks_without_quorum: u32,
 
     /// The peers that do not respond.
-    silent: BTreeMap<NodeId, Trouble>,
+    silent_peers: BTreeMap<NodeId, OngoingProblem>,
     /// The broken links of this node that have been reported.
     broken_links: Vec<BrokenLink>,
 
     has_been_sure: bool,
-    unsure: Trouble,
+    unsure: OngoingProblem,
 
     disk_is_slow: bool,
     disk_space: SpaceLevel,
     /// The nodes whose disk hangs.
-    hanging: BTreeSet<NodeId>,
-    /// The last log entry of the snapshot, if there is one. `None` before the first check.
-    snapshot: Option<Option<u64>>,
+    hanging_disks: BTreeSet<NodeId>,
+    /// The last log entry of the snapshot, if there is one.
+    snapshot: Option<u64>,
+    /// False until the first check has set `snapshot`.
+    is_snapshot_known: bool,
 
-    /// For `cp` and `ap`: whether the table was last reported as full.
-    is_full: [bool; 2],
+    is_cp_table_full: bool,
+    is_ap_table_full: bool,
     /// The number of rejected requests and evicted connections that have been reported.
-    overloaded: u64,
+    reported_overloads: u64,
     /// The number of checks since overload was reported, until it reaches [`OVERLOAD_PERIOD`].
     checks_since_overload: Option<u32>,
 }
@@ -75,9 +82,9 @@ pub(super) enum SpaceLevel {
 
 /// A problem that has lasted for several consecutive checks.
 #[derive(Default)]
-struct Trouble {
+struct OngoingProblem {
     checks: u32,
-    is_logged: bool,
+    is_reported: bool,
 }
 
 /// A change that gets one log line. `seconds` is the duration of a problem that has ended.
@@ -112,7 +119,7 @@ impl LastCheck {
 
         self.compare_peers(&status.nodes, &mut events);
         self.compare_leader(status, &mut events);
-        events.extend(self.compare_certainty(status.ap.sure));
+        events.extend(self.compare_sureness(status.ap.sure));
         events.extend(self.compare_disk_space(status));
         self.compare_disk_stalls(status, &mut events);
         self.compare_links(status, &mut events);
@@ -132,20 +139,21 @@ impl LastCheck {
                 PeerState::Me | PeerState::CatchingUp => {}
 
                 PeerState::Alive => {
-                    if let Some(Trouble { checks, is_logged: true }) = self.silent.remove(id) {
+                    let silence = self.silent_peers.remove(id);
+                    if let Some(OngoingProblem { checks, is_reported: true }) = silence {
                         events.push(Event::Up { node: *id, seconds: checks });
                     }
                 }
 
                 PeerState::Down | PeerState::Unknown => {
                     // A peer that has never responded may still be starting, so it gets some time.
-                    let silence = self.silent.entry(*id).or_default();
+                    let silence = self.silent_peers.entry(*id).or_default();
                     silence.checks += 1;
                     let is_down = *state == PeerState::Down || silence.checks >= CHECKS_UNTIL_DOWN;
 
                     // A rejected peer is logged separately, with the real cause.
-                    if is_down && !silence.is_logged && rejected.is_none() {
-                        silence.is_logged = true;
+                    if is_down && !silence.is_reported && rejected.is_none() {
+                        silence.is_reported = true;
                         events.push(Event::Down { node: *id, peer: peer.clone() });
                     }
                 }
@@ -154,33 +162,33 @@ impl LastCheck {
 
         // A peer that was removed will never respond again.
         let members = nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>();
-        self.silent.retain(|id, _| members.contains(id));
+        self.silent_peers.retain(|id, _| members.contains(id));
     }
 
     /// Reports the loss and the return of the majority, a long election, and each new leader.
     fn compare_leader(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
         // Without a majority, a missing leader is no news.
         if !status.quorum {
-            self.without_quorum += 1;
-            if self.without_quorum == 1 {
+            self.checks_without_quorum += 1;
+            if self.checks_without_quorum == 1 {
                 events.push(Event::QuorumLost);
             }
             return;
         }
-        if self.without_quorum > 0 {
-            events.push(Event::QuorumBack { seconds: self.without_quorum });
-            self.without_quorum = 0;
+        if self.checks_without_quorum > 0 {
+            events.push(Event::QuorumBack { seconds: self.checks_without_quorum });
+            self.checks_without_quorum = 0;
         }
 
         // Every election leaves the cluster without a leader for a moment.
         let Some(node) = status.leader else {
-            self.leaderless += 1;
-            if self.leaderless == CHECKS_UNTIL_DOWN {
+            self.checks_without_leader += 1;
+            if self.checks_without_leader == CHECKS_UNTIL_NO_LEADER {
                 events.push(Event::NoLeader);
             }
             return;
         };
-        self.leaderless = 0;
+        self.checks_without_leader = 0;
 
         // The term is compared too, so that the re-election of the same node is reported.
         let leader = Some((node, status.term));
@@ -191,21 +199,21 @@ impl LastCheck {
     }
 
     /// Reports when this node becomes unsure in `ap`, and when it is sure again.
-    fn compare_certainty(&mut self, is_sure: bool) -> Option<Event> {
+    fn compare_sureness(&mut self, is_sure: bool) -> Option<Event> {
         if is_sure {
             self.has_been_sure = true;
-            let Trouble { checks, is_logged } = std::mem::take(&mut self.unsure);
-            return if is_logged { Some(Event::Sure { seconds: checks }) } else { None };
+            let OngoingProblem { checks, is_reported } = std::mem::take(&mut self.unsure);
+            return if is_reported { Some(Event::Sure { seconds: checks }) } else { None };
         }
 
         // A node is unsure after its start, which is a problem only if it lasts.
         self.unsure.checks += 1;
         let is_starting = !self.has_been_sure && self.unsure.checks < CHECKS_UNTIL_UNSURE;
-        if is_starting || self.unsure.is_logged {
+        if is_starting || self.unsure.is_reported {
             return None;
         }
 
-        self.unsure.is_logged = true;
+        self.unsure.is_reported = true;
         Some(Event::Unsure)
     }
 
@@ -213,7 +221,11 @@ impl LastCheck {
     fn compare_disk_space(&mut self, status: &ClusterStatus) -> Option<Event> {
         // After a shortage, the table must fall a tenth below the limit to count as fitting again.
         let limit = status.disk.table_limit_bytes.map_or(u64::MAX, without_reserve);
-        let threshold = if self.disk_space == SpaceLevel::Enough { limit } else { limit / 10 * 9 };
+        let threshold = if self.disk_space == SpaceLevel::Enough {
+            limit
+        } else {
+            limit / 10 * LOW_SPACE_END_TENTHS
+        };
 
         let level = if status.disk.full {
             SpaceLevel::Full
@@ -238,7 +250,8 @@ impl LastCheck {
             if let Some(stall) = disk_stalled_ms.map(Duration::from_millis) {
                 // This node's own full disk is reported by `compare_disk_space`.
                 let is_hanging = stall >= DISK_TIMEOUT && !(is_me && status.disk.full);
-                if is_hanging && self.hanging.insert(*id) {
+                if is_hanging && !self.hanging_disks.contains(id) {
+                    self.hanging_disks.insert(*id);
                     events.push(Event::HangingDisk { node: *id });
                 }
                 continue;
@@ -247,7 +260,8 @@ impl LastCheck {
             // The absence of a stall may only mean that nobody knows. Only the leader reports the
             // disks of other nodes, and only while they respond.
             let is_known = is_me || (*state == PeerState::Alive && status.leader.is_some());
-            if is_known && self.hanging.remove(id) {
+            if is_known && self.hanging_disks.contains(id) {
+                self.hanging_disks.remove(id);
                 events.push(Event::DiskBack { node: *id });
             }
         }
@@ -282,10 +296,15 @@ impl LastCheck {
 
     /// Reports when a table reaches its reserve, and when it has shrunk to 70 % of its limit.
     fn compare_table(&mut self, mode: Mode, table: MemoryShare) -> Option<Event> {
-        let was_full = self.is_full[mode as usize];
-        let is_nearly_full = table.used_bytes > table.limit_bytes / 10 * 7;
+        let reported_full = match mode {
+            Mode::Cp => &mut self.is_cp_table_full,
+            Mode::Ap => &mut self.is_ap_table_full,
+        };
+        let was_full = *reported_full;
+
+        let is_nearly_full = table.used_bytes > table.limit_bytes / 10 * FULL_TABLE_END_TENTHS;
         let is_full = table.has_only_reserve() || (was_full && is_nearly_full);
-        self.is_full[mode as usize] = is_full;
+        *reported_full = is_full;
 
         match (was_full, is_full) {
             (false, true) => Some(Event::Full { mode, bytes: table.used_bytes }),
@@ -312,8 +331,11 @@ impl LastCheck {
     /// Reports a new snapshot.
     fn compare_snapshot(&mut self, cp: &CpStatus) -> Option<Event> {
         // A snapshot that the first check finds is usually from before the start.
-        let previous = self.snapshot.replace(cp.snapshot)?;
-        if previous == cp.snapshot {
+        let is_new = self.is_snapshot_known && self.snapshot != cp.snapshot;
+        self.snapshot = cp.snapshot;
+        self.is_snapshot_known = true;
+
+        if !is_new {
             return None;
         }
         Some(Event::Snapshot { entry: cp.snapshot?, bytes: cp.snapshot_bytes })
@@ -322,9 +344,9 @@ impl LastCheck {
     /// Reports how much overload there has been since the last report, at most once a minute.
     fn compare_overload(&mut self, overloaded: u64) -> Option<Event> {
         debug_assert!(
-            overloaded >= self.overloaded,
+            overloaded >= self.reported_overloads,
             "the overload counters fell from {} to {overloaded}",
-            self.overloaded
+            self.reported_overloads
         );
 
         if let Some(checks) = &mut self.checks_since_overload {
@@ -335,11 +357,11 @@ impl LastCheck {
             self.checks_since_overload = None;
         }
 
-        if overloaded <= self.overloaded {
+        if overloaded <= self.reported_overloads {
             return None;
         }
-        let count = overloaded - self.overloaded;
-        self.overloaded = overloaded;
+        let count = overloaded - self.reported_overloads;
+        self.reported_overloads = overloaded;
         self.checks_since_overload = Some(0);
         Some(Event::Overload { count })
     }

@@ -72,52 +72,48 @@ struct PrefixScan<'a> {
     prefixes: BTreeMap<String, PrefixUsage>,
 }
 
-fn page_after(after: Option<String>) -> Page {
-    Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() }
-}
-
 impl PrefixScan<'_> {
     /// Counts all names and then all groups, and returns the largest prefixes.
     async fn run(mut self) -> Result<Vec<PrefixUsage>, FailureReason> {
-        self.add_list(|page| Query::Names { page }).await?;
-        self.add_groups().await?;
+        self.count_entries(|page| Query::Names { page }).await?;
+        self.count_groups().await?;
         Ok(self.take_largest(PREFIXES_SHOWN))
     }
 
-    async fn add_groups(&mut self) -> Result<(), FailureReason> {
-        let mut page = page_after(None);
+    async fn count_groups(&mut self) -> Result<(), FailureReason> {
+        let mut page = first_page();
         while let QueryResult::Groups { groups, next } = self.read(Query::Groups { page }).await? {
             for listed in groups {
                 let group = &listed.group;
                 let members = |page| Query::Members { group: group.clone(), page, node: None };
-                self.add_list(members).await?;
+                self.count_entries(members).await?;
 
                 // `ap` charges for a group once, and `cp` with each member (protocol M2).
                 if self.registry.mode() == Mode::Ap {
-                    self.usage_of(group.as_str()).bytes += GROUP_BYTES as u64;
+                    self.totals_mut(group.as_str()).bytes += GROUP_BYTES as u64;
                 }
             }
 
             if next.is_none() {
                 break;
             }
-            page = page_after(next);
+            page = Page { after: next, ..first_page() };
         }
         Ok(())
     }
 
     /// Counts the entries on all pages of a list. `query` returns the query for one page.
-    async fn add_list(&mut self, query: impl Fn(Page) -> Query) -> Result<(), FailureReason> {
-        let mut page = page_after(None);
+    async fn count_entries(&mut self, query: impl Fn(Page) -> Query) -> Result<(), FailureReason> {
+        let mut page = first_page();
         while let QueryResult::Entries { entries, next } = self.read(query(page)).await? {
             for entry in &entries {
-                self.add_entry(entry);
+                self.count_entry(entry);
             }
 
             if next.is_none() {
                 break;
             }
-            page = page_after(next);
+            page = Page { after: next, ..first_page() };
         }
         Ok(())
     }
@@ -135,7 +131,7 @@ impl PrefixScan<'_> {
         }
     }
 
-    fn add_entry(&mut self, Entry { holder, meta, lease, .. }: &Entry) {
+    fn count_entry(&mut self, Entry { holder, meta, lease, .. }: &Entry) {
         let bytes = match self.registry.mode() {
             Mode::Cp => Table::entry_bytes(holder, meta, lease.as_ref()),
             Mode::Ap => ReplicatedMap::entry_bytes(holder, meta, lease.as_ref()),
@@ -143,12 +139,12 @@ impl PrefixScan<'_> {
 
         match holder {
             Holder::Owner(name, _) => {
-                let used = self.usage_of(name.as_str());
+                let used = self.totals_mut(name.as_str());
                 used.names += 1;
                 used.bytes += bytes as u64;
             }
             Holder::Member(group, _) => {
-                let used = self.usage_of(group.as_str());
+                let used = self.totals_mut(group.as_str());
                 used.members += 1;
                 used.bytes += bytes as u64;
             }
@@ -157,7 +153,7 @@ impl PrefixScan<'_> {
 
     /// Returns the totals for a key's prefix, which ends with the first slash. Keys without a slash
     /// share the empty prefix.
-    fn usage_of(&mut self, key: &str) -> &mut PrefixUsage {
+    fn totals_mut(&mut self, key: &str) -> &mut PrefixUsage {
         let prefix = key.find('/').map_or("", |slash| &key[..=slash]);
         let count = self.prefixes.len();
         debug_assert!(count <= PREFIXES_MAX, "the scan keeps {count} prefixes");
@@ -183,6 +179,10 @@ impl PrefixScan<'_> {
     }
 }
 
+fn first_page() -> Page {
+    Page { limit: PAGE_LIMIT_MAX, ..Page::default() }
+}
+
 /// Names the largest user of a registry, for a log line: either a credential or a prefix. Both
 /// lists in `usage` are ordered by size, the largest first.
 pub fn largest_user(usage: &RegistryUsage) -> Option<String> {
@@ -204,7 +204,7 @@ pub fn largest_user(usage: &RegistryUsage) -> Option<String> {
     }
 
     let PrefixUsage { prefix, names, members, .. } = usage.prefixes.first()?;
-    let place =
+    let location =
         if prefix.is_empty() { "the top level".to_owned() } else { format!("the prefix {prefix}") };
-    Some(format!("{place}, with {names} names and {members} members"))
+    Some(format!("{location}, with {names} names and {members} members"))
 }
