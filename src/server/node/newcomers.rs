@@ -1,5 +1,19 @@
-//! Handles requests from nodes with an empty disk. The leader adds such a node, or lets it replace
-//! the member with the same name (protocol T10).
+//! Responds to the nodes that use this node as a *seed*: an address at which to find the cluster.
+//!
+//! A *newcomer* is a node with an empty disk. It has a name and a random disk id, but no node id
+//! until the leader adds it. It repeats its request until it is a member (protocol T10):
+//!
+//! 1. It asks any member, and gets the leader's address.
+//! 2. It asks the leader, gets the addresses of the other live members, and checks that it reaches
+//!    them.
+//! 3. It asks the leader to add it. The leader dials it back, checks its memory budget, adds it
+//!    through the Raft log, and responds with the membership.
+//!
+//! A member that has lost its disk returns as a newcomer with that member's name. With `--replace`,
+//! the leader first removes the old member, the *predecessor*. Otherwise the newcomer must wait.
+//!
+//! [`Seed`] decides on the responses of a member. [`respond_to_all`] serves the connections, also
+//! for a node that is not yet a member itself.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +39,7 @@ use crate::registry::CommandOptions;
 
 /// How long a member must be unreachable before another node may replace it.
 const REPLACE_AFTER: Duration = Duration::from_secs(10);
-/// Responding newcomer has to reach the members that the leader has heard within this time.
+/// A member counts as live if it has been silent towards the leader for less than this time.
 const LIVE_MEMBER_SILENCE_MAX: Duration = Duration::from_secs(2);
 const MIB: usize = 1 << 20;
 /// The memory budget that a rejected newcomer is advised to use is a multiple of this many MiB.
@@ -37,10 +51,11 @@ pub struct Requester {
     pub name: String,
     /// The highest version that both nodes support.
     pub version: u16,
+    /// The node's memory budget in bytes, if its handshake has one.
     pub memory: Option<u64>,
 }
 
-/// Serves seed requests until the task is aborted.
+/// Serves each accepted connection with `respond`, until the task is aborted.
 pub async fn respond_to_all<Respond, Responding>(
     mut accepted: mpsc::Receiver<Connection>,
     respond: Respond,
@@ -77,13 +92,13 @@ async fn serve_connection<Responding: Future<Output = SeedResponse>>(
     connection.writer.send(&to_payload(&response)).await
 }
 
-/// Responding member in its role as a seed for new nodes.
+/// A member in its role as a seed for new nodes.
 ///
-/// - Responding seed keeps no record of a join in progress. After a crash or a change of leader, the
+/// - A seed keeps no record of a join in progress. After a crash or a change of leader, the
 ///   newcomer asks again, and its disk id shows whether it has already been added.
-/// - Only the leader adds a node, and only at that node's own request. Responding follower never forwards
+/// - Only the leader adds a node, and only at that node's own request. A follower never forwards
 ///   the request, so that no member can change the membership on behalf of others (protocol T3).
-/// - Responding member's id is never given to another disk. Responding node that has lost its disk has forgotten its
+/// - A member's id is never given to another disk. A node that has lost its disk has forgotten its
 ///   votes and acknowledgements, so it can return only as a new member.
 #[derive(Clone)]
 pub struct Seed {
@@ -111,14 +126,15 @@ impl Seed {
             return Ok(SeedResponse::OtherCluster);
         }
 
-        // The node is already a member. This must not need a leader, because the initial members
-        // can elect one only after they have received the record.
+        // The node is already a member, and only needs the cluster id and the membership. Any
+        // member responds, because the initial members cannot elect a leader before they have both.
         let same_name = identity.member_named(&name);
         if same_name.is_some_and(|id| identity.members[&id].disk == disk) {
             return Ok(SeedResponse::Member(identity.record()));
         }
 
-        // Responding cluster that may exist only by accident must not grow (protocol T11).
+        // A suspended cluster may have been bootstrapped by accident, next to the real cluster, and
+        // so must not grow (protocol T11).
         if let Some(reason) = self.view.suspension.borrow().clone() {
             return Err(reason);
         }
@@ -126,7 +142,7 @@ impl Seed {
         let raft = self.view.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
 
-        // Responding member has this name, but another disk. Either that member has lost its disk, or two
+        // A member has this name, but another disk. Either that member has lost its disk, or two
         // machines share a name, and only the operator knows which.
         if !replaces && let Some(id) = same_name {
             let reason = empty_disk_message(id, &name);
@@ -144,7 +160,7 @@ impl Seed {
             ));
         };
 
-        // Responding follower only redirects the node.
+        // A follower only redirects the node.
         if leader_id != identity.node {
             let address = self.current_address(leader_id, leader);
             return Ok(SeedResponse::Leader { address, others: Vec::new() });
@@ -161,7 +177,8 @@ impl Seed {
         let member = ClusterMember { name, addr, disk, stays_learner, version };
         self.check_newcomer(&member, memory).await?;
 
-        // The changes get less time than the whole request, so that a failure can be reported.
+        // The membership changes must time out before the newcomer does, so that it gets the reason
+        // for a failure.
         let deadline = Instant::now() + JOIN_TIMEOUT - 2 * RESPONSE_TIMEOUT;
         if replaces {
             remove_predecessor(&raft, &member, deadline).await?;
@@ -207,8 +224,8 @@ impl Seed {
         self.check_budget(&member.name, memory).inspect_err(|error| tracing::warn!("{error}"))
     }
 
-    /// Checks that a newcomer's budget can hold the present data. Its budget would limit the tables
-    /// of all members (protocol M2).
+    /// Checks that a newcomer's memory budget can hold the present data. Every member stores all
+    /// data, so a small budget would lower the size limit for the whole cluster (protocol M2).
     fn check_budget(&self, name: &str, memory: u64) -> Result<(), String> {
         let used = self.view.memory_status();
         let table_bytes = used.cp_table.used_bytes.max(used.ap_table.used_bytes);
@@ -227,7 +244,7 @@ impl Seed {
         ))
     }
 
-    /// Checks that the newcomer itself responds at its address. Responding member that nobody can dial would
+    /// Checks that the newcomer itself responds at its address. A member that nobody can dial would
     /// have to be removed by hand.
     async fn dial_back(&self, member: &ClusterMember) -> Result<(), String> {
         let ClusterMember { name, addr, disk, .. } = member;
@@ -278,13 +295,14 @@ async fn remove_predecessor(
     }
 
     let outcome = change_membership(raft, MembershipChange::Remove { node: id }, deadline).await?;
+    // `now` is false if an earlier request has already removed the member.
     if let MembershipOutcome::Removed { now: true, .. } = outcome {
         audit("replace", newcomer, id);
     }
     Ok(())
 }
 
-/// Adds a newcomer to the cluster. Responding repeated request changes nothing, and is not audited again.
+/// Adds a newcomer to the cluster. A repeated request changes nothing, and is not audited again.
 async fn add_member(
     raft: &RaftNode,
     newcomer: &ClusterMember,
@@ -307,6 +325,7 @@ async fn change_membership(
 ) -> Result<MembershipOutcome, String> {
     match raft.registry.change(change, &CommandOptions::new(deadline)).await {
         Ok(Ok(outcome)) => Ok(outcome),
+        // The inner error is a rejection of the change. The outer one is a failure to decide on it.
         Ok(Err(MembershipRejection::Unfit { reason })) => Err(reason),
         Ok(Err(_)) | Err(_) => Err(
             "the cluster cannot change its membership right now: check whether `quorate cluster` \
@@ -329,9 +348,9 @@ fn audit(action: &str, newcomer: &ClusterMember, node: NodeId) {
     );
 }
 
-/// Returns the message for a node whose disk id differs from the recorded one. The suggested
-/// command uses the node id, because repeating it with the name would remove the member's
-/// replacement.
+/// Returns the message for a newcomer that has the name of the member `id`. The suggested command
+/// names the member by its id: an operator who ran it twice with the name would remove the newcomer
+/// too.
 fn empty_disk_message(id: NodeId, name: &str) -> String {
     format!(
         "server {name} has come back with an empty disk and no longer knows what it has \

@@ -1,4 +1,11 @@
-//! A running node, and its shutdown.
+//! The handle of a running node, with which its owner waits for events and shuts the node down.
+//!
+//! A node has two registries: `cp`, which is replicated by Raft, and `ap`, which is replicated by
+//! gossip. It also has an HTTP server for clients, a transport for peers, and background tasks.
+//!
+//! A planned shutdown has two stages, so that clients notice as little as possible.
+//! [`RunningNode::drain`] keeps serving while load balancers move the clients away.
+//! [`RunningNode::stop`] then stops the HTTP server, `cp`, `ap` and the transport, in that order.
 
 use std::future::pending;
 use std::io;
@@ -28,31 +35,30 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node that serves its clients. [`RunningNode::start`] creates it.
 ///
-/// Dropping it does not abort its tasks: [`RunningNode::stop`] does that, and stops the parts in an
-/// order that keeps the interruption for clients short.
+/// Dropping it does not abort its tasks. Call [`RunningNode::stop`] for that.
 pub struct RunningNode {
     pub(super) id: NodeId,
     /// The mode of requests whose path names none.
     pub(super) default_mode: Mode,
-    /// The address of the listener for clients.
     pub(super) http_address: SocketAddr,
-    /// The address of the listener for peers.
     pub(super) peer_address: SocketAddr,
     /// The URL scheme for clients, which depends on whether they use TLS.
     pub(super) scheme: &'static str,
-    /// Warnings for the operator, which precede the greeting.
+    /// Warnings for the operator, which [`RunningNode::greeting`] includes.
     pub(super) notices: Vec<String>,
     pub(super) api: HttpApi,
+    /// The Raft registry. The slot is empty while a full disk keeps Raft from starting.
     pub(super) cp: Arc<CpSlot>,
     pub(super) gossip: Arc<GossipNode>,
     pub(super) transport: PeerTransport,
-    /// The reason why this node does not serve, for its clients. Empty while it serves.
+    /// The reason why this node reports that it is not ready. Empty until the drain begins.
     pub(super) unready_reason: watch::Sender<String>,
+    /// Makes `http_task` finish its requests and end.
     pub(super) stop_http: oneshot::Sender<()>,
-    /// The task of the HTTP server.
     pub(super) http_task: JoinHandle<io::Result<()>>,
     /// The background tasks, which run until they are aborted.
     pub(super) tasks: Vec<AbortHandle>,
+    /// The rejections of clients, which are logged as a summary. The stop logs the last one.
     pub(super) rejected_clients: RejectedClients,
     /// The lock that keeps other processes away from the data directory.
     pub(super) _directory_lock: StartsFile,
@@ -72,7 +78,7 @@ impl RunningNode {
         Box::pin(self.api.check_ready())
     }
 
-    /// Returns the lines for the operator after the start.
+    /// Returns the text to print after the start: any warnings, and this node's addresses.
     pub fn greeting(&self) -> String {
         let mut lines =
             self.notices.iter().map(|notice| format!("note: {notice}\n")).collect::<String>();
@@ -113,8 +119,9 @@ impl RunningNode {
         }
     }
 
-    /// Starts failing `/readyz` with 503, transfers leadership, and keeps serving for `duration`, so
-    /// that load balancers can move clients away. Each response closes its connection.
+    /// Starts failing `/readyz` with 503, so that load balancers move clients away, and keeps
+    /// serving for `duration`. Each response closes its connection. Unless `duration` is zero, a
+    /// leader transfers its leadership meanwhile.
     pub async fn drain(&self, duration: Duration) {
         self.unready_reason.send_replace("this server is about to stop".to_owned());
         if !duration.is_zero() {
@@ -135,7 +142,8 @@ impl RunningNode {
         // is elected.
         self.resign().await;
 
-        // The tasks go next, because one of them could still start `cp` on a disk that was full.
+        // Abort the tasks before `cp` is stopped. One of them retries the start of `cp` on a full
+        // disk, and could otherwise succeed after the stop.
         self.tasks.iter().for_each(AbortHandle::abort);
 
         // Requests in progress may finish, but a slow client must not hold up the stop.
@@ -155,8 +163,9 @@ impl RunningNode {
             raft.stop().await;
         }
 
-        // Peers ask this node for reservations until its port refuses connections, so `ap` has to
-        // respond until then (protocol A16).
+        // Before a peer grants a free name in `ap`, it may ask this node to reserve that name.
+        // Peers keep asking until this node's port rejects connections, so `ap` stops last,
+        // together with the port (protocol A16).
         self.gossip.stop().await;
         self.transport.close();
     }

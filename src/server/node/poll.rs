@@ -1,4 +1,19 @@
 //! What a node with an empty disk learns by polling its seeds (protocol T4).
+//!
+//! A *seed* is a configured address, often a DNS name, behind which there may be several nodes. In
+//! each [`Round`], the node sends a request to every address of every seed. If the expected number
+//! of empty nodes respond, they bootstrap a cluster, and the first of them coordinates that.
+//!
+//! All nodes must therefore put the responses in the same order: by seed, and then by name. For
+//! example, with the seeds `east` and `west`:
+//!
+//! ```text
+//! east leads to db-10 and db-9
+//! west leads to db-1 and, at another address, db-9 again
+//! the round has db-9, db-10, db-1, so db-9 coordinates
+//! ```
+//!
+//! An [`Observation`] remembers a node from one round to the next.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +23,15 @@ use crate::net::shared::DialError;
 
 /// The responses to one round of requests.
 ///
-/// - Each process appears once, even if several seeds lead to it, so that it is counted once.
-/// - The order of the nodes does not depend on which response arrived first. Nodes with the same
-///   seeds must agree on the order, because the first node coordinates the bootstrap.
+/// Each process appears once, even if several seeds lead to it. A process is recognised by its
+/// *incarnation*, the random id that it draws at its start.
 #[derive(Default)]
 pub struct Round {
     /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
     pub nodes: Vec<(String, SeedReply)>,
     /// The seeds at which no node responded.
     pub silent_seeds: Vec<String>,
-    /// The reason why a handshake was rejected.
+    /// The reason for the last rejected handshake, if there was one.
     pub rejection: Option<String>,
 }
 
@@ -85,12 +99,13 @@ pub struct InitialMember {
 
 /// A node that has responded in an earlier round.
 ///
-/// The node is remembered when it disappears from DNS or behind a partition. It may be in a cluster
-/// by now, and the nodes that are left must not bootstrap a second one.
+/// If the node disappears from DNS or behind a partition, it may be in a cluster by now.
+/// Remembering it keeps the remaining nodes from bootstrapping a second cluster.
 pub struct Observation {
     pub name: String,
+    /// True if the node has responded as a member of a cluster.
     pub has_cluster: bool,
 }
 
-/// Observations by their addresses.
+/// Observations by the address of the observed node.
 pub type Observations = BTreeMap<String, Observation>;

@@ -1,7 +1,15 @@
-//! Carries a client's requests about a member over the peer port (protocol T14).
+//! Relays a client's requests to another member over the peer port (protocol T14).
 //!
-//! The client then needs no route to that member, and its access token stays with its endpoints.
-//! A request is the path of a `GET`, and a response is a [`RelayedBody`] in JSON.
+//! Some requests are about one particular member, such as whether it is ready. The client may have
+//! no route to that member, and should not send its access token to an address that it has not
+//! configured. So it asks one of its own endpoints, which checks its rights and relays the request:
+//!
+//! ```text
+//! client --HTTP--> node 1 --peer port: "/readyz?mode=cp"--> node 3
+//! ```
+//!
+//! The relayed request is just the path of a `GET`. Node 3 passes it to its own HTTP API, which
+//! allows only a few paths, and responds with a [`RelayedBody`] in JSON.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -26,7 +34,8 @@ const UNUSED_PREFIX: &str = "\0";
 pub struct Relay {
     transport: PeerTransport,
     peers: RpcClients,
-    /// All relayed requests share the limits of one credential, which may access no key.
+    /// The identity under which this node serves relayed requests, whose real client it does not
+    /// know. All such requests therefore share the limits of one credential.
     caller: Principal,
     /// Set by [`Relay::serve`]. The reference is weak, because the API owns this relay.
     api: OnceLock<Weak<HttpApi>>,
@@ -38,15 +47,17 @@ impl Relay {
         let peers =
             RpcClients::new(transport.clone(), Purpose::Relay, QUEUE_LEN_MAX, on_late_response);
 
-        // The self-check needs a caller that may write, and the relaying node has verified that
-        // its client may. This prefix gives no access to data, because no key can begin with it.
+        // The self-check commits a command, and so needs a caller with some right to write. The
+        // relaying node has checked the real client's rights. A right to an unused prefix satisfies
+        // the self-check without giving access to any data.
         let rights = Rights::none("relayed".parse().expect("the name is valid"));
         let caller = Principal::with(Rights { write: vec![UNUSED_PREFIX.to_owned()], ..rights });
 
         Self { transport, peers, caller, api: OnceLock::new() }
     }
 
-    /// Responds to the requests about this node, until the future is dropped.
+    /// Responds to the requests about this node, until the future is dropped. Panics if it is
+    /// called twice.
     pub fn serve(&self, api: HttpApi) -> impl Future<Output = ()> + use<> {
         let api = Arc::new(api);
         let is_first_call = self.api.set(Arc::downgrade(&api)).is_ok();
@@ -54,14 +65,15 @@ impl Relay {
 
         let caller = self.caller.clone();
         rpc::serve(self.transport.accept(Purpose::Relay), move |_, request| {
+            // For a path that is malformed or may not be relayed, `None` closes the connection.
             let path = str::from_utf8(request).ok()?;
             let responding = api.respond_to_relayed(path, &caller)?;
             Some(async { Bytes::from(write::bytes(RESPONSE_CAPACITY, &responding.await)) })
         })
     }
 
-    /// Sends a request to the member `target`. Returns `None` if that node is unknown or down, or gives
-    /// no valid response by the deadline. `members` must be ordered by id.
+    /// Sends a request to the member `target`. Returns `None` if that node is unknown or down, or
+    /// gives no valid response by the deadline. `members` must be ordered by id.
     pub async fn request(
         &self,
         mut members: Vec<NodeStatus>,
@@ -79,8 +91,8 @@ impl Relay {
         members.retain(|member| member.state != PeerState::Me && member.responds());
         let index = members.iter().position(|member| member.id == target)?;
 
-        // `connect` gets all responding members, because it closes the connections to the others.
-        // It returns their clients in the order of their ids.
+        // `connect` closes the connection to any member that is not passed to it, so it gets all
+        // responding members and not just the target. It returns a client for each, ordered by id.
         debug_assert!(members.is_sorted_by_key(|member| member.id), "unordered: {members:?}");
         let addresses = members.into_iter().map(|member| (member.id, member.peer));
         let clients = self.peers.connect(addresses);

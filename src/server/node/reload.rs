@@ -1,4 +1,18 @@
-//! Reloads files when they change.
+//! Reloads certificates, keys and credentials while the node runs.
+//!
+//! Certificates expire and access tokens are revoked, and neither should need a restart. A task
+//! therefore checks the files' metadata every second, and reads those that have changed. On SIGHUP
+//! it reads all of them. Files that belong together, such as a certificate and its key, are read
+//! together, and are named after one of their flags.
+//!
+//! Invalid files normally leave the old value in effect. For credentials, that could keep a revoked
+//! token valid, so their file is *salvaged*: its valid lines replace the old value. For example:
+//!
+//! ```text
+//! check 1   the file has changed, and is invalid   keep the old value: it may be half written
+//! check 2   unchanged, and still invalid           salvage it
+//! check 3   changed, and valid                     use all of it
+//! ```
 
 #![allow(
     clippy::disallowed_methods,
@@ -24,9 +38,10 @@ const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// The task that reloads the files of all flags when they change.
 pub(super) struct FileReloader {
-    /// For each flag: 1 if its files cannot be used as they are now, and otherwise 0.
+    /// A metric for each flag: 1 if its files are invalid at present, and otherwise 0.
     failures: FileGauges,
-    /// For each flag: a function that calls [`WatchedFiles::check`], and hides the value's type.
+    /// A closure for each flag, which calls [`WatchedFiles::check`]. The values have different
+    /// types, so the `WatchedFiles` themselves cannot share a list.
     watchers: Vec<Box<dyn FnMut(Trigger) + Send>>,
 }
 
@@ -44,7 +59,7 @@ enum Trigger {
 pub(super) enum Validation {
     /// The content must be well formed.
     FormatOnly,
-    /// A certificate must also be one that the other side would accept now.
+    /// A certificate must also be one that a client or peer would accept now.
     Full,
 }
 
@@ -63,8 +78,8 @@ impl FileReloader {
         Self { failures: meter.reload_failures.clone(), watchers: Vec::new() }
     }
 
-    /// Loads the files of a flag, and reloads them whenever they change. If the new content is
-    /// invalid, the error is logged and the old content stays in effect.
+    /// Loads the files of a flag with `read`, and returns a cell that follows their changes. If new
+    /// content is invalid, the error is logged and the old content stays in effect.
     ///
     /// At startup there is no old content, so content that is at least well formed is used, and the
     /// error is logged. A node that exited instead would not recover when its clock is set or its
@@ -117,7 +132,7 @@ impl FileReloader {
         Ok(current)
     }
 
-    /// Validation the files until the returned task is aborted. Returns `None` if there are no files.
+    /// Spawns the task that checks the files. Returns `None` if there are no files to check.
     pub(super) fn start(self) -> Option<JoinHandle<()>> {
         if self.watchers.is_empty() {
             return None;
@@ -177,10 +192,13 @@ struct WatchedFiles<T, E> {
     flag: &'static str,
     files: Vec<PathBuf>,
     read: Box<dyn Fn(Validation) -> Result<T, E> + Send>,
+    /// Returns the valid part of invalid files, or `None` to keep the old value.
     salvage: Box<dyn Fn() -> Option<T> + Send>,
+    /// The value in effect, shared with its users.
     current: Arc<Trusted<T>>,
     failures: FileGauges,
 
+    /// The stamp of each of `files` at the last check.
     stamps: Vec<Option<FileStamp>>,
     /// Why the last read failed, if it did.
     error: Option<String>,

@@ -1,9 +1,16 @@
-//! Offline restore: creates the data directory of a new cluster from a backup, or from a surviving
-//! node.
+//! Offline restore: creates the data directory of a new cluster of one node.
 //!
-//! A restore claims an empty directory, reads the table from its source, and advances the revision
-//! beyond every fencing token of the old cluster (protocol C11). It then writes the files of a
-//! cluster of one, under a new cluster id, so that no node of the old cluster can connect to it.
+//! A cluster that has permanently lost its majority cannot commit anything, not even a change of
+//! membership. A restore copies its `cp` table into a new cluster, which other nodes can then join.
+//! The source is a backup file or a *survivor*: the data directory of one of the old nodes.
+//! [`verify_backup`] checks a backup file without restoring it. A restore has three problems:
+//!
+//! - The old cluster may have issued fencing tokens after the source was written, and new tokens
+//!   must be greater. Tokens are revisions, so the revision jumps to the current time in
+//!   microseconds, for example from 52,000 to 1,800,000,000,000,000 (protocol C11).
+//! - Old nodes may come back. The new cluster has a new id, so they cannot connect to it.
+//! - The restore may crash, and no node may start from half of the data. A marker file therefore
+//!   shows that the directory is unfinished, until all data is durable. See [`RestoreTarget`].
 
 #![allow(
     clippy::disallowed_methods,
@@ -32,11 +39,12 @@ use crate::raft::storage::backup::{self, BackupError, BackupHead, Survivor};
 use crate::raft::storage::log::durable::DataOwner;
 use crate::raft::table::Table;
 
-/// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
-/// leaves room for 7 * 10^12 changes.
+/// The greatest revision that a restore continues from. Many JSON parsers use doubles, which are
+/// exact up to 2^53. This limit leaves room for 7 * 10^12 further changes.
 pub const RESTORED_REVISION_MAX: u64 = 9_000_000_000_000_000;
-/// The number of leases that a restore lists, and the number of entries for each of them.
+/// The number of leases in [`Restored::longest_leases`].
 const LISTED_LEASES: usize = 5;
+/// The number of entries that are listed for each of those leases.
 const LISTED_ENTRIES: usize = 3;
 /// The id of the new cluster's only node.
 const FIRST_NODE: NodeId = 1;
@@ -49,7 +57,7 @@ pub enum Source<'a> {
     Survivor(&'a Path),
 }
 
-/// The new cluster, and the source of its table.
+/// The result of a restore, for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// The new cluster's id.
@@ -58,13 +66,14 @@ pub struct Restored {
     pub from: (String, u64),
     /// The first revision of the new cluster.
     pub revision: u64,
-    /// The leases with the longest TTLs, longest first, each with its first entries.
+    /// The leases with the longest TTLs, longest first, each with its first entries. Their holders
+    /// may keep working for that long after the old cluster has stopped.
     pub longest_leases: Vec<LeaseStatus>,
     /// The number of all leases in the table.
     pub leases: u64,
 }
 
-/// A summary of a backup that this release can restore.
+/// The header of a backup that this release can restore, and the numbers of items in its table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedBackup {
     pub head: BackupHead,
@@ -128,8 +137,8 @@ impl RestoreError {
         Self::SurvivorUnreadable { dir: survivor.display().to_string(), reason: reason.into() }
     }
 
-    /// Classifies an I/O error in a survivor's directory. Only a missing file rules out that
-    /// survivor. After any other error, its data may be intact (protocol S6).
+    /// Classifies an I/O error in a survivor's directory. Only a missing file leads to the advice
+    /// to choose another survivor. After any other error, the data may be intact (protocol S6).
     fn inaccessible(survivor: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
@@ -140,9 +149,13 @@ impl RestoreError {
     }
 }
 
-/// Makes `dir` the data directory of the first node of a new cluster. Other nodes reach the node at
-/// `peer`. Without a `name` it gets the survivor's, or one as in `quorate serve`. Its revisions
-/// continue from the clock, or from `revision_above` if that is greater (protocol C11).
+/// Makes `dir` the data directory of the first node of a new cluster.
+///
+/// - `name` is the node's name. The default is the survivor's name, or else the default of `quorate
+///   serve`.
+/// - `peer` is the address at which other nodes will dial the node.
+/// - `revision_above` is the operator's upper bound for the old cluster's revisions. It is used if
+///   it is greater than the time in microseconds (protocol C11).
 pub fn restore<'a>(
     source: Source<'a>,
     dir: &'a Path,
@@ -150,7 +163,7 @@ pub fn restore<'a>(
     peer: &'a str,
     revision_above: Option<u64>,
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
-    // Boxed, so that it is compiled only in this crate.
+    // An async fn would be compiled again in each crate that awaits it, unlike a boxed future.
     Box::pin(async move {
         let target = RestoreTarget::lock(dir)?;
         let restored = write_new_cluster(source, &target, name, peer, revision_above).await;
@@ -164,16 +177,17 @@ pub fn restore<'a>(
     })
 }
 
-/// The directory that a restore writes (protocol S6).
+/// The directory that a restore writes. Its *marker* is the file [`RESTORE_MARK`], which is created
+/// first, and renamed to the node's identity file last (protocol S6).
 ///
-/// - Its marker is durable before the source is read, so a node never takes the directory of an
-///   interrupted restore for a new one.
-/// - The marker becomes the identity in one rename. No node has ever run in a marked directory, so
-///   the next restore may delete what it finds there.
+/// - The marker is durable before the source is read. Otherwise a node could mistake the directory
+///   of an interrupted restore for an empty one.
+/// - The rename is atomic, so no node has ever run in a directory that still has a marker. The next
+///   restore may therefore delete what it finds there.
 /// - The marker is locked, so that the files of a running restore are not deleted.
 struct RestoreTarget<'a> {
     dir: &'a Path,
-    /// The open file [`RESTORE_MARK`], which holds the lock.
+    /// The open marker, which holds the lock.
     marker: File,
     /// True if the directory existed before this restore.
     had_directory: bool,
@@ -182,14 +196,15 @@ struct RestoreTarget<'a> {
 }
 
 impl<'a> RestoreTarget<'a> {
-    /// Marks a directory that is missing or empty, or has only an interrupted restore.
+    /// Creates and locks the marker. The directory must be missing or empty, or hold only the files
+    /// of an interrupted restore, which are deleted.
     fn lock(dir: &'a Path) -> Result<Self, RestoreError> {
         let unusable = |source| RestoreError::unusable(dir, source);
         let had_directory = SystemDisk.exists(dir).map_err(unusable)?;
         SystemDisk.create_directory(dir).map_err(unusable)?;
 
-        // Without a marker, files with the same names may be the data of a node. A new volume has the
-        // directory `lost+found`.
+        // Without a marker, files such as `raft` may be the data of a node, and must be kept.
+        // `lost+found` is ignored, because a new volume has it.
         let files = SystemDisk.list(dir).map_err(unusable)?;
         let marker_path = dir.join(RESTORE_MARK);
         let had_marker = files.contains(&marker_path);
@@ -243,15 +258,17 @@ impl<'a> RestoreTarget<'a> {
 
     /// Removes what this restore has created. The marker of an earlier restore stays.
     fn roll_back(&self) -> io::Result<()> {
-        // If only the last sync has failed, the marker is already the identity. That is undone first,
-        // because an identity without data would block both a node and the next restore.
+        // If `commit` has failed after its rename, the marker is already the identity. Rename it
+        // back first, because an identity without data would block both a node and the next
+        // restore.
         let marker_path = self.dir.join(RESTORE_MARK);
         if !SystemDisk.exists(&marker_path)? {
             fs::rename(self.dir.join(IDENTITY_FILE), &marker_path)?;
             SystemDisk.sync_directory(self.dir)?;
         }
 
-        // The marker goes after the data, so that a crash in between leaves an interrupted restore.
+        // The marker is removed after the data, so that a crash in between leaves a directory that
+        // the next restore can clean up.
         self.clear()?;
         if !self.had_marker {
             SystemDisk.remove(&marker_path)?;
@@ -266,13 +283,14 @@ struct SourceState {
     cluster: String,
     /// The name of the survivor. A backup has none.
     name: Option<String>,
+    /// The Raft term, which the new cluster continues from.
     term: u64,
     /// The time at which the source was last written, if that is known.
     written_at: Option<SystemTime>,
     table: Table,
 }
 
-/// Writes the files of the new cluster's first node into a claimed directory.
+/// Writes the files of the new cluster's first node into the target directory.
 async fn write_new_cluster(
     source: Source<'_>,
     target: &RestoreTarget<'_>,
@@ -313,7 +331,7 @@ fn first_member(name: Option<String>, peer: &str) -> ClusterMember {
     ClusterMember { name, disk: rand::random(), stays_learner: false, ..ClusterMember::new(peer) }
 }
 
-/// Returns the leases whose holders may work for the longest time after the old cluster stops.
+/// Returns the leases with the longest TTLs, each with its first entries.
 fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
     let mut statuses = Vec::new();
     for lease in table.longest_leases(LISTED_LEASES) {
@@ -325,8 +343,10 @@ fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
     statuses
 }
 
-/// Returns the first revision of a new cluster. No cluster makes a change every microsecond, so the
-/// time in microseconds exceeds every revision that was previously derived from this source.
+/// Returns the first revision of a new cluster, which is normally the time in microseconds.
+///
+/// No cluster makes a change every microsecond. A correct clock is therefore ahead of the old
+/// cluster's revision, and of that of any cluster restored earlier from the same source.
 fn first_revision(
     now: SystemTime,
     written_at: Option<SystemTime>,
@@ -335,7 +355,8 @@ fn first_revision(
 ) -> Result<u64, RestoreError> {
     let now_micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
 
-    // The operator vouches for a number, unless the source itself proves it too low.
+    // With the operator's bound, the clock need not be right. A bound below the source's own
+    // revision is evidently wrong, and is ignored.
     if let Some(above) = revision_above
         && above >= source_revision
     {
@@ -362,8 +383,8 @@ async fn read_survivor(data: &Path, target: &Path) -> Result<SourceState, Restor
     let StoredIdentity { cluster, node, name, .. } = read_survivor_identity(data)?;
     let owner = DataOwner { cluster: cluster.clone(), node };
 
-    // sled writes to whatever it opens, and this may be the last copy of the data. So only a copy
-    // is opened, which is removed again whether or not it could be read.
+    // The storage engine, sled, writes to any database that it opens, and the survivor may have the
+    // last copy of the data. So a temporary copy is opened, and removed even if it is unreadable.
     let copy = target.join(SURVIVOR_COPY);
     let unusable = |source| RestoreError::unusable(target, source);
     fs::create_dir_all(&copy).map_err(unusable)?;
@@ -381,7 +402,7 @@ async fn read_survivor(data: &Path, target: &Path) -> Result<SourceState, Restor
 
 /// Reads a survivor's identity, and checks that this release can restore its cluster.
 fn read_survivor_identity(data: &Path) -> Result<StoredIdentity, RestoreError> {
-    // The advice in these errors is for a starting node, and would point the operator to `--data`.
+    // An `IdentityError` advises a starting node to change `--data`. Here the fault is in `--from`.
     let stored = identity::read(data).map_err(|error| match error {
         IdentityError::Damaged { reason, .. } => {
             RestoreError::unreadable(data, format!("its identity.json is damaged: {reason}"))
@@ -395,7 +416,8 @@ fn read_survivor_identity(data: &Path) -> Result<StoredIdentity, RestoreError> {
         return Err(RestoreError::unreadable(data, "its server has never been in a cluster"));
     }
 
-    // The usual advice, to upgrade the cluster, needs the majority that has been lost.
+    // `check_version` would advise upgrading the old cluster, which is impossible without a
+    // majority.
     let version = stored.version;
     if version < PROTOCOL_VERSION_MIN {
         return Err(RestoreError::SurvivorTooOld { dir: data.display().to_string(), version });
@@ -405,8 +427,8 @@ fn read_survivor_identity(data: &Path) -> Result<StoredIdentity, RestoreError> {
     Ok(stored)
 }
 
-/// Translates an error from copying or opening a survivor's files. Its own advice would point the
-/// operator to `--data` or back to this command.
+/// Translates an error from copying or opening a survivor's files. The advice in a `RaftStartError`
+/// is for a starting node, for example to change `--data` or to run a restore.
 fn translate_survivor_error(error: RaftStartError, data: &Path, target: &Path) -> RestoreError {
     match error {
         RaftStartError::InUse { .. } => {
@@ -437,7 +459,7 @@ fn copy_survivor(data: &Path, copy: &Path, owner: &DataOwner) -> Result<(), Raft
         return Err(RaftStartError::InUse { path: data.to_owned() });
     }
 
-    // If `cp` has never claimed the directory, there is nothing to copy.
+    // If `cp` has never started in the directory, there is nothing to copy.
     let has_cp_data = owner.check(&SystemDisk, data)?;
     if !has_cp_data {
         return Ok(());

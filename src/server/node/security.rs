@@ -1,7 +1,17 @@
-//! The security of a node: certificates, credentials and keys for its clients and its peers.
+//! Validates a node's security flags, warns about missing protections, and loads the files.
 //!
-//! All files are reloaded when they change, or on SIGHUP, so that they can be renewed while the
-//! node runs.
+//! A node has two ports, which are protected separately. Every protection is optional:
+//!
+//! | Port    | Encryption                  | Who is accepted                    |
+//! |---------|-----------------------------|------------------------------------|
+//! | clients | `--tls-cert`, `--tls-key`   | `--credentials`, `--tls-client-ca` |
+//! | peers   | `--peer-cert`, `--peer-key` | `--peer-ca`, `--cluster-key-file`  |
+//!
+//! Credentials are of little use while the peer port is *open*, which means unprotected and
+//! reachable from other machines: anybody could join the cluster there, and get all data.
+//!
+//! [`SecurityArgs`] has the flags as they were typed, and [`Security`] the validated settings. The
+//! files are loaded through a [`FileReloader`], so that they can be renewed while the node runs.
 
 #![allow(
     clippy::disallowed_methods,
@@ -25,6 +35,7 @@ use crate::net::tls::{self, HttpTls, PeerTls, TlsError};
 use crate::service::{Credentials, CurrentCredentials};
 use crate::trust::Trusted;
 
+/// The end of each message about an unprotected peer port.
 const PEER_ADVICE: &str = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
 
 /// The flags of `quorate serve` for certificates, credentials and limits.
@@ -79,7 +90,9 @@ pub struct Security {
     pub http_tls: Option<HttpTlsFiles>,
     pub credentials: Option<PathBuf>,
     pub peers: Option<PeerSecurityFiles>,
+    /// True if the operator accepts that the peer port bypasses the credentials.
     pub allows_open_peer_port: bool,
+    /// The limit of client connections. `None` derives it from the memory and the open files.
     pub max_connections: Option<usize>,
     /// The text of a credentials file that never changes, for the simulation. No flag sets it.
     #[doc(hidden)]
@@ -252,7 +265,8 @@ impl Security {
         Ok(Some(PeerSecurity { tls, keys: keys? }))
     }
 
-    /// Reads the TLS files and the credentials for clients, and adds them to the reloader.
+    /// Reads the TLS files and the credentials for clients, and adds them to the reloader. Returns
+    /// the options for the HTTP server, and the credentials if there are any.
     pub(super) fn load_client_files(
         &self,
         reloader: &mut FileReloader,
@@ -285,8 +299,9 @@ impl Security {
                 .map_err(|error| format!("--credentials {}: {error}", path.display()))
         };
 
-        // If an invalid file left the old credentials in effect, a typo in one line would keep a
-        // deleted access token valid.
+        // Suppose that an operator deletes an access token, and makes a typo in another line.
+        // Keeping the old credentials would keep the deleted token valid. So the reloader
+        // *salvages* an invalid file: it puts the valid lines into effect.
         let path = file.clone();
         let salvage = move || Credentials::salvage(&read_lossy(&path).ok()?);
 
@@ -329,7 +344,7 @@ fn read_credentials(file: &Path) -> Result<Credentials, String> {
     Credentials::parse(&text).map_err(|error| error.to_string())
 }
 
-/// Reads a text file in which invalid UTF-8 affects only its own line.
+/// Reads a text file, and replaces invalid UTF-8, so that one bad byte spoils only its own line.
 fn read_lossy(file: &Path) -> std::io::Result<String> {
     let bytes = std::fs::read(file)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

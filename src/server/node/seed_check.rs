@@ -1,9 +1,20 @@
-//! Why a member keeps polling its seeds after it has found its cluster.
+//! Keeps polling a member's seeds, the peer addresses in its configuration, for three purposes.
 //!
-//! - A node may restart at a new address, which only DNS knows. The seeds show where the peers and
-//!   the node itself are now (protocol T8).
-//! - A node that was first started without seeds has bootstrapped a cluster of one by accident. It
-//!   is *suspended*, and serves no client, if there are signs of another cluster (protocol T11).
+//! **To follow nodes that move.** A node may restart at a new IP address that only DNS knows. The
+//! responses show where each peer is now, and at which address others reach this node (protocol
+//! T8).
+//!
+//! **To detect an accidental cluster.** A node that is first started without seeds bootstraps a
+//! cluster of one. Suppose that this happens to three machines, which get their seeds only later.
+//! They would be three clusters, each granting the same locks. A cluster of one is therefore
+//! *suspended*, and serves no client, while there is a sign of another cluster (protocol T11):
+//!
+//! - A seed is in another cluster, or has not yet shown that it is not.
+//! - A node of another cluster has dialled this node as one of its members.
+//!
+//! **To detect that this node is a copy.** Before the first poll, the node dials its own address
+//! from the membership. If a process with the same name and disk id responds, this node runs on a
+//! copy of that process's data directory, and exits (protocol T9).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,9 +38,9 @@ use crate::net::peers::ForeignMember;
 use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
 
-/// The pause between two rounds in a cluster of one, and after the first round in a larger cluster.
+/// The first pause between two rounds of requests. An unconfirmed cluster of one never backs off.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// In a larger cluster the pause doubles up to this.
+/// In any other cluster, the pause doubles after each round, up to this limit.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// The latest evidence about the node at one address of a seed.
@@ -55,8 +66,8 @@ impl Finding {
 
 /// The task with which a member keeps polling its seeds.
 ///
-/// - A finding stays when its node stops responding. Otherwise a second cluster would begin to
-///   serve just when the clients of the first one fail over to it.
+/// - A seed that was seen in another cluster keeps this node suspended even after it stops
+///   responding. Otherwise this node would begin to serve just when that seed's clients fail over.
 /// - Only a cluster of one is ever suspended. A larger cluster just logs a warning, so that a stale
 ///   address among the seeds cannot stop it.
 /// - A node with `--cluster-id` is never suspended, because its operator has confirmed the cluster.
@@ -65,9 +76,10 @@ pub struct SeedCheck {
     transport: PeerTransport,
     config: Arc<Config>,
     identity: Arc<IdentityStore>,
-    /// The identity at startup. During log replay, the store temporarily has old memberships.
+    /// The identity at startup. While Raft replays its log, `identity` passes through old
+    /// memberships, and so may look like a cluster of one.
     at_start: StoredIdentity,
-    /// Returns this node's part of a handshake, for an address that it advertises.
+    /// Builds the description of this node for handshakes, given the address to advertise.
     build_node_info: Box<dyn Fn(String) -> NodeInfo + Send + Sync>,
     /// The findings by the addresses that the seeds have resolved to.
     findings: BTreeMap<String, Finding>,
@@ -96,7 +108,8 @@ impl SeedCheck {
             suspension: watch::Sender::default(),
         };
 
-        // With `--cluster-id`, the operator has chosen this cluster over the one that dialled it.
+        // An earlier start may have stored a dial from another cluster. With `--cluster-id`, the
+        // operator has decided to keep this cluster regardless.
         if check.config.cluster_id.is_some() {
             check.identity.set_dialled_by(None);
         }
@@ -111,7 +124,8 @@ impl SeedCheck {
         check
     }
 
-    /// Returns the reason why this node serves neither mode and admits no newcomer, if any.
+    /// Returns a channel with the reason for the suspension, which is `None` while the node may
+    /// serve clients and admit new nodes.
     pub fn suspension(&self) -> watch::Receiver<Option<String>> {
         self.suspension.subscribe()
     }
@@ -150,7 +164,8 @@ impl SeedCheck {
 
     /// Stops this node if it is a copy of a running node, and otherwise polls its seeds forever.
     async fn poll_seeds(mut self) {
-        // This comes first, because copies must not locate each other and form a quorum.
+        // This comes before polling. Otherwise copies of several members could find each other
+        // through the seeds, and form a quorum of their own.
         if let Some(address) = self.find_original().await {
             self.identity.on_disk(IdentityStore::mark_as_copy).await;
             (self.env.fatal)(&running_twice(self.at_start.node, &address));
@@ -193,6 +208,8 @@ impl SeedCheck {
         join_all(probes).await;
     }
 
+    /// Returns a request to which this cluster's members respond with `Member`, and those of other
+    /// clusters with `OtherCluster`.
     fn question(&self) -> SeedQuestion {
         SeedQuestion {
             disk: self.at_start.disk,
@@ -210,7 +227,8 @@ impl SeedCheck {
         reply.incarnation == self.transport.identity().incarnation
     }
 
-    /// Returns whether a response comes from another process with this node's name and disk id.
+    /// Returns whether a response comes from another process with this node's name and disk id. A
+    /// `Member` response shows that the responder has that name on record with this node's disk id.
     fn is_my_copy(&self, reply: &SeedReply) -> bool {
         !self.is_me(reply)
             && reply.name == self.at_start.name
@@ -224,7 +242,7 @@ impl SeedCheck {
         is_alone && self.config.cluster_id.is_none()
     }
 
-    /// Returns this node's address on record, if another process runs there as this node (T9).
+    /// Returns this node's address in the membership, if another process runs there as this node.
     async fn find_original(&self) -> Option<String> {
         let address = &self.at_start.members.get(&self.at_start.node)?.addr;
         let reply = ask(&self.transport, address, &self.question()).await.ok()?;
@@ -244,7 +262,8 @@ impl SeedCheck {
 
         let own_address = self.transport.own_info().peer;
         for (survey, seed) in surveys.iter().zip(&self.config.seeds) {
-            // An address that is forwarded to this node may not work from here.
+            // This node's own address may be unreachable from the node itself, for example behind
+            // port forwarding. A failure there is no sign of another node.
             if *seed == own_address {
                 continue;
             }
@@ -256,6 +275,7 @@ impl SeedCheck {
         }
     }
 
+    /// Stores the finding from a response, and warns about a seed that is newly in another cluster.
     fn record_reply(&mut self, address: &str, reply: &SeedReply) {
         let finding = self.classify(reply);
 
@@ -280,7 +300,8 @@ impl SeedCheck {
             return Finding::ThisNode;
         }
 
-        // Clones of a machine with a cluster of one are separate clusters with one id.
+        // If the machine of a cluster of one is cloned, the clones have the same cluster id, but
+        // each commits its own writes.
         if self.is_my_copy(reply) && self.at_start.members.len() == 1 {
             return Finding::OtherCluster(reply.name.clone());
         }
@@ -332,7 +353,7 @@ impl SeedCheck {
         ))
     }
 
-    /// Returns the strongest sign that the seeds of this cluster of one are in another cluster.
+    /// Describes the strongest sign that the seeds of this cluster of one are in another cluster.
     fn find_sign_of_other_cluster(&self) -> Option<String> {
         for (address, finding) in &self.findings {
             if let Finding::OtherCluster(name) = finding {
@@ -366,8 +387,8 @@ impl SeedCheck {
         None
     }
 
-    /// Advertises the address at which the seeds lead to this node, if the IP address on record
-    /// does not lead other machines here. A container often gets a new address with each start.
+    /// Advertises `found`, the address at which a seed leads to this node, if the advertised IP
+    /// address no longer works. A container often gets a new address with each start.
     async fn update_own_address(&self, found: &str) {
         let advertised = self.transport.own_info().peer;
 
@@ -394,7 +415,8 @@ impl SeedCheck {
 
     /// Returns whether other machines should dial this node at `found` instead of `advertised`.
     async fn has_moved(&self, advertised: &str, found: &str) -> bool {
-        // A loopback address works from here, but from no other machine.
+        // If just one of the two is a loopback address, prefer the other, because no other machine
+        // can dial the loopback address.
         if is_loopback(advertised) != is_loopback(found) {
             return is_loopback(advertised);
         }
@@ -404,8 +426,8 @@ impl SeedCheck {
         !reply.is_ok_and(|reply| self.is_me(&reply))
     }
 
-    /// Dials a member where a seed leads to it, unless it responds at its known address. The probe
-    /// also carries this node's address to the member, so that all nodes can move at the same time.
+    /// Switches to `found` as the address of the member that has responded there, unless the member
+    /// also responds at its known address.
     async fn update_peer_address(&self, found: &str, reply: &SeedReply) {
         let Some(id) = self.identity.current().member_named(&reply.name) else { return };
 
@@ -414,7 +436,8 @@ impl SeedCheck {
             return;
         }
 
-        // The probe dials the member's known address, if there is one.
+        // The probe dials the member's known address, and `found` only if none is known. Its
+        // handshake carries this node's own address, so that all nodes can move at the same time.
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let is_reachable = self.transport.probe(id, found, deadline).await;
         if !is_reachable {
@@ -432,7 +455,8 @@ fn has_always_been_alone(identity: &StoredIdentity) -> bool {
     identity.members.len() == 1 && identity.removed.is_empty()
 }
 
-/// Returns why a node must not serve, if another cluster counts it as a member.
+/// Returns the reason for a suspension, if another cluster has dialled this cluster of one as its
+/// member.
 fn suspension_for_foreign_dial(identity: &StoredIdentity) -> Option<String> {
     if !has_always_been_alone(identity) {
         return None;

@@ -1,4 +1,12 @@
-//! The requests that a node sends to its seeds, and their responses.
+//! The messages between a node and its seeds, and the functions that send the requests.
+//!
+//! A *seed* is a HOST:PORT from `--seeds`, at which a node looks for its cluster. It may stand for
+//! one machine (`db-1:7501`), or be a DNS name with the addresses of all machines (`db:7501`).
+//!
+//! Each exchange has a connection of its own, with one [`SeedQuestion`] and one [`SeedResponse`].
+//! Neither node needs a node id or a cluster for that. [`ask`] performs one exchange, and returns
+//! a [`SeedReply`]: the response together with who sent it. [`survey`] resolves a seed, and asks
+//! all of its addresses.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,14 +40,15 @@ pub const RESTORE: &str = "If no majority of the servers is left, see `quorate r
 /// at an address, and whether that node is in the same cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedQuestion {
+    /// The node's *disk id*, a random number that was drawn when its data directory was created.
     pub disk: u64,
     /// The cluster that the node expects: a member's own, or a new node's `--cluster-id`.
     pub cluster: Option<String>,
-    /// The node's `--replace`.
+    /// True if the node asks to replace the member with the same name (`--replace`).
     pub replaces: bool,
-    /// The node's `--learner`.
+    /// True if the node must not be promoted to a voter (`--learner`).
     pub stays_learner: bool,
-    /// Asks the leader to add the node, at this address.
+    /// If set, the node asks the leader to add it, with this peer address.
     pub join_at: Option<String>,
 }
 
@@ -51,7 +60,7 @@ pub enum SeedResponse {
     /// The requesting node is a member of this cluster.
     Member(ClusterRecord),
     /// The responding node is in a cluster whose leader has this address. If the leader itself
-    /// responds, it also lists the members that it has recently heard from.
+    /// responds, `others` has the addresses of the live members, which a new node must reach too.
     Leader { address: String, others: Vec<String> },
     /// The requesting node must wait, for this reason.
     Wait(String),
@@ -61,16 +70,18 @@ pub enum SeedResponse {
     OtherCluster,
 }
 
-/// The state of a node with an empty disk.
+/// The state of a node with an empty disk. Such nodes exchange their states to agree on a new
+/// cluster (protocol T4).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EmptyNode {
     pub disk: u64,
+    /// The node's `--seeds`. All nodes of a new cluster must have the same.
     pub seeds: Vec<String>,
-    /// The reason why the node may not be in a new cluster.
+    /// The reason why the node must not take part in a bootstrap, if there is one.
     pub objection: Option<String>,
     /// The number of nodes with which it bootstraps a cluster. None means that it only joins.
     pub expected: Option<usize>,
-    /// The proposal that the node has made, or has durably committed to.
+    /// The list of initial members that the node has proposed, or has durably committed to.
     pub proposal: Option<BootstrapProposal>,
 }
 
@@ -91,7 +102,7 @@ impl SeedResponse {
 /// A response, with the responding node's details from the handshake.
 pub struct SeedReply {
     pub name: String,
-    /// The incarnation, which identifies a process that has several addresses.
+    /// The random id of the responding process, which shows when two addresses lead to one node.
     pub incarnation: u64,
     /// The highest version that both nodes support.
     pub version: u16,
@@ -129,7 +140,8 @@ pub async fn ask(
 pub struct SeedSurvey {
     /// Each node that has responded, with the address at which its peers can dial it.
     pub nodes: Vec<(String, SeedReply)>,
-    /// The addresses at which there may be a further node.
+    /// The addresses without a response, behind which there may be further nodes. If the lookup has
+    /// failed, this is the seed itself.
     pub failures: Vec<(String, DialError)>,
 }
 
@@ -185,9 +197,9 @@ pub async fn survey(
     });
     let mut survey = SeedSurvey::from_results(join_all(requests).await);
 
-    // If the seed stands for one machine, peers should dial its name, which outlives its IP
-    // address. A name of all machines identifies none of them, even if it has only one address at
-    // the moment.
+    // If the seed stands for one machine, peers should dial it by name, because its IP address may
+    // change. Failures at its other addresses then hide no further node. A DNS name of all machines
+    // cannot be used like that, even if it has only one address at the moment.
     if let [(address, _)] = &mut survey.nodes[..]
         && config.has_seed_for_each_node()
     {

@@ -1,8 +1,9 @@
-//! Tests whether this node could keep the cluster running after another node has stopped (protocol
-//! T14).
+//! Tests whether this node could keep the cluster running after another node has stopped.
 //!
-//! A healthy cluster lives on its open connections, and an idle one does not use its disks. An
-//! election needs new connections and a write to the disk, so the check tries both.
+//! A cluster can look healthy although it would not survive a failover. For example, a firewall
+//! blocks new connections while the open ones keep working, or the disk of an idle node has begun
+//! to hang. An election needs both new connections and a write to the disk, so the check tries
+//! both. `quorate cluster can-stop` requests it from the voters that would remain (protocol T14).
 
 use std::time::Duration;
 
@@ -18,15 +19,16 @@ use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
 use crate::registry::{CommandOptions, Registry};
 
-/// The time limit of a check, in election timeouts. One timeout is at least one round trip.
+/// The time limit of a check, in election timeouts. An election timeout is longer than a round
+/// trip, so the limit grows with the latency of the network.
 const TIMEOUT_FACTOR: u32 = 10;
 
 type CheckResult = Result<SelfCheckBody, FailureReason>;
 
 /// The self-check of one node. Invariants:
 ///
-/// - At most one check runs at a time, because any writer may ask for one, and each check costs a
-///   log entry and a new connection to every peer.
+/// - At most one check runs at a time, because any client with a right to write may request one,
+///   and each check costs a log entry and a new connection to every peer.
 /// - A caller never gets the result of a check that began before its call, because that check may
 ///   have missed a failure.
 pub struct SelfCheck {
@@ -69,8 +71,8 @@ impl SelfCheck {
         result
     }
 
-    /// Tries the write and all links concurrently. Only a failed write is an error, whereas the
-    /// peers that cannot be reached are listed in the result.
+    /// Tries a write, and a new connection to each peer, concurrently. Only a failed write is an
+    /// error. The peers that cannot be reached are listed in the result.
     async fn check(
         &self,
         transport: &PeerTransport,
@@ -114,11 +116,11 @@ async fn check_link(
         return Err("it is down".to_owned());
     }
 
-    // Have the link measured again, because a leader that stops after this check chooses its
-    // successor by the table of links.
+    // Also make the transport probe this link in the background. A leader that is stopped after
+    // this check chooses its successor by those probes, so they should be recent.
     transport.suspect(peer.id);
 
-    // After a failure, the stage that the attempt has reached decides the advice.
+    // `try_link` updates `progress` as it goes, which shows where it was stuck if it times out.
     let address = &peer.peer;
     let mut progress = Measurement::NoConnection;
     match timeout_at(deadline, transport.try_link(peer.id, address, &mut progress)).await {

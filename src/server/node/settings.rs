@@ -1,4 +1,8 @@
-//! The settings of a node's transport and registries, as derived from its configuration.
+//! Derives the settings of a node's parts from its configuration: the addresses that it advertises,
+//! and the settings of its two registries, `cp` (Raft) and `ap` (gossip).
+//!
+//! A node *advertises* the addresses that others should dial, which can differ from those that it
+//! listens on. For example, a node that listens on `0.0.0.0:7501` may advertise `db-1:7501`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,8 +22,8 @@ use crate::raft::storage::log::store::LogLimits;
 
 const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 4;
 
-/// Returns the part of this node's handshake information that comes from its flags and data
-/// directory.
+/// Returns the description of this node that peers get in a handshake. The caller adds the id of
+/// this start and the memory budget.
 pub fn own_info(
     config: &Config,
     identity: &StoredIdentity,
@@ -61,8 +65,8 @@ pub fn advertised_peer_address(
         return address.clone();
     }
 
-    // Peers already know the recorded address. It is kept as long as it can lead to the listener,
-    // which a change of `--peer` may prevent.
+    // Prefer the address in the stored membership, because peers already know it. It may be
+    // unusable if `--peer` has changed since.
     if let Some(recorded) = identity.members.get(&identity.node)
         && leads_to(&recorded.addr, listener)
     {
@@ -83,7 +87,7 @@ pub fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> R
     raft.bugs = config.bugs;
     raft.watch_history = config.watch_history;
 
-    // One flag scales all timers, so that four heartbeats always fit into an election timeout.
+    // One flag scales all three timers, so that they cannot be configured to contradict each other.
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / HEARTBEATS_PER_ELECTION_TIMEOUT;
@@ -119,7 +123,8 @@ pub fn gossip_config(
     gossip.bugs = config.bugs;
     gossip.watch_history = config.watch_history;
 
-    // The API is served only once `cp` has started too, which a slow disk can delay.
+    // Clients reach this node only once `cp` has started too, which a slow disk can delay. Until
+    // then, `ap` reports that it may lack entries (protocol A15).
     gossip.is_open_to_clients = false;
 
     if let Some(thresholds) = config.thresholds {

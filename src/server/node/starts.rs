@@ -1,7 +1,14 @@
-//! The ids of all starts from one data directory (protocol T9).
+//! Records each start of a node, so that peers can detect an old copy of its data directory.
 //!
-//! Each peer remembers the id of this node's latest start, and asks for it in every handshake. A
-//! directory that lacks the id is an older copy, which may have forgotten votes and log entries.
+//! A node that runs on an old copy, such as a restored disk image, may have forgotten its votes and
+//! log entries, which Raft does not tolerate. So each start appends a random id to a file. Peers
+//! remember the latest id, and in each handshake they ask whether the file has it (protocol T9):
+//!
+//! ```text
+//! the directory is copied   [20]
+//! the node restarts         [20, 21]   peers remember 21
+//! the copy is put back      [20, 22]   peers ask for 21, and reject the node
+//! ```
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,14 +18,14 @@ use crate::env::disk::{Disk, DiskFile};
 const FILE_NAME: &str = "starts";
 const ID_LEN: usize = size_of::<u64>();
 
-/// The file with a random id for each start.
+/// The file of start ids, each a little-endian `u64`, oldest first.
 ///
 /// - An id is durable before any peer learns it, so a crash never makes a directory look like an
 ///   older copy.
 /// - Ids are never dropped, which costs 8 bytes per start. Otherwise, after enough restarts, an
 ///   older copy could be admitted or a genuine node rejected.
-/// - The file is locked while its node runs. The id of a second process would make the first one
-///   look like an older copy.
+/// - The file is locked while its node runs. Otherwise a second process could append an id, and
+///   peers that learned it would reject the first process as an older copy.
 pub struct StartsFile {
     file: Box<dyn DiskFile>,
     path: PathBuf,

@@ -1,4 +1,15 @@
-//! The start of a node from its configuration. [`start_node`] lists the stages in order.
+//! Starts a node from its configuration.
+//!
+//! A start can take arbitrarily long, because the node may have to wait for its disk or for its
+//! cluster. The HTTP server therefore runs early, and responds with the reason for the delay until
+//! the real API is installed. [`start_node`] runs these stages:
+//!
+//! 1. Load the certificates, open the data directory and the ports, and start the HTTP server.
+//! 2. If the disk is empty, bootstrap or join a cluster, which assigns the node id.
+//! 3. Open the transport to the peers.
+//! 4. Start the two registries: `cp`, which uses Raft, and `ap`, which uses gossip.
+//! 5. Spawn the tasks that admit new nodes, follow the membership, and monitor the node.
+//! 6. Install the HTTP API.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -53,7 +64,7 @@ use crate::service::{Backends, CurrentCredentials, Service, WaitingService};
 pub enum NodeError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A file with certificates, keys or credentials.
+    /// A security file is unusable, or a new node's peer port would bypass its credentials.
     #[error("{0}")]
     Security(String),
     #[error("cannot listen for {what} at {at}: {source}; {advice}")]
@@ -100,8 +111,8 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
     let (peers, seed_requests) = node.connect_to_peers(&identity).await;
     let view = node.start_registries(&identity, &peers).await?;
 
-    // The watch misses the deletion of a file that it has never seen. It has to see the files of
-    // `cp` before the first client's write.
+    // The watch stops the node if a data file is deleted, but only if it has seen that file before.
+    // So it must see the new files of `cp` before the first client writes to them.
     report_if_slow(directory.check(), &node.config.data, &node.unready_reason).await;
 
     let removed = node.spawn_cluster_tasks(identity.node, &view, seed_requests);
@@ -109,11 +120,11 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
     Ok(node.open_to_clients(identity, &view, service, removed))
 }
 
-/// A node that has its ports and its data directory. Until its start is complete, it responds to
-/// clients with what it is waiting for.
+/// A node that has its ports and its data directory, but does not serve yet.
 ///
 /// - The data directory is locked, and the incarnation is durable in it, before any transport
-///   exists. No peer can learn of a start that a crash would erase (protocol T9).
+///   exists. Otherwise a peer could learn of a start that a crash erases, and would then reject
+///   the directory as an old copy (protocol T9).
 /// - The peer port stays bound throughout. A new node serves it with two transports in turn: one
 ///   without a node id until it has a cluster, and then a member's.
 /// - A transport accepts no connection until it is fully configured, because its first handshakes
@@ -121,10 +132,13 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
 struct StartingNode {
     config: Arc<Config>,
     env: Env,
+    /// The node's metrics.
     meter: Meter,
+    /// The memory budget, which the registries and the HTTP API share.
     budget: Budget,
     /// The random id of this start.
     incarnation: u64,
+    /// The stored identity: this node's name and ids, and the members of its cluster.
     store: Arc<IdentityStore>,
     /// The lock on the data directory.
     starts_file: StartsFile,
@@ -133,6 +147,7 @@ struct StartingNode {
 
     peer_port: BoundAddress,
     peer_security: Option<PeerSecurity>,
+    /// The network faults that tests inject.
     faults: FaultTable,
 
     http_address: SocketAddr,
@@ -140,7 +155,7 @@ struct StartingNode {
     connections: Arc<OpenConnections>,
     /// The place where the HTTP server, which is already running, finds the API once it exists.
     api_slot: ApiSlot,
-    /// What this node is waiting for, as clients see it.
+    /// What this node is waiting for, as reported to clients. Empty once the start is complete.
     unready_reason: watch::Sender<String>,
     stop_http: oneshot::Sender<()>,
     http_task: JoinHandle<io::Result<()>>,
@@ -234,8 +249,8 @@ impl StartingNode {
     async fn bootstrap_or_join(&mut self) -> Result<(), NodeError> {
         let identity = self.store.current();
 
-        // The lock pauses accepting, so no handshake begins before the transport knows this node's
-        // name.
+        // A transport needs this lock to accept connections on the port. Holding it ensures that no
+        // handshake begins before the transport knows this node's name.
         let accepting = self.peer_port.streams.clone().lock_owned().await;
         let transport = self.open_transport(&identity);
         drop(accepting);
@@ -252,8 +267,8 @@ impl StartingNode {
         };
         let record = find_cluster(newcomer, &self.unready_reason).await;
 
-        // For a coordinator, this write is the commit point of the bootstrap. No other node can
-        // have seen the record, so a crash before it leaves no cluster behind.
+        // If this node has coordinated a bootstrap, this write is its commit point. No other node
+        // can have seen the record yet, so a crash before the write leaves no cluster behind.
         let store = self.store.clone();
         let storing = self.env.spawn_blocking(move || store.set_cluster(record));
         let stored = storing.await.map_err(task_error)?;
@@ -275,7 +290,8 @@ impl StartingNode {
         let mut addresses = identity.addresses();
         addresses.insert(identity.node, self.own_address(identity));
 
-        // Peers may be dialling already. None is accepted before the transport knows the rules.
+        // Peers may be dialling already. The lock keeps them waiting until the transport knows
+        // which nodes are members, and which have been removed.
         let accepting = self.peer_port.streams.clone().lock_owned().await;
         let transport = self.open_transport(identity);
         transport
@@ -291,7 +307,8 @@ impl StartingNode {
         self.spawn(self.store.clone().write_in_background());
         self.spawn(redial_rejected(transport.clone(), self.store.clone()));
 
-        // The check starts before the registries, so that a suspended node never serves a client.
+        // The check may suspend this node, if it is a cluster of one next to the real cluster. It
+        // starts before the registries, so that such a node does not serve in the meantime.
         let seed_check = SeedCheck::new(
             self.env.clone(),
             transport.clone(),
@@ -427,7 +444,7 @@ impl StartingNode {
         removed_receiver
     }
 
-    /// Builds the service that the HTTP API calls, given the members as of this start.
+    /// Builds the service that the HTTP API calls. `members` has the peer addresses at this start.
     fn build_service(&self, view: &Arc<NodeView>, members: BTreeMap<NodeId, String>) -> Service {
         let cp = view.cp.clone();
         let receivers = move || current_members(&cp, &members);
@@ -589,8 +606,8 @@ async fn find_cluster(newcomer: Newcomer, unready_reason: &watch::Sender<String>
     record
 }
 
-/// Runs a startup step that depends only on the disk. If the step is slow, that is reported in the
-/// log and by `/readyz`.
+/// Awaits a step that depends only on the disk in `data`. If the step is slow, reports that in the
+/// log and at `/readyz`.
 async fn report_if_slow<T>(
     work: impl Future<Output = T>,
     data: &Path,
@@ -617,7 +634,8 @@ async fn report_if_slow<T>(
     output
 }
 
-/// Locks the data directory, and adds this start to its list. Returns the lock and the list.
+/// Locks the data directory, and durably records the id of this start. Returns the locked file, and
+/// the ids of all starts so far.
 async fn record_start(
     env: &Env,
     data: PathBuf,

@@ -1,4 +1,17 @@
-//! Compares a node's status with the previous one, and turns the differences into events.
+//! Turns a node's status into events for the log, such as "node 3 is down".
+//!
+//! The monitor passes the status to [`LastCheck::compare`] once a second, which is called a
+//! *check*. Logging every problem at every check would flood the log, so only changes are events:
+//!
+//! ```text
+//! check 1      node 3 is down    Down { node: 3, .. }
+//! checks 2-5   node 3 is down
+//! check 6      node 3 responds   Up { node: 3, seconds: 5 }
+//! ```
+//!
+//! Two terms come from the status. A node is *unsure* while its `ap` table may lack live entries,
+//! for example during a partition. The *reserve* is the last fifth of a table's size limit, in
+//! which some writes are already rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,8 +30,8 @@ const SLOW_MS: f64 = 100.0;
 const CHECKS_UNTIL_DOWN: u32 = 10;
 /// The number of checks before reporting a cluster without a leader.
 const CHECKS_UNTIL_NO_LEADER: u32 = 10;
-/// The number of checks before logging a node that has not been sure since its start. A healthy
-/// start takes 10 s.
+/// The number of checks before reporting a node that has been unsure ever since its start. A
+/// healthy node may be unsure for its first 10 s.
 const CHECKS_UNTIL_UNSURE: u32 = 30;
 /// The number of checks between two log lines about rejected requests.
 const OVERLOAD_PERIOD: u32 = 60;
@@ -49,7 +62,9 @@ pub(super) struct LastCheck {
     /// The broken links of this node that have been reported.
     broken_links: Vec<BrokenLink>,
 
+    /// True if this node has been sure at any check since its start.
     has_been_sure: bool,
+    /// The present period of being unsure. It has zero checks while the node is sure.
     unsure: OngoingProblem,
 
     disk_is_slow: bool,
@@ -65,7 +80,7 @@ pub(super) struct LastCheck {
     is_ap_table_full: bool,
     /// The number of rejected requests and evicted connections that have been reported.
     reported_overloads: u64,
-    /// The number of checks since overload was reported, until it reaches [`OVERLOAD_PERIOD`].
+    /// The number of checks since overload was reported. `None` if a report is allowed now.
     checks_since_overload: Option<u32>,
 }
 
@@ -74,13 +89,13 @@ pub(super) struct LastCheck {
 pub(super) enum SpaceLevel {
     #[default]
     Enough,
-    /// The table has reached the limit that the disk sets, except for the reserve.
+    /// The `cp` table has reached the reserve of the largest table that this disk can hold.
     Low,
     /// `cp` has stopped on this node.
     Full,
 }
 
-/// A problem that has lasted for several consecutive checks.
+/// The number of checks for which a problem has lasted, and whether it has had its event.
 #[derive(Default)]
 struct OngoingProblem {
     checks: u32,
@@ -219,7 +234,6 @@ impl LastCheck {
 
     /// Reports each change of this node's [`SpaceLevel`].
     fn compare_disk_space(&mut self, status: &ClusterStatus) -> Option<Event> {
-        // After a shortage, the table must fall a tenth below the limit to count as fitting again.
         let limit = status.disk.table_limit_bytes.map_or(u64::MAX, without_reserve);
         let threshold = if self.disk_space == SpaceLevel::Enough {
             limit
@@ -257,8 +271,9 @@ impl LastCheck {
                 continue;
             }
 
-            // The absence of a stall may only mean that nobody knows. Only the leader reports the
-            // disks of other nodes, and only while they respond.
+            // A status without a stall does not prove that the disk works again. This node learns
+            // about the disks of other nodes only from the leader, and only while those nodes
+            // respond.
             let is_known = is_me || (*state == PeerState::Alive && status.leader.is_some());
             if is_known && self.hanging_disks.contains(id) {
                 self.hanging_disks.remove(id);
@@ -271,8 +286,8 @@ impl LastCheck {
     fn compare_links(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
         let me = status.node;
 
-        // Links that lose everything are left out, because every link does so for a moment when a
-        // peer comes or goes.
+        // A link may lose only new connections or large packets. Links that lose all traffic are
+        // left out, because every link does so for a moment when a peer starts or stops.
         let mut broken = status.broken_links.clone();
         broken.retain(|link| {
             link.lost != LostTraffic::Everything && (link.from == me || link.to == me)
@@ -294,7 +309,7 @@ impl LastCheck {
         self.broken_links = broken;
     }
 
-    /// Reports when a table reaches its reserve, and when it has shrunk to 70 % of its limit.
+    /// Reports when a table reaches its reserve, and when it has clearly shrunk again.
     fn compare_table(&mut self, mode: Mode, table: MemoryShare) -> Option<Event> {
         let reported_full = match mode {
             Mode::Cp => &mut self.is_cp_table_full,

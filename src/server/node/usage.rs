@@ -1,4 +1,13 @@
-//! Finds out who uses the registries, for `quorate usage` and for the log.
+//! Finds out who fills a registry, for `quorate usage` and for the log line about a full table.
+//!
+//! A registry holds *names*, which have one owner each, and *groups*, which have members. The
+//! memory of these entries is broken down in two ways:
+//!
+//! - By credential. The table keeps a running total for the leases of each credential.
+//! - By *prefix*, the part of a key up to its first slash: `jobs/eu/7` counts towards `jobs/`.
+//!   There are no such totals, so a [`PrefixScan`] reads all entries, a page at a time.
+//!
+//! The scan is not a snapshot, so the result is approximate while clients write.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,8 +31,7 @@ const PREFIXES_SHOWN: usize = 20;
 /// Maximum number of prefixes that a scan keeps. Each name may have a prefix of its own.
 const PREFIXES_MAX: usize = 4_000;
 
-/// Returns the usage of a registry, computed from this node's local copy. Reads all entries, a page
-/// at a time.
+/// Returns the usage of the registry `mode`, computed from this node's local copy.
 pub async fn registry_usage(
     cp: &CpSlot,
     ap: &GossipNode,
@@ -35,7 +43,6 @@ pub async fn registry_usage(
         Mode::Ap => ap.registry.table_usage(),
     };
 
-    // The table keeps a running total for each credential.
     let credentials = usage.leases.iter().map(|(credential, used)| CredentialUsage {
         credential: credential.clone().map(String::from),
         leases: used.leases as u64,
@@ -44,7 +51,7 @@ pub async fn registry_usage(
     let mut credentials = Vec::from_iter(credentials);
     credentials.sort_by_key(|used| Reverse(used.bytes));
 
-    // There are no such totals for prefixes, so their entries have to be read.
+    // Neither kind of read contacts another node.
     let (registry, consistency): (&dyn Registry, _) = match mode {
         Mode::Cp => (cp, Consistency::Stale),
         Mode::Ap => (&*ap.registry, Consistency::Local),
@@ -80,6 +87,7 @@ impl PrefixScan<'_> {
         Ok(self.take_largest(PREFIXES_SHOWN))
     }
 
+    /// Counts the members of all groups.
     async fn count_groups(&mut self) -> Result<(), FailureReason> {
         let mut page = first_page();
         while let QueryResult::Groups { groups, next } = self.read(Query::Groups { page }).await? {
@@ -88,7 +96,8 @@ impl PrefixScan<'_> {
                 let members = |page| Query::Members { group: group.clone(), page, node: None };
                 self.count_entries(members).await?;
 
-                // `ap` charges for a group once, and `cp` with each member (protocol M2).
+                // In `ap`, a group has a fixed overhead of its own. In `cp`, that overhead is
+                // included in the size of each member (protocol M2).
                 if self.registry.mode() == Mode::Ap {
                     self.totals_mut(group.as_str()).bytes += GROUP_BYTES as u64;
                 }
@@ -158,8 +167,9 @@ impl PrefixScan<'_> {
         let count = self.prefixes.len();
         debug_assert!(count <= PREFIXES_MAX, "the scan keeps {count} prefixes");
 
-        // Make room by dropping the smaller half. Names come in order, and so do groups, so a
-        // dropped prefix has usually been counted to its end. One that returns starts from zero.
+        // At the limit, forget the smaller half of the prefixes. Keys are read in order, so those
+        // prefixes are usually complete, and too small for the result. If one appears again, for
+        // example among the groups, it is counted from zero.
         if count >= PREFIXES_MAX && !self.prefixes.contains_key(prefix) {
             let largest = self.take_largest(PREFIXES_MAX / 2);
             self.prefixes = largest.into_iter().map(|used| (used.prefix.clone(), used)).collect();
@@ -186,8 +196,8 @@ fn first_page() -> Page {
 /// Names the largest user of a registry, for a log line: either a credential or a prefix. Both
 /// lists in `usage` are ordered by size, the largest first.
 pub fn largest_user(usage: &RegistryUsage) -> Option<String> {
-    // The largest credential is named if its leases hold at least as much as the largest prefix,
-    // or as all entries without a lease.
+    // Prefer the largest credential, unless a prefix and the entries without a lease are both
+    // larger than its leases.
     let prefix_bytes = usage.prefixes.first().map_or(0, |largest| largest.bytes);
     if let Some(CredentialUsage { credential, leases, bytes }) = usage.credentials.first()
         && *bytes >= prefix_bytes.min(usage.unleased_bytes)
