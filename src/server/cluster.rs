@@ -54,7 +54,7 @@ pub trait Cluster: Send + Sync + 'static {
     async fn change(
         &self,
         change: MembershipChange,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure>;
 
     /// Returns the usage of a registry, computed from this node's local copy.

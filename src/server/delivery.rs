@@ -66,8 +66,8 @@ impl MessageRouter {
     ) -> Self {
         let local = Arc::new(LocalDelivery { cp, ap, inboxes: Inboxes::default() });
 
-        let receiver = local.clone();
-        let respond = move |_: NodeId, request: &[u8]| receiver.respond_to_peer(request).map(ready);
+        let delivery = local.clone();
+        let respond = move |_: NodeId, request: &[u8]| delivery.respond_to_peer(request).map(ready);
         let receiving = tokio::spawn(rpc::serve(transport.accept(Purpose::Messages), respond));
         let cleanup = tokio::spawn(clean_up_forever(local.clone()));
         let tasks = vec![receiving.abort_handle(), cleanup.abort_handle()];
@@ -86,7 +86,7 @@ impl MessageRouter {
 
     /// Delivers a message on all nodes. Returns how many inboxes received it, counting only peers
     /// that respond in time.
-    async fn deliver(&self, message: &RoutedMessage, deadline: Instant) -> u64 {
+    async fn broadcast(&self, message: &RoutedMessage, deadline: Instant) -> u64 {
         let deadline = deadline.min(Instant::now() + PEER_TIMEOUT);
         let received_here = self.local.deliver(message);
 
@@ -123,10 +123,10 @@ impl MessageRouter {
             QueryResult::Entry(entry) => {
                 let receivers = vec![(entry.holder_text().to_owned(), entry.token)];
                 let message = RoutedMessage { mode, to: Recipient::Name(name), text, receivers };
-                Some(self.deliver(&message, deadline).await)
+                Some(self.broadcast(&message, deadline).await)
             }
             QueryResult::Rejected(_) => None,
-            other => return Err(CommandFailure::NotApplied(unexpected(&other))),
+            other => return Err(CommandFailure::NotApplied(unexpected_result(&other))),
         };
         Ok(Reply { value: received, revision: reply.revision, provenance: reply.provenance })
     }
@@ -141,13 +141,17 @@ impl MessageRouter {
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
         let mut after = None;
         let mut received = 0;
-        let mut to_failure: fn(FailureReason) -> CommandFailure = CommandFailure::NotApplied;
+        let mut has_sent = false;
         loop {
+            // Once a page has been sent, a failure no longer means that nobody got the message.
+            let to_failure =
+                if has_sent { CommandFailure::Unknown } else { CommandFailure::NotApplied };
+
             let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
             let query = Query::Members { group: group.clone(), page, node: None };
             let reply = self.local.query(mode, query, deadline).await.map_err(to_failure)?;
             let QueryResult::Entries { entries, next } = reply.value else {
-                return Err(to_failure(unexpected(&reply.value)));
+                return Err(to_failure(unexpected_result(&reply.value)));
             };
 
             let receivers: Vec<_> =
@@ -155,10 +159,8 @@ impl MessageRouter {
             if !receivers.is_empty() {
                 let to = Recipient::Group(group.clone());
                 let message = RoutedMessage { mode, to, text: text.clone(), receivers };
-                received += self.deliver(&message, deadline).await;
-
-                // From now on, a failure no longer means that nothing was sent.
-                to_failure = CommandFailure::Unknown;
+                received += self.broadcast(&message, deadline).await;
+                has_sent = true;
             }
 
             if next.is_none() {
@@ -235,7 +237,7 @@ impl LocalDelivery {
         let mut received = 0;
         for (owner, token) in &message.receivers {
             // Every node gets the whole list of receivers, including those without an inbox here.
-            if !self.inboxes.is_read(message.mode, owner) {
+            if !self.inboxes.may_have_inbox(message.mode, owner) {
                 continue;
             }
 
@@ -259,11 +261,11 @@ async fn clean_up_forever(local: Arc<LocalDelivery>) {
     let mut period = interval(CLEANUP_PERIOD);
     loop {
         period.tick().await;
-        local.inboxes.remove_unread();
+        local.inboxes.remove_closed();
     }
 }
 
-fn unexpected(result: &QueryResult) -> FailureReason {
+fn unexpected_result(result: &QueryResult) -> FailureReason {
     FailureReason::Internal(format!("unexpected result for this query: {result:?}"))
 }
 
@@ -284,8 +286,9 @@ struct Inboxes {
 impl Inboxes {
     /// Opens one more inbox of this owner.
     fn open(&self, mode: Mode, owner: &str) -> InboxReader {
-        if self.opened.fetch_add(1, Ordering::Relaxed).is_multiple_of(CLEANUP_AFTER_OPENED) {
-            self.remove_unread();
+        let opened_before = self.opened.fetch_add(1, Ordering::Relaxed);
+        if opened_before.is_multiple_of(CLEANUP_AFTER_OPENED) {
+            self.remove_closed();
         }
 
         let (inbox, queue) = InboxReader::new();
@@ -297,7 +300,7 @@ impl Inboxes {
     }
 
     /// Returns whether an owner may have an open inbox. A closed one counts until the next cleanup.
-    fn is_read(&self, mode: Mode, owner: &str) -> bool {
+    fn may_have_inbox(&self, mode: Mode, owner: &str) -> bool {
         let inboxes = self.by_mode.read().expect("no panic while held");
         inboxes.get(&mode).is_some_and(|owners| owners.contains_key(owner))
     }
@@ -308,11 +311,19 @@ impl Inboxes {
         let Some(queues) = inboxes.get(&mode).and_then(|owners| owners.get(owner)) else {
             return 0;
         };
-        queues.iter().filter_map(Weak::upgrade).map(|queue| u64::from(queue.put(message))).sum()
+
+        let mut received = 0;
+        for queue in queues.iter().filter_map(Weak::upgrade) {
+            let is_queued = queue.put(message);
+            if is_queued {
+                received += 1;
+            }
+        }
+        received
     }
 
     /// Forgets the inboxes whose readers were dropped, and the owners that have no inbox left.
-    fn remove_unread(&self) {
+    fn remove_closed(&self) {
         let mut inboxes = self.by_mode.write().expect("no panic while held");
         for owners in inboxes.values_mut() {
             owners.retain(|_, queues| {
@@ -345,9 +356,9 @@ mod tests {
         drop(one);
         assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 1);
         drop((two, others));
-        assert!(inboxes.is_read(Mode::Cp, "b"));
-        inboxes.remove_unread();
-        assert!(!inboxes.is_read(Mode::Cp, "b"));
+        assert!(inboxes.may_have_inbox(Mode::Cp, "b"));
+        inboxes.remove_closed();
+        assert!(!inboxes.may_have_inbox(Mode::Cp, "b"));
         assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 0);
     }
 }

@@ -72,22 +72,22 @@ impl LogQueue {
     pub fn flush(&self, timeout: Duration) {
         // Without a thread, nobody would ever write the lines.
         let is_writing = |state: &mut State| state.has_thread && state.bytes > 0;
-        drop(self.changed.wait_timeout_while(self.state(), timeout, is_writing));
+        let _guard = self.changed.wait_timeout_while(self.lock(), timeout, is_writing);
     }
 
     /// Returns the number of lines that were dropped since the process began.
     pub fn dropped(&self) -> u64 {
-        self.state().dropped
+        self.lock().dropped
     }
 
     /// Locks the state. Poisoning is ignored, because the report of a panic goes through the queue.
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a line, or drops it if the queue would then exceed `bytes_max`.
     fn push(&'static self, line: Vec<u8>, bytes_max: usize) {
-        let mut state = self.state();
+        let mut state = self.lock();
         if state.bytes + line.len() > bytes_max {
             state.dropped += 1;
             return;
@@ -99,7 +99,8 @@ impl LogQueue {
         // The first line starts the thread. If that fails, the next line tries again.
         if !state.has_thread {
             let builder = thread::Builder::new().name("log".to_owned());
-            state.has_thread = builder.spawn(|| self.write_lines()).is_ok();
+            let spawned = builder.spawn(|| self.write_lines());
+            state.has_thread = spawned.is_ok();
         }
         self.changed.notify_all();
     }
@@ -112,24 +113,24 @@ impl LogQueue {
             // The write may block for any length of time, so the lock is not held here.
             match (self.write)(&line) {
                 Ok(()) => self.report_dropped(),
-                Err(_) => self.state().dropped += 1,
+                Err(_) => self.lock().dropped += 1,
             }
 
             // The line has counted as queued until now, so that `flush` waits for its write.
-            self.state().bytes -= line.len();
+            self.lock().bytes -= line.len();
             self.changed.notify_all();
         }
     }
 
     /// Waits for a line, and removes it from the queue. A poisoned lock can end the wait early.
     fn wait_for_line(&self) -> Option<Vec<u8>> {
-        let waited = self.changed.wait_while(self.state(), |state| state.lines.is_empty());
+        let waited = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
         waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front()
     }
 
     /// Logs how many lines were dropped, once there is room for that line.
     fn report_dropped(&self) {
-        let mut state = self.state();
+        let mut state = self.lock();
         let count = state.dropped - state.reported;
         if count == 0 || state.bytes >= QUEUED_BYTES_MAX / 2 {
             return;

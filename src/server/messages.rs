@@ -19,7 +19,7 @@ pub const INBOX_LEN_MAX: usize = 256;
 /// Maximum bytes of messages queued for one reader.
 pub const INBOX_BYTES_MAX: usize = 1024 * 1024;
 /// The size of a message without its text, if its recipient has the longest name.
-const MESSAGE_BYTES: usize = 640;
+const MESSAGE_OVERHEAD_BYTES: usize = 640;
 
 /// Sends messages, and opens inboxes.
 #[async_trait]
@@ -57,7 +57,7 @@ pub struct InboxReader {
 /// The writing end of an inbox.
 #[derive(Default)]
 pub struct InboxQueue {
-    waiting: Mutex<Waiting>,
+    state: Mutex<QueueState>,
     arrived: Notify,
 }
 
@@ -67,7 +67,7 @@ pub struct InboxQueue {
 /// - There are at most [`INBOX_LEN_MAX`] deliveries and one final gap. A reader that has stalled
 ///   therefore neither blocks senders nor exhausts the memory, and still learns what it has lost.
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     deliveries: VecDeque<Delivery>,
     bytes: usize,
     /// Selects the recipients whose messages the reader may see. `None` allows all.
@@ -86,7 +86,7 @@ impl InboxReader {
     /// Limits a new inbox to some recipients. Other messages take no room, leave no gap, and their
     /// senders do not count this inbox.
     pub fn only(self, filter: impl Fn(&Recipient) -> bool + Send + 'static) -> Self {
-        *self.queue.waiting() = Waiting { filter: Some(Box::new(filter)), ..Waiting::default() };
+        *self.queue.lock() = QueueState { filter: Some(Box::new(filter)), ..QueueState::default() };
         self
     }
 
@@ -96,8 +96,8 @@ impl InboxReader {
         let queue = Arc::downgrade(&self.queue);
         Arc::new(move || {
             let Some(queue) = queue.upgrade() else { return 0 };
-            let waiting = queue.waiting();
-            waiting.bytes + waiting.deliveries.len() * MESSAGE_BYTES
+            let state = queue.lock();
+            state.bytes + state.deliveries.len() * MESSAGE_OVERHEAD_BYTES
         })
     }
 
@@ -118,50 +118,50 @@ impl InboxQueue {
     /// Adds a message. Returns false if the reader may not see it, or if the queue is full, in
     /// which case the reader gets a gap.
     pub fn put(&self, message: &Arc<InboxMessage>) -> bool {
-        let mut waiting = self.waiting();
-        if waiting.filter.as_ref().is_some_and(|filter| !filter(&message.to)) {
+        let mut state = self.lock();
+        if state.filter.as_ref().is_some_and(|filter| !filter(&message.to)) {
             return false;
         }
 
         // A message that does not fit is counted in a gap. Consecutive losses share one gap, so
         // that gaps cannot fill the queue.
-        let fits = waiting.deliveries.len() < INBOX_LEN_MAX
-            && waiting.bytes + message.text.len() <= INBOX_BYTES_MAX;
+        let fits = state.deliveries.len() < INBOX_LEN_MAX
+            && state.bytes + message.text.len() <= INBOX_BYTES_MAX;
         if fits {
-            waiting.bytes += message.text.len();
-            waiting.deliveries.push_back(Delivery::Message(message.clone()));
-        } else if let Some(Delivery::Gap(lost)) = waiting.deliveries.back_mut() {
+            state.bytes += message.text.len();
+            state.deliveries.push_back(Delivery::Message(message.clone()));
+        } else if let Some(Delivery::Gap(lost)) = state.deliveries.back_mut() {
             *lost += 1;
         } else {
-            waiting.deliveries.push_back(Delivery::Gap(1));
+            state.deliveries.push_back(Delivery::Gap(1));
         }
         debug_assert!(
-            waiting.deliveries.len() <= INBOX_LEN_MAX + 1,
+            state.deliveries.len() <= INBOX_LEN_MAX + 1,
             "{} deliveries in an inbox",
-            waiting.deliveries.len()
+            state.deliveries.len()
         );
-        drop(waiting);
+        drop(state);
 
         self.arrived.notify_one();
         fits
     }
 
     fn take(&self) -> Option<Delivery> {
-        let mut waiting = self.waiting();
-        let delivery = waiting.deliveries.pop_front()?;
+        let mut state = self.lock();
+        let delivery = state.deliveries.pop_front()?;
         if let Delivery::Message(message) = &delivery {
-            waiting.bytes -= message.text.len();
+            state.bytes -= message.text.len();
         }
         debug_assert!(
-            waiting.bytes == 0 || !waiting.deliveries.is_empty(),
+            state.bytes == 0 || !state.deliveries.is_empty(),
             "an empty inbox counts {} bytes",
-            waiting.bytes
+            state.bytes
         );
         Some(delivery)
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -26,7 +26,7 @@ pub trait Registry: Send + Sync + 'static {
     async fn execute(
         &self,
         action: Action,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure>;
 
     /// Returns a generated lease id, with which a caller can revoke a lease after an unknown
@@ -50,7 +50,7 @@ pub trait Registry: Send + Sync + 'static {
     async fn query(
         &self,
         query: Query,
-        call: &QueryOptions,
+        options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure>;
 
     /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order. Lease
@@ -58,19 +58,19 @@ pub trait Registry: Send + Sync + 'static {
     async fn batch(
         &self,
         actions: Vec<Action>,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure>;
 
     /// Releases the permit of a finished request once the commands so far have been replicated
     /// (protocol M7). A registry that replicates before it responds releases it immediately.
-    fn release_when_replicated(&self, _room: OwnedSemaphorePermit) {}
+    fn release_when_replicated(&self, _permit: OwnedSemaphorePermit) {}
 
     /// Keeps up to [`KEEP_ALIVE_LEN_MAX`](quorate_api::KEEP_ALIVE_LEN_MAX) leases alive.
     /// Each lease has its own result.
     async fn keep_alive(
         &self,
         keep: KeepAlive,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure>;
 
     /// Opens a watch. The deadline applies only to opening it.

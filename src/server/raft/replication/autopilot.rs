@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::members::MembershipChanger;
+use super::members::{BACKGROUND_CHANGE_ELECTIONS, MembershipChanger};
 use crate::cluster::{MembershipChange, one_more_raises_quorum};
 use crate::metrics::AUDIT;
 use crate::net::transport::PeerTransport;
@@ -18,7 +18,9 @@ use crate::raft::handles::RaftHandles;
 use crate::raft::state_machine::StateView;
 
 /// How often the leader looks for a change to make.
-const PERIOD: Duration = Duration::from_millis(200);
+const CHECK_PERIOD: Duration = Duration::from_millis(200);
+/// The number of election timeouts for which a member must be silent to count as down.
+const DOWN_AFTER_ELECTIONS: u32 = 2;
 
 /// The values of `--remove-dead-after-ms` and `--min-voters`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +28,7 @@ pub struct DeadMemberPolicy {
     /// The time after which a member that is down counts as dead.
     pub after: Duration,
     /// The number of working voters that makes a dead voter unnecessary. Without it, a dead voter
-    /// is removed only for a successor.
+    /// is removed only for a replacement.
     pub min_voters: Option<usize>,
 }
 
@@ -34,7 +36,7 @@ pub struct DeadMemberPolicy {
 pub struct Autopilot {
     /// `None` if dead members are never removed.
     policy: Option<DeadMemberPolicy>,
-    tenure: Tenure,
+    observations: Observations,
 
     health: Arc<MemberHealth>,
     changer: Arc<MembershipChanger>,
@@ -54,22 +56,22 @@ pub struct Autopilot {
 /// - A node that is heard again loses its entry, so separate outages do not add up.
 /// - The leader is never down, so it never plans its own removal.
 #[derive(Default)]
-struct Tenure {
+struct Observations {
     /// The voters and the joining learners that nobody hears.
     down_since: BTreeMap<NodeId, Instant>,
     /// When this leader first saw each learner that is waiting to become a voter.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The last learner for which a voter was removed.
-    last_successor: Option<NodeId>,
+    last_replacement: Option<NodeId>,
 }
 
 /// The next change of membership.
 enum Step {
     Promote(NodeId),
-    /// Removes a dead member. `successor` is the learner that is to take its place.
+    /// Removes a dead member. `replacement` is the learner that is to take its place.
     Remove {
         dead: NodeId,
-        successor: Option<NodeId>,
+        replacement: Option<NodeId>,
     },
 }
 
@@ -82,7 +84,7 @@ impl Autopilot {
     ) -> Self {
         Self {
             policy,
-            tenure: Tenure::default(),
+            observations: Observations::default(),
             health,
             changer,
             node: handles.node,
@@ -97,7 +99,7 @@ impl Autopilot {
     pub async fn run(mut self) {
         let mut last_voters = 0;
         loop {
-            sleep(PERIOD).await;
+            sleep(CHECK_PERIOD).await;
 
             // Every node warns, but only when the number of voters has grown.
             let voters = self.view.membership().borrow().voters().len();
@@ -115,7 +117,7 @@ impl Autopilot {
             if self.leadership.working_leader() == Some(self.node) {
                 self.make_next_change().await;
             } else {
-                self.tenure = Tenure::default();
+                self.observations = Observations::default();
             }
         }
     }
@@ -123,26 +125,26 @@ impl Autopilot {
     /// Tries the changes that are due, and stops at the first that succeeds, because each is
     /// planned for the present membership.
     async fn make_next_change(&mut self) {
-        let deadline = Instant::now() + self.timing.election_max * 4;
-        for step in self.plan() {
+        let deadline = Instant::now() + self.timing.election_max * BACKGROUND_CHANGE_ELECTIONS;
+        for step in self.observe_and_plan() {
             let change = match step {
                 Step::Promote(node) => MembershipChange::Promote { node },
                 Step::Remove { dead, .. } => MembershipChange::Remove { node: dead },
             };
             let Ok(Ok(_)) = self.changer.make_change(change, deadline).await else { continue };
 
-            if let Step::Remove { dead, successor } = step {
-                self.note_removal(dead, successor);
+            if let Step::Remove { dead, replacement } = step {
+                self.record_removal(dead, replacement);
             }
             return;
         }
     }
 
-    fn note_removal(&mut self, dead: NodeId, successor: Option<NodeId>) {
-        self.tenure.last_successor = successor.or(self.tenure.last_successor);
+    fn record_removal(&mut self, dead: NodeId, replacement: Option<NodeId>) {
+        self.observations.last_replacement = replacement.or(self.observations.last_replacement);
 
         tracing::warn!(
-            successor,
+            successor = replacement,
             "server {dead} is removed, because it has been down for longer than \
              --remove-dead-after-ms"
         );
@@ -151,7 +153,7 @@ impl Autopilot {
     }
 
     /// Returns the changes that are due, in the order in which to try them.
-    fn plan(&mut self) -> Vec<Step> {
+    fn observe_and_plan(&mut self) -> Vec<Step> {
         let membership = self.view.membership().borrow().clone();
         let voters = membership.voters();
         let joining = membership.joining();
@@ -160,10 +162,10 @@ impl Autopilot {
         // Of the learners that are ready to vote, the one with the lowest id is next.
         let ready =
             Vec::from_iter(joining.iter().filter(|id| self.health.may_vote(**id, &membership)));
-        let newcomer = ready.first().map(|id| **id);
-        let may_promote = newcomer.is_some_and(|id| self.may_promote(id, &voters));
+        let next_learner = ready.first().map(|id| **id);
+        let may_promote = next_learner.is_some_and(|id| self.is_promotion_safe(id, &voters));
 
-        // A dead voter is removed only for a successor, or if enough voters remain. Its removal
+        // A dead voter is removed only for a replacement, or if enough voters remain. Its removal
         // comes first, because a voter that is down can block a promotion (protocol T12).
         let mut steps = Vec::new();
         if let Some(policy) = self.policy
@@ -172,24 +174,24 @@ impl Autopilot {
             let working = voters.iter().filter(|id| self.health.is_working(**id)).count();
             let has_enough = policy.min_voters.is_some_and(|min| working + ready.len() >= min);
 
-            // A newcomer replaces one dead voter even if it could be promoted without a removal. It
+            // A next_learner replaces one dead voter even if it could be promoted without a removal. It
             // replaces another one only if it cannot be promoted otherwise.
-            let has_replaced = self.tenure.last_successor == newcomer;
-            let successor = if has_replaced && may_promote { None } else { newcomer };
-            if has_enough || successor.is_some() {
-                steps.push(Step::Remove { dead, successor });
+            let has_replaced = self.observations.last_replacement == next_learner;
+            let replacement = if has_replaced && may_promote { None } else { next_learner };
+            if has_enough || replacement.is_some() {
+                steps.push(Step::Remove { dead, replacement });
             }
         }
 
-        if may_promote && let Some(newcomer) = newcomer {
-            steps.push(Step::Promote(newcomer));
+        if may_promote && let Some(next_learner) = next_learner {
+            steps.push(Step::Promote(next_learner));
         }
 
-        // No quorum depends on a learner, so a dead one needs no successor.
+        // No quorum depends on a learner, so a dead one needs no replacement.
         if let Some(policy) = self.policy
             && let Some(dead) = self.longest_dead(&joining, policy)
         {
-            steps.push(Step::Remove { dead, successor: None });
+            steps.push(Step::Remove { dead, replacement: None });
         }
         steps
     }
@@ -199,24 +201,25 @@ impl Autopilot {
         // A member that only a peer hears may in turn hear any other, so then nobody is down.
         let has_hidden_member = self.transport.table().has_hidden_member();
         let down = voters.union(joining).filter(|id| {
-            let is_silent = self.health.silence(**id) >= self.timing.election_max * 2;
+            let is_silent =
+                self.health.silence(**id) >= self.timing.election_max * DOWN_AFTER_ELECTIONS;
             is_silent && !has_hidden_member && !self.transport.table().hears(**id)
         });
-        note_since(&mut self.tenure.down_since, down);
+        update_start_times(&mut self.observations.down_since, down);
         debug_assert!(
-            !self.tenure.down_since.contains_key(&self.node),
+            !self.observations.down_since.contains_key(&self.node),
             "leader {} counts itself as down",
             self.node
         );
 
-        note_since(&mut self.tenure.joining_since, joining.iter());
+        update_start_times(&mut self.observations.joining_since, joining.iter());
     }
 
     /// Returns whether a promotion keeps the size of the quorum, or all voters work (protocol T12).
-    fn may_promote(&self, learner: NodeId, voters: &BTreeSet<NodeId>) -> bool {
+    fn is_promotion_safe(&self, learner: NodeId, voters: &BTreeSet<NodeId>) -> bool {
         // A machine that was destroyed just before its replacement started does not count as down
         // yet, so every voter must have responded since the learner appeared.
-        let waited = self.tenure.joining_since[&learner].elapsed();
+        let waited = self.observations.joining_since[&learner].elapsed();
         let all_respond = voters
             .iter()
             .all(|id| self.health.is_working(*id) && self.health.silence(*id) <= waited);
@@ -225,14 +228,17 @@ impl Autopilot {
 
     /// Returns the one of these nodes that has been down longest, if it counts as dead.
     fn longest_dead(&self, nodes: &BTreeSet<NodeId>, policy: DeadMemberPolicy) -> Option<NodeId> {
-        let down = self.tenure.down_since.iter().filter(|(id, _)| nodes.contains(id));
+        let down = self.observations.down_since.iter().filter(|(id, _)| nodes.contains(id));
         let (id, since) = down.min_by_key(|(_, since)| **since)?;
         (since.elapsed() >= policy.after).then_some(*id)
     }
 }
 
 /// Sets the keys of the map to exactly these nodes. Newly added nodes get the current time.
-fn note_since<'a>(since: &mut BTreeMap<NodeId, Instant>, nodes: impl Iterator<Item = &'a NodeId>) {
+fn update_start_times<'a>(
+    since: &mut BTreeMap<NodeId, Instant>,
+    nodes: impl Iterator<Item = &'a NodeId>,
+) {
     let now = Instant::now();
     *since = nodes.map(|node| (*node, since.get(node).copied().unwrap_or(now))).collect();
 }

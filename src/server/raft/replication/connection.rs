@@ -22,6 +22,8 @@ use crate::raft::types::{TypeConfig, Vote};
 /// Maximum number of abandoned requests that still await a response. Beyond that, the connection is
 /// reopened.
 const ABANDONED_MAX: u32 = 1;
+/// Selects the response to the last request that was sent.
+const NO_LATER_REQUESTS: u32 = 0;
 
 pub type CallError = RPCError<TypeConfig>;
 
@@ -71,7 +73,7 @@ impl PeerConnection {
     }
 
     /// Returns another connection to the same peer for the same purpose, which is not open yet.
-    pub fn closed_copy(&self) -> Self {
+    pub fn unopened_copy(&self) -> Self {
         let Self { transport, contacts, running, peer, addr, purpose, .. } = self;
         Self::new(transport.clone(), contacts.clone(), running.clone(), *peer, addr, *purpose)
     }
@@ -90,7 +92,7 @@ impl PeerConnection {
         // An existing connection is dead if the peer has restarted, so retry once on a new one.
         // Snapshots are not retried, because the new connection would lack their earlier pieces.
         let perhaps_dead = self.connection.is_some() && self.purpose != Purpose::Snapshot;
-        let limit = self.limit(time_limit);
+        let limit = self.exchange_limit(time_limit);
         let exchange = async {
             match self.exchange(request).await {
                 Err(_) if perhaps_dead => self.exchange(request).await,
@@ -99,27 +101,28 @@ impl PeerConnection {
         };
 
         let response = limit.run(exchange).await?;
-        self.check(response, vote)
+        self.check_response(response, vote)
     }
 
     /// Sends a request without waiting for earlier responses.
     pub async fn send(&mut self, request: &[u8], time_limit: Duration) -> Result<(), CallError> {
-        self.limit(time_limit).run(self.write(request)).await
+        self.exchange_limit(time_limit).run(self.write(request)).await
     }
 
-    /// Returns the response to the request after which `later` more were sent. This method is
+    /// Returns the response to the request after which `later_requests` more were sent. This method is
     /// cancel safe.
     pub async fn receive(
         &mut self,
-        later: u32,
+        later_requests: u32,
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        let response = self.limit(time_limit).run(self.response(later)).await?;
-        self.check(response, vote)
+        let response =
+            self.exchange_limit(time_limit).run(self.read_or_close(later_requests)).await?;
+        self.check_response(response, vote)
     }
 
-    fn limit(&self, time: Duration) -> ExchangeLimit {
+    fn exchange_limit(&self, time: Duration) -> ExchangeLimit {
         let running = self.running.clone();
         ExchangeLimit { time, running, transport: self.transport.clone(), peer: self.peer }
     }
@@ -132,58 +135,70 @@ impl PeerConnection {
     }
 
     /// Turns a rejection, or a response that fails validation, into an error.
-    fn check(&self, mut response: RaftResponse, vote: &Vote) -> Result<RaftResponse, CallError> {
+    fn check_response(
+        &self,
+        mut response: RaftResponse,
+        vote: &Vote,
+    ) -> Result<RaftResponse, CallError> {
         if let RaftResponse::Rejected(error) = response {
-            return Err(failed(error));
+            return Err(network_error(error));
         }
 
         if let Err(error) = validate::check_response(&mut response, self.peer, vote) {
             tracing::warn!(peer = self.peer, "a Raft response was rejected: {error}");
-            return Err(failed(error));
+            return Err(network_error(error));
         }
         Ok(response)
     }
 
     async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
         self.write(request).await?;
-        self.response(0).await
+        self.read_or_close(NO_LATER_REQUESTS).await
     }
 
     async fn write(&mut self, request: &[u8]) -> Result<(), CallError> {
         // If this is cancelled in the middle of a frame, the writer rejects further frames, and the
         // next RPC opens a new connection.
         let written = self.open().await?.writer.send(request).await;
-        written.inspect_err(|_| self.connection = None).map_err(failed)?;
+        if let Err(error) = written {
+            self.connection = None;
+            return Err(network_error(error));
+        }
+
         self.outstanding += 1;
         Ok(())
     }
 
-    async fn response(&mut self, later: u32) -> Result<RaftResponse, CallError> {
-        self.read(later).await.inspect_err(|_| self.connection = None)
+    async fn read_or_close(&mut self, later_requests: u32) -> Result<RaftResponse, CallError> {
+        let result = self.read(later_requests).await;
+        if result.is_err() {
+            self.connection = None;
+        }
+        result
     }
 
-    /// Skips the responses to abandoned requests, and returns the response after which `later`
+    /// Skips the responses to abandoned requests, and returns the response after which `later_requests`
     /// more are outstanding.
-    async fn read(&mut self, later: u32) -> Result<RaftResponse, CallError> {
+    async fn read(&mut self, later_requests: u32) -> Result<RaftResponse, CallError> {
         let Some(Ok(connection)) = self.connection.as_mut().map(std::sync::Mutex::get_mut) else {
-            return Err(failed("the connection is gone"));
+            return Err(network_error("the connection is gone"));
         };
 
         let bytes = loop {
-            let bytes = connection.reader.recv().await.map_err(failed)?;
+            let bytes = connection.reader.recv().await.map_err(network_error)?;
             self.contacts.heard(self.peer);
 
             // Only a faulty peer sends more responses than there were requests.
             if self.outstanding == 0 {
-                return Err(unexpected());
+                return Err(unexpected_response());
             }
             self.outstanding -= 1;
-            if self.outstanding == later {
+            if self.outstanding == later_requests {
                 break bytes;
             }
         };
 
-        match message::decode_response(&bytes).map_err(failed)? {
+        match message::decode_response(&bytes).map_err(network_error)? {
             RaftResponse::WithCapacity(capacity, response) => {
                 self.contacts.heard_capacity(self.peer, capacity);
                 Ok(*response)
@@ -207,8 +222,10 @@ impl PeerConnection {
         let addr = self.addr.clone();
         let purpose = self.purpose;
         self.dialling.spawn(async move {
-            let dialled = timeout(DIAL_TIMEOUT, transport.dial(peer, &addr, purpose)).await;
-            dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+            match timeout(DIAL_TIMEOUT, transport.dial(peer, &addr, purpose)).await {
+                Ok(dialled) => dialled.map_err(|e| e.to_string()),
+                Err(elapsed) => Err(elapsed.to_string()),
+            }
         });
     }
 
@@ -219,7 +236,7 @@ impl PeerConnection {
 
         // A read that fails drops a dead connection, which is then dialled again. The first read
         // may only consume the response to an abandoned request.
-        while let Some(Ok(_)) = self.response(0).now_or_never() {}
+        while let Some(Ok(_)) = self.read_or_close(NO_LATER_REQUESTS).now_or_never() {}
         self.begin_dial();
     }
 
@@ -280,7 +297,7 @@ impl ExchangeLimit {
                 result.map_err(|_| timed_out(self.time))?
             }
             // A replication task holds the log open, so it would delay the end of the node.
-            _ = self.running.changed() => Err(failed("this server is stopping")),
+            _ = self.running.changed() => Err(network_error("this server is stopping")),
         }
     }
 }
@@ -293,10 +310,10 @@ pub fn unreachable_peer(reason: impl ToString) -> CallError {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
-pub fn unexpected() -> CallError {
-    failed("the peer sent an unexpected response")
+pub fn unexpected_response() -> CallError {
+    network_error("the peer sent an unexpected response")
 }
 
-pub fn failed(reason: impl ToString) -> CallError {
+pub fn network_error(reason: impl ToString) -> CallError {
     RPCError::Network(NetworkError::from_string(reason))
 }

@@ -33,9 +33,11 @@ use crate::registry::{CommandFailure, QueryOptions};
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// How often the leader compares the members' addresses in the log with those in their handshakes.
-const NOTE_PERIOD: Duration = Duration::from_secs(1);
+const ADDRESS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The time within which a member must report the versions that it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit of a change that no client has requested, in election timeouts.
+pub(super) const BACKGROUND_CHANGE_ELECTIONS: u32 = 4;
 
 /// The leader's response to a request for a change.
 pub type Decision = Result<MembershipOutcome, MembershipRejection>;
@@ -52,7 +54,7 @@ pub type Decision = Result<MembershipOutcome, MembershipRejection>;
 ///   proposal outlives its request, and the next leader completes one that was interrupted.
 pub struct MembershipChanger {
     /// Held while this node changes the cluster.
-    turn: Mutex<()>,
+    change_lock: Mutex<()>,
     /// The number of handovers that this process has begun.
     handovers: AtomicU64,
 
@@ -77,7 +79,7 @@ impl MembershipChanger {
         reads: Arc<Reads>,
     ) -> Self {
         Self {
-            turn: Mutex::default(),
+            change_lock: Mutex::default(),
             handovers: AtomicU64::new(0),
             health,
             router,
@@ -97,12 +99,12 @@ impl MembershipChanger {
         change: MembershipChange,
         deadline: Instant,
     ) -> Result<Decision, CommandFailure> {
-        let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else {
+        let Ok(_guard) = timeout_at(deadline, self.change_lock.lock()).await else {
             return Ok(Err(MembershipRejection::UnderWay));
         };
 
         // Once something has been proposed, a failure leaves the outcome unknown.
-        let mut proposed = false;
+        let mut has_proposed = false;
         // A plan may wait for half of the time, which leaves the other half for its proposal.
         let wait_until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
 
@@ -110,7 +112,7 @@ impl MembershipChanger {
         loop {
             if let Err(reason) = self.catch_up_membership(deadline).await {
                 return Err(match reason {
-                    reason if !proposed => CommandFailure::NotApplied(reason),
+                    reason if !has_proposed => CommandFailure::NotApplied(reason),
                     FailureReason::NotLeader { .. } => {
                         CommandFailure::Unknown(FailureReason::NoLeader)
                     }
@@ -124,7 +126,7 @@ impl MembershipChanger {
             let membership = self.view.membership().borrow().clone();
             let (changes, outcome) = match self.plan_change(&change, &membership).await {
                 // First complete the change that the previous leader left unfinished.
-                _ if membership.is_joint() => (to_uniform(), None),
+                _ if membership.is_joint() => (leave_joint_consensus(), None),
                 Ok(Plan::Propose(changes, outcome)) => (changes, Some(outcome)),
                 Ok(Plan::AlreadyDone(outcome)) => return Ok(Ok(outcome)),
                 Ok(Plan::TransferLead(to)) => {
@@ -140,15 +142,15 @@ impl MembershipChanger {
             match self.propose_change(changes, &membership.stored, deadline).await {
                 ChangeAttempt::Done => match outcome {
                     Some(outcome) => return Ok(Ok(outcome)),
-                    None => proposed = true,
+                    None => has_proposed = true,
                 },
                 ChangeAttempt::NotApplied => {}
-                ChangeAttempt::PerhapsJoint => proposed = true,
+                ChangeAttempt::PerhapsJoint => has_proposed = true,
                 ChangeAttempt::Unknown(reason) => return Err(CommandFailure::Unknown(reason)),
             }
 
             if Instant::now() + POLL_PERIOD >= deadline {
-                return if proposed {
+                return if has_proposed {
                     Err(CommandFailure::Unknown(FailureReason::Timeout))
                 } else {
                     Ok(Err(MembershipRejection::UnderWay))
@@ -164,9 +166,10 @@ impl MembershipChanger {
     async fn catch_up_membership(&self, deadline: Instant) -> Result<(), FailureReason> {
         // If a quorum confirms this leader, its log has every committed membership. Nothing is left
         // to wait for if the last of them is already applied.
-        let leads = matches!(timeout_at(deadline, self.reads.leaders_index()).await, Ok(Ok(_)));
+        let is_confirmed_leader =
+            matches!(timeout_at(deadline, self.reads.leaders_index()).await, Ok(Ok(_)));
         let last = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
-        if leads && *self.view.membership().borrow().stored.log_id() == last {
+        if is_confirmed_leader && *self.view.membership().borrow().stored.log_id() == last {
             return Ok(());
         }
 
@@ -182,13 +185,13 @@ impl MembershipChanger {
             MembershipChange::Remove { node } => plan_removal(*node, membership, &self.health),
             MembershipChange::Lead { node } => plan_transfer(*node, membership, &self.health),
             MembershipChange::Upgrade => {
-                plan_upgrade(&self.ask_versions(membership).await, membership)
+                plan_upgrade(&self.probe_versions(membership).await, membership)
             }
         }
     }
 
     /// Returns the highest version that each member supports now, or `None` if it does not respond.
-    async fn ask_versions(&self, membership: &Membership) -> BTreeMap<NodeId, Option<u16>> {
+    async fn probe_versions(&self, membership: &Membership) -> BTreeMap<NodeId, Option<u16>> {
         let ask = async |(id, addr): (NodeId, String)| {
             // Use a new handshake, because the member may have been downgraded since the last one.
             let responds = id == self.node
@@ -208,7 +211,10 @@ impl MembershipChanger {
         basis: &StoredMembership,
         deadline: Instant,
     ) -> ChangeAttempt {
-        debug_assert!(self.turn.try_lock().is_err(), "{changes:?} is proposed without the lock");
+        debug_assert!(
+            self.change_lock.try_lock().is_err(),
+            "{changes:?} is proposed without the lock"
+        );
 
         let keeps_voters = matches!(
             changes,
@@ -338,10 +344,11 @@ impl MembershipChanger {
             let membership = memberships.borrow().clone();
             if membership.is_joint()
                 && self.leadership.leader() == KnownLeader::ThisNode
-                && let Ok(_turn) = self.turn.try_lock()
+                && let Ok(_guard) = self.change_lock.try_lock()
             {
-                let deadline = Instant::now() + self.timing.election_max * 4;
-                self.propose_change(to_uniform(), &membership.stored, deadline).await;
+                let deadline =
+                    Instant::now() + self.timing.election_max * BACKGROUND_CHANGE_ELECTIONS;
+                self.propose_change(leave_joint_consensus(), &membership.stored, deadline).await;
             }
         }
     }
@@ -349,7 +356,7 @@ impl MembershipChanger {
     /// Keeps the members' addresses in the log up to date (protocol T8). Runs until the node stops.
     pub async fn note_addresses(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(NOTE_PERIOD).await;
+            tokio::time::sleep(ADDRESS_CHECK_PERIOD).await;
             if self.leadership.leader() != KnownLeader::ThisNode {
                 continue;
             }
@@ -362,9 +369,10 @@ impl MembershipChanger {
 
             // Another change goes first. The addresses are compared again after the next pause.
             if !membership.is_joint()
-                && let Ok(_turn) = self.turn.try_lock()
+                && let Ok(_guard) = self.change_lock.try_lock()
             {
-                let deadline = Instant::now() + self.timing.election_max * 4;
+                let deadline =
+                    Instant::now() + self.timing.election_max * BACKGROUND_CHANGE_ELECTIONS;
                 self.propose_change(ChangeMembers::SetNodes(moved), &membership.stored, deadline)
                     .await;
             }
@@ -426,9 +434,10 @@ async fn append_change(
         last = Some(appended.log_id);
     }
 
-    // This entry leaves joint consensus, if there was one. `false` makes openraft drop a removed
-    // voter, instead of keeping it as a learner.
-    raft.change_membership_if(changes, false, only_after(last)).await.map(drop)
+    // This entry leaves joint consensus, if there was one.
+    let keep_removed_as_learner = false;
+    raft.change_membership_if(changes, keep_removed_as_learner, only_after(last)).await?;
+    Ok(())
 }
 
 /// Returns the condition that this entry is still the last membership in the log.
@@ -437,6 +446,6 @@ fn only_after(last_membership_log_id: Option<LogId>) -> [Precondition<TypeConfig
 }
 
 /// Returns the change that leaves joint consensus and does nothing else.
-fn to_uniform() -> Changes {
+fn leave_joint_consensus() -> Changes {
     ChangeMembers::AddVoterIds(BTreeSet::new())
 }

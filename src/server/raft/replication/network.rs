@@ -20,7 +20,9 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connection::{CallError, PeerConnection, failed, unexpected, unreachable_peer};
+use super::connection::{
+    CallError, PeerConnection, network_error, unexpected_response, unreachable_peer,
+};
 use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
 use super::pool::{PeerPool, SharedConnections, lock_within};
 use super::validate;
@@ -46,10 +48,10 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// The number of commit index updates that are sent without that delay, both initially and after a
 /// delay in which no entries arrived.
-const PROMPT_COMMITS: u32 = 32;
+const UNDELAYED_COMMITS: u32 = 32;
 
 type Append = AppendEntriesRequest<TypeConfig>;
-type AppendReply = Result<AppendResult<TypeConfig>, CallError>;
+type AppendOutcome = Result<AppendResult<TypeConfig>, CallError>;
 
 /// The last entry that a peer has acknowledged in one term. openraft assumes that a peer never
 /// loses an acknowledged entry, and this type is used to verify that (protocol T9).
@@ -67,7 +69,7 @@ struct Acknowledgement {
 
 impl AcknowledgedEntry {
     /// Records that the peer has this entry.
-    fn note(&self, vote: &Vote, entry: Option<LogId>) {
+    fn record(&self, vote: &Vote, entry: Option<LogId>) {
         let mut known = self.0.lock().expect("no panic while held");
         let term = vote.leader_id().term;
         if known.term == term {
@@ -184,8 +186,8 @@ impl PeerClient {
     }
 
     /// Sends a heartbeat, and records what the response says about the peer's disk.
-    async fn heartbeat(&mut self, rpc: &Append, option: RPCOption) -> AppendReply {
-        let sent = self.prepare(rpc)?;
+    async fn heartbeat(&mut self, rpc: &Append, option: RPCOption) -> AppendOutcome {
+        let sent = self.check_and_describe(rpc)?;
         let contacts = self.connection.contacts.clone();
         let peer = self.connection.peer;
         let request = message::encode_heartbeat(rpc, contacts.report());
@@ -202,13 +204,13 @@ impl PeerClient {
 
         contacts.heard_stall(peer, Duration::from_millis(stall_ms));
         self.shared.round_trip().record(sent.sent_at.elapsed());
-        self.reply(&sent, response)
+        self.handle_response(&sent, response)
     }
 
     /// Checks a request, and returns the facts that are needed to interpret its response.
-    fn prepare(&self, rpc: &Append) -> Result<SentAppend, CallError> {
+    fn check_and_describe(&self, rpc: &Append) -> Result<SentAppend, CallError> {
         // A deposed leader can build a request with the commit index of its successor.
-        validate::check_append(rpc).map_err(failed)?;
+        validate::check_append(rpc).map_err(network_error)?;
 
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
             return Err(too_far_behind(self.connection.peer));
@@ -227,8 +229,8 @@ impl PeerClient {
     }
 
     /// Records a follower's response, and converts it for openraft.
-    fn reply(&self, sent: &SentAppend, response: RaftResponse) -> AppendReply {
-        let RaftResponse::Append(response) = response else { return Err(unexpected()) };
+    fn handle_response(&self, sent: &SentAppend, response: RaftResponse) -> AppendOutcome {
+        let RaftResponse::Append(response) = response else { return Err(unexpected_response()) };
 
         let peer = self.connection.peer;
         let result = match (response, sent.previous) {
@@ -243,13 +245,13 @@ impl PeerClient {
             // its data directory (protocol T9).
             (AppendResponse::Conflict, _) => {
                 self.connection.transport.reject(peer, &older_copy(peer));
-                return Err(failed("the peer has lost log entries that it acknowledged"));
+                return Err(network_error("the peer has lost log entries that it acknowledged"));
             }
 
             (AppendResponse::Success, _) => {
                 // A follower may respond to a heartbeat without checking its log.
                 if self.connection.purpose != Purpose::Heartbeat {
-                    self.acknowledged.note(&sent.vote, sent.last);
+                    self.acknowledged.record(&sent.vote, sent.last);
                 }
                 Ok(sent.last)
             }
@@ -276,13 +278,13 @@ impl PeerClient {
             message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
         for number in 0..pieces {
             self.send_snapshot_frame(&frame).await?;
-            let piece = snapshot.snapshot.read_piece(number).await.map_err(failed)?;
+            let piece = snapshot.snapshot.read_piece(number).await.map_err(network_error)?;
             frame = message::encode_piece(&piece);
         }
 
         let response = self.connection.call(&frame, &vote, SNAPSHOT_TIMEOUT).await?;
-        let RaftResponse::Snapshot(response) = response else { return Err(unexpected()) };
-        self.acknowledged.note(&vote, last);
+        let RaftResponse::Snapshot(response) = response else { return Err(unexpected_response()) };
+        self.acknowledged.record(&vote, last);
         self.slow_followers.note_snapshot();
         Ok(response)
     }
@@ -293,7 +295,7 @@ impl PeerClient {
         let peer = self.connection.peer;
 
         let sending =
-            async { self.connection.open().await?.writer.send(frame).await.map_err(failed) };
+            async { self.connection.open().await?.writer.send(frame).await.map_err(network_error) };
         match timeout(REPLICATION_TIMEOUT, transport.observe(peer, sending)).await {
             Ok(result) => result,
             Err(_) => Err(unreachable_peer("timed out sending the snapshot to the peer")),
@@ -305,7 +307,7 @@ impl PeerClient {
 ///
 /// - The window holds exactly the requests that were sent and have no response yet. Responses
 ///   arrive in order, so the next one belongs to the oldest request.
-/// - A pipeline must be dropped after any reply other than a success. Its requests therefore all
+/// - A pipeline must be dropped after any outcome other than a success. Its requests therefore all
 ///   use one connection, which counts those that are left as abandoned.
 struct Pipeline<'c> {
     client: &'c mut PeerClient,
@@ -324,7 +326,7 @@ impl<'c> Pipeline<'c> {
     }
 
     /// Sends requests until the next response arrives. Returns `None` after the last response.
-    async fn next_reply(&mut self) -> Result<Option<AppendResult<TypeConfig>>, CallError> {
+    async fn next_outcome(&mut self) -> Result<Option<AppendResult<TypeConfig>>, CallError> {
         loop {
             // With nothing in flight, there is no response to wait for.
             let Some(oldest) = self.window.oldest() else {
@@ -344,16 +346,16 @@ impl<'c> Pipeline<'c> {
 
             // A request's time starts only when the follower has finished the one before it.
             let waited = oldest.sent_at.max(self.last_response).elapsed();
-            let time_limit = REPLICATION_TIMEOUT.saturating_sub(waited);
-            let later = self.window.later_count();
+            let time_left = REPLICATION_TIMEOUT.saturating_sub(waited);
+            let later_count = self.window.later_count();
 
             tokio::select! {
                 biased;
-                response = self.client.connection.receive(later, &oldest.vote, time_limit) => {
+                response = self.client.connection.receive(later_count, &oldest.vote, time_left) => {
                     self.last_response = Instant::now();
                     let round_trip = self.client.shared.round_trip().estimate();
                     self.window.complete(round_trip, self.last_response);
-                    return self.client.reply(&oldest, response?).map(Some);
+                    return self.client.handle_response(&oldest, response?).map(Some);
                 }
                 () = self.client.slow_followers.give_up_on(oldest.previous) => {
                     return Err(too_far_behind(self.client.connection.peer));
@@ -364,12 +366,15 @@ impl<'c> Pipeline<'c> {
     }
 
     async fn send(&mut self, request: Append) -> Result<(), CallError> {
-        let mut sent = self.client.prepare(&request)?;
+        let mut sent = self.client.check_and_describe(&request)?;
         let encoded = message::encode_append(&request);
         sent.bytes = encoded.len();
 
-        // This request's response is read only if the previous request has succeeded.
-        sent.is_previous_acknowledged |= self.window.oldest().is_some();
+        // If other requests are in flight, this response is read only after they have succeeded.
+        // By then the follower has acknowledged the entry that this request builds on.
+        if self.window.oldest().is_some() {
+            sent.is_previous_acknowledged = true;
+        }
 
         let oldest = self.window.oldest().unwrap_or(sent);
         tokio::select! {
@@ -393,62 +398,66 @@ impl<'c> Pipeline<'c> {
 /// Drops a request that carries only a commit index if the next request follows immediately. This
 /// halves the number of messages under a steady write load (protocol C9).
 fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
-    stream::unfold((requests.fuse(), PROMPT_COMMITS), |(mut requests, prompt_left)| async move {
-        let request = requests.next().await?;
-        if !request.entries.is_empty() {
-            return Some((request, (requests, prompt_left)));
-        }
+    stream::unfold(
+        (requests.fuse(), UNDELAYED_COMMITS),
+        |(mut requests, undelayed_left)| async move {
+            let request = requests.next().await?;
+            if !request.entries.is_empty() {
+                return Some((request, (requests, undelayed_left)));
+            }
 
-        // When writes are rare, a delay would save nothing, and only hold the followers back.
-        if prompt_left > 0 {
-            return Some((request, (requests, prompt_left - 1)));
-        }
+            // When writes are rare, a delay would save nothing, and only hold the followers back.
+            if undelayed_left > 0 {
+                return Some((request, (requests, undelayed_left - 1)));
+            }
 
-        // Only an earlier request is ever dropped, so no response acknowledges a request that is
-        // newer than the one that was sent. Reads rely on this.
-        match timeout(COMMIT_DELAY, requests.next()).await {
-            Ok(Some(next)) => Some((next, (requests, 0))),
-            Ok(None) | Err(_) => Some((request, (requests, PROMPT_COMMITS))),
-        }
-    })
+            // Only an earlier request is ever dropped, so no response acknowledges a request that is
+            // newer than the one that was sent. Reads rely on this.
+            match timeout(COMMIT_DELAY, requests.next()).await {
+                Ok(Some(next)) => Some((next, (requests, 0))),
+                Ok(None) | Err(_) => Some((request, (requests, UNDELAYED_COMMITS))),
+            }
+        },
+    )
 }
 
 /// Returns the error after which openraft stops sending entries to a follower, and purges them.
 fn too_far_behind(peer: NodeId) -> CallError {
     tracing::warn!(peer, "the follower cannot keep up with the log, so it gets a snapshot");
-    failed("the follower is too far behind")
+    network_error("the follower is too far behind")
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> AppendReply {
+    async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> AppendOutcome {
         if self.connection.purpose == Purpose::Heartbeat {
             return self.heartbeat(&rpc, option).await;
         }
 
         let mut pipeline = Pipeline::new(self, stream::iter([rpc]).boxed());
-        pipeline.next_reply().await?.ok_or_else(unexpected)
+        pipeline.next_outcome().await?.ok_or_else(unexpected_response)
     }
 
     fn stream_append<'s, S: Stream<Item = Append> + OptionalSend + Unpin + 'static>(
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendReply>, CallError>> {
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, CallError>> {
         if self.connection.purpose == Purpose::Heartbeat {
             return stream_append_sequential(self, requests, option);
         }
 
-        // The stream ends after the first reply that is not a success, as the pipeline requires.
+        // The stream ends after the first outcome that is not a success, as the pipeline requires.
         let pipeline = Pipeline::new(self, piggyback_commits(requests).boxed());
-        let replies = stream::unfold(Some(pipeline), async |pipeline| {
+        let outcomes = stream::unfold(Some(pipeline), async |pipeline| {
             let mut pipeline = pipeline?;
-            let reply = pipeline.next_reply().await.transpose()?;
-            let rest = matches!(reply, Ok(Ok(_))).then_some(pipeline);
-            Some((reply, rest))
+            match pipeline.next_outcome().await.transpose()? {
+                success @ Ok(Ok(_)) => Some((success, Some(pipeline))),
+                failure => Some((failure, None)),
+            }
         });
-        Box::pin(std::future::ready(Ok(replies.boxed())))
+        Box::pin(std::future::ready(Ok(outcomes.boxed())))
     }
 
     async fn vote(
@@ -458,7 +467,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
         let response = self.call_election(&SmallRequest::Vote(rpc.into()), &vote, option).await?;
-        let RaftResponse::Vote(response) = response else { return Err(unexpected()) };
+        let RaftResponse::Vote(response) = response else { return Err(unexpected_response()) };
 
         // A vote counts as an acknowledgement, so a new leader has a majority from the start.
         if response.vote_granted {
@@ -487,30 +496,31 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         // If this node has yielded to another candidate meanwhile, its campaign would split the
         // vote (protocol C13).
         if self.connection.contacts.yield_count() != yield_count {
-            return Err(failed("another candidate goes first"));
+            return Err(network_error("another candidate goes first"));
         }
 
-        let RaftResponse::Vote(response) = response else { return Err(unexpected()) };
+        let RaftResponse::Vote(response) = response else { return Err(unexpected_response()) };
         Ok(response)
     }
 
     async fn transfer_leader(
         &mut self,
-        mut req: TransferLeaderRequest<TypeConfig>,
+        mut request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, CallError> {
-        let vote = *req.from_leader();
-        let successor = *req.to_node_id();
+        let vote = *request.from_leader();
+        let successor = *request.to_node_id();
         let transport = &self.connection.transport;
         let me = transport.identity().node;
 
         // The successor must not wait for entries that cannot arrive. Its voters compare the logs.
         if transport.table().is_broken(me, successor) {
-            req = TransferLeaderRequest::new(vote, successor, None);
+            let entry_to_wait_for = None;
+            request = TransferLeaderRequest::new(vote, successor, entry_to_wait_for);
         }
 
-        let response = self.call_election(&SmallRequest::Transfer(req), &vote, option).await?;
-        let RaftResponse::Transfer(response) = response else { return Err(unexpected()) };
+        let response = self.call_election(&SmallRequest::Transfer(request), &vote, option).await?;
+        let RaftResponse::Transfer(response) = response else { return Err(unexpected_response()) };
         Ok(response)
     }
 
@@ -527,6 +537,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
 
         // A partial snapshot must not be followed by another snapshot on the same connection.
-        sent.inspect_err(|_| self.connection.close())
+        if sent.is_err() {
+            self.connection.close();
+        }
+        sent
     }
 }

@@ -51,24 +51,24 @@ pub(super) fn plan_addition(
     if let Some((&node, known)) = members.iter().find(|(_, known)| known.name == *name) {
         let peer = known.addr.clone();
         if known.disk != new.disk {
-            return unfit(format!(
+            return reject_as_unfit(format!(
                 "server {node} at {peer} has the name {name}: give each server its own --name"
             ));
         }
-        let role = role(node, membership, health);
+        let role = current_role(node, membership, health);
         return Ok(Plan::AlreadyDone(MembershipOutcome::Member { node, peer, role, now: false }));
     }
 
     if let Some((id, known)) = members.iter().find(|(_, known)| known.addr == *addr) {
         let other = &known.name;
-        return unfit(format!(
+        return reject_as_unfit(format!(
             "{addr} is the address of the member {other}: if that server is gone, remove it with \
              `quorate cluster remove {id}`"
         ));
     }
 
     if new.version < version {
-        return unfit(format!(
+        return reject_as_unfit(format!(
             "the cluster has version {version}: start server {name} with a newer release"
         ));
     }
@@ -91,7 +91,7 @@ pub(super) fn plan_promotion(
     let peer = member_address(node, membership)?.to_owned();
     let voters = membership.voters();
     if voters.contains(&node) {
-        let role = role(node, membership, health);
+        let role = current_role(node, membership, health);
         return Ok(Plan::AlreadyDone(MembershipOutcome::Member { node, peer, role, now: false }));
     }
 
@@ -106,7 +106,7 @@ pub(super) fn plan_promotion(
     if one_more_raises_quorum(voters.len())
         && let Some(down) = voters.iter().find(|voter| !health.is_working(**voter))
     {
-        return unfit(promotion_waits(node, *down, &membership.records()[down].name));
+        return reject_as_unfit(promotion_waits(node, *down, &membership.records()[down].name));
     }
 
     // A voter that reaches only the leader could not help to replace that leader. The links of a
@@ -132,7 +132,7 @@ pub(super) fn plan_removal(
     if membership.removed.contains(&node) {
         return Ok(Plan::AlreadyDone(MembershipOutcome::Removed { node, now: false }));
     }
-    member_address(node, membership)?;
+    check_is_member(node, membership)?;
 
     // No quorum depends on a learner.
     let voters = membership.voters();
@@ -171,7 +171,7 @@ pub(super) fn plan_transfer(
         };
     };
 
-    member_address(node, membership)?;
+    check_is_member(node, membership)?;
     if node == health.this_node() {
         return Ok(Plan::AlreadyDone(MembershipOutcome::Leads { node }));
     }
@@ -190,9 +190,9 @@ pub(super) fn plan_upgrade(
     membership: &Membership,
 ) -> Planned {
     let members = membership.records();
-    let present = membership.version();
-    if supported.values().all(|version| *version <= Some(present)) {
-        return Ok(Plan::AlreadyDone(MembershipOutcome::Version { version: present, now: false }));
+    let current = membership.version();
+    if supported.values().all(|version| *version <= Some(current)) {
+        return Ok(Plan::AlreadyDone(MembershipOutcome::Version { version: current, now: false }));
     }
 
     // The member with the lowest version decides. A silent member sorts first, because it may run
@@ -201,13 +201,13 @@ pub(super) fn plan_upgrade(
         members.iter().map(|(id, member)| (supported.get(id).copied().flatten(), &member.name));
     let (lowest, name) = versions.min().expect("the leader is a member");
     let Some(version) = lowest else {
-        return unfit(format!(
+        return reject_as_unfit(format!(
             "server {name} does not respond: start it with the new release first, or remove it"
         ));
     };
-    if version <= present {
-        return unfit(format!(
-            "server {name} supports no version above {present}: start it with the new release \
+    if version <= current {
+        return reject_as_unfit(format!(
+            "server {name} supports no version above {current}: start it with the new release \
              first"
         ));
     }
@@ -216,6 +216,11 @@ pub(super) fn plan_upgrade(
         members.iter().map(|(id, member)| (*id, ClusterMember { version, ..member.clone() }));
     let upgraded = MembershipOutcome::Version { version, now: true };
     Ok(Plan::Propose(ChangeMembers::SetNodes(raised.collect()), upgraded))
+}
+
+fn check_is_member(node: NodeId, membership: &Membership) -> Result<(), MembershipRejection> {
+    member_address(node, membership)?;
+    Ok(())
 }
 
 /// Returns a member's address, and rejects any other node.
@@ -241,7 +246,7 @@ fn check_quorum(
     Ok(())
 }
 
-fn role(node: NodeId, membership: &Membership, health: &MemberHealth) -> Role {
+fn current_role(node: NodeId, membership: &Membership, health: &MemberHealth) -> Role {
     if node == health.this_node() {
         Role::Leader
     } else if membership.voters().contains(&node) {
@@ -251,6 +256,6 @@ fn role(node: NodeId, membership: &Membership, health: &MemberHealth) -> Role {
     }
 }
 
-fn unfit(reason: String) -> Planned {
+fn reject_as_unfit(reason: String) -> Planned {
     Err(MembershipRejection::Unfit { reason })
 }

@@ -17,7 +17,7 @@ use crate::raft::election::contacts::Contacts;
 use crate::raft::types::Vote;
 
 /// An election connection that has had no response for this long may have been dropped silently.
-const UNPROVEN_AFTER: Duration = Duration::from_secs(2);
+const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The time for which a request waits on such a connection, before it also tries a new one.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
@@ -59,14 +59,14 @@ impl PeerPool {
             return known.clone();
         }
 
-        let new = |purpose| Mutex::new(self.connection(peer, addr, purpose));
+        let unopened = |purpose| Mutex::new(self.connection(peer, addr, purpose));
         let shared = Arc::new(SharedConnections {
             addr: addr.to_owned(),
-            election: new(Purpose::Election),
-            heartbeat: new(Purpose::Heartbeat),
-            next_replication: new(Purpose::Replication),
+            election: unopened(Purpose::Election),
+            heartbeat: unopened(Purpose::Heartbeat),
+            spare_replication: unopened(Purpose::Replication),
             round_trip: Default::default(),
-            election_proven_at: Default::default(),
+            last_election_response: Default::default(),
         });
         peers.insert(peer, shared.clone());
         shared
@@ -101,10 +101,10 @@ pub struct SharedConnections {
     pub heartbeat: Mutex<PeerConnection>,
     /// The connection that the next term takes over, and returns when it ends. Terms do not share
     /// one, because a term would then wait for the last request of its predecessor.
-    next_replication: Mutex<PeerConnection>,
+    spare_replication: Mutex<PeerConnection>,
     round_trip: std::sync::Mutex<RoundTrip>,
     /// The time of the last response on the election connection.
-    election_proven_at: std::sync::Mutex<Option<Instant>>,
+    last_election_response: std::sync::Mutex<Option<Instant>>,
 }
 
 impl SharedConnections {
@@ -112,8 +112,8 @@ impl SharedConnections {
         self.round_trip.lock().expect("no panic while held")
     }
 
-    fn election_proven_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.election_proven_at.lock().expect("no panic while held")
+    fn last_election_response(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.last_election_response.lock().expect("no panic while held")
     }
 
     /// Sends a request over the election connection, which the caller has locked.
@@ -125,14 +125,15 @@ impl SharedConnections {
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
         // Only a connection that has been open and idle may have been dropped silently.
-        let is_proven = self.election_proven_at().is_some_and(|at| at.elapsed() < UNPROVEN_AFTER);
-        let response = if is_proven || election.is_closed() {
+        let was_just_used =
+            self.last_election_response().is_some_and(|at| at.elapsed() < IDLE_AFTER);
+        let response = if was_just_used || election.is_closed() {
             election.call(request, vote, time_limit).await?
         } else {
             self.call_hedged(election, request, vote, time_limit).await?
         };
 
-        *self.election_proven_at() = Some(Instant::now());
+        *self.last_election_response() = Some(Instant::now());
         Ok(response)
     }
 
@@ -146,7 +147,7 @@ impl SharedConnections {
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        let hedge = call_after_pause(idle.closed_copy(), request, vote, time_limit);
+        let hedge = call_after_pause(idle.unopened_copy(), request, vote, time_limit);
         let (new, response) = tokio::select! {
             biased;
             result = idle.call(request, vote, time_limit) => return result,
@@ -155,7 +156,7 @@ impl SharedConnections {
 
         // The other idle connections to this peer have probably shared the fate of this one.
         *idle = new;
-        for connection in [&self.heartbeat, &self.next_replication] {
+        for connection in [&self.heartbeat, &self.spare_replication] {
             if let Ok(mut connection) = connection.try_lock() {
                 connection.close();
             }
@@ -172,16 +173,16 @@ impl SharedConnections {
     /// Opens the connection for the next term. The peer reads only the newest replication
     /// connection (protocol T7), so this ends the one that the present term uses, if any.
     pub fn open_for_replication(&self) {
-        keep_open(&self.next_replication);
+        keep_open(&self.spare_replication);
     }
 
     /// Replaces a closed replication connection with the one that was kept open.
     pub fn take_replication(&self, own: &mut PeerConnection) {
         if own.is_closed()
-            && let Ok(mut next) = self.next_replication.try_lock()
+            && let Ok(mut spare) = self.spare_replication.try_lock()
         {
-            debug_assert_eq!(own.peer, next.peer, "the connections lead to different peers");
-            std::mem::swap(own, &mut next);
+            debug_assert_eq!(own.peer, spare.peer, "the connections lead to different peers");
+            std::mem::swap(own, &mut spare);
             own.keep_open();
         }
     }
@@ -189,9 +190,9 @@ impl SharedConnections {
     /// Keeps the replication connection of a term that has ended, for the next one.
     pub fn return_replication(&self, own: &mut PeerConnection) {
         if !own.is_closed()
-            && let Ok(mut next) = self.next_replication.try_lock()
+            && let Ok(mut spare) = self.spare_replication.try_lock()
         {
-            std::mem::swap(own, &mut next);
+            std::mem::swap(own, &mut spare);
         }
     }
 }
@@ -210,7 +211,7 @@ async fn call_after_pause(
     // reports an aborted TLS handshake.
     let opening =
         tokio::spawn(async move { connection.open().await.is_ok().then_some(connection) });
-    let mut connection = opening.await.ok()??;
+    let Ok(Some(mut connection)) = opening.await else { return None };
 
     let response = connection.call(request, vote, time_limit).await.ok()?;
     Some((connection, response))

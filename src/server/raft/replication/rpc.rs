@@ -98,10 +98,10 @@ impl RpcServer {
 
     /// Serves every connection of one purpose until the node stops.
     pub async fn serve(self, mut accepted: mpsc::Receiver<Connection>) {
-        let mut open = tokio::task::JoinSet::new();
+        let mut tasks = tokio::task::JoinSet::new();
         while let Some(connection) = accepted.recv().await {
-            open.spawn(contained(self.clone().serve_until_closed(connection)));
-            while open.try_join_next().is_some() {}
+            tasks.spawn(contained(self.clone().serve_until_closed(connection)));
+            while tasks.try_join_next().is_some() {}
         }
     }
 
@@ -175,15 +175,15 @@ impl RpcServer {
 
     /// Decides whether a request may be handled.
     async fn screen(&self, request: &RaftRequest, peer: NodeId) -> Screening {
-        let own = self.progress();
+        let own = self.own_progress();
         if let Err(error) = check_request(request, peer, own) {
             tracing::warn!(peer, "a Raft message was rejected: {error}");
             return Screening::Reject(error);
         }
 
         // To follow this leader would lose acknowledged writes, so it is rejected permanently.
-        if self.lacks_committed(request, own) {
-            self.transport.reject(peer, &lost_writes(peer, self.transport.identity().node));
+        if self.leader_lacks_committed(request, own) {
+            self.transport.reject(peer, &lost_writes_message(peer, self.transport.identity().node));
             return Screening::Disconnect;
         }
 
@@ -196,7 +196,7 @@ impl RpcServer {
         Screening::Handle
     }
 
-    fn progress(&self) -> LogProgress {
+    fn own_progress(&self) -> LogProgress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         LogProgress { term: metrics.current_term, committed: metrics.local_committed }
@@ -204,7 +204,7 @@ impl RpcServer {
 
     /// Returns whether a leader's log lacks an entry that this node knows to be committed (protocol
     /// T9). openraft would assume that the two logs match.
-    fn lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
+    fn leader_lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
         let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _)) = request else {
             return false;
         };
@@ -288,7 +288,7 @@ impl RpcServer {
         // A deposed leader's request must not postpone an election. It still goes to openraft,
         // which responds with the later vote.
         if self.later_vote(&request.vote).is_none() {
-            self.heard_leader(&request);
+            self.record_leader_contact(&request);
         }
 
         // Wait for room on the disk, but respond well before the leader's request times out.
@@ -320,29 +320,30 @@ impl RpcServer {
         // Hide the heartbeats of a leader without a majority from openraft, which would abandon
         // this node's campaign at each of them.
         if !report.has_majority {
-            return self.alive();
+            return self.alive_response();
         }
 
         // This node may have heard a later leader whose vote is not on its disk yet.
-        if !self.heard_leader(&request) {
-            return self.alive();
+        let is_latest_leader = self.record_leader_contact(&request);
+        if !is_latest_leader {
+            return self.alive_response();
         }
         self.contacts.set_report(report);
 
         // If the disk hangs, heartbeats would pile up in openraft's queue.
         if self.log.stall() >= self.timing.election_max {
-            return self.alive();
+            return self.alive_response();
         }
 
         match timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await {
             Ok(Ok(result)) => RaftResponse::Append(result.into()),
             Ok(Err(e)) => rejected(e),
-            Err(_elapsed) => self.alive(),
+            Err(_elapsed) => self.alive_response(),
         }
     }
 
     /// Returns the response to a heartbeat that openraft has not processed.
-    fn alive(&self) -> RaftResponse {
+    fn alive_response(&self) -> RaftResponse {
         RaftResponse::Alive { stall_ms: self.log.stall().as_millis() as u64 }
     }
 
@@ -352,13 +353,14 @@ impl RpcServer {
     }
 
     /// Records contact with a leader. Returns false if a later leader is known.
-    fn heard_leader(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    fn record_leader_contact(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         if !self.contacts.heard_leader(&request.vote) {
             return false;
         }
 
         let leader_term = request.vote.leader_id().term;
-        self.contacts.heard_commit(leader_term, request.leader_commit, Duration::ZERO);
+        let age = Duration::ZERO;
+        self.contacts.heard_commit(leader_term, request.leader_commit, age);
         true
     }
 }
@@ -398,8 +400,11 @@ impl RpcServer {
         };
         debug_assert!(missing > 0, "the complete snapshot {meta:?} awaits another piece");
 
-        let draft = match self.snapshots.receive(move |_| draft.push(&piece).map(|()| draft)).await
-        {
+        let writing = self.snapshots.receive(move |_| {
+            draft.push(&piece)?;
+            Ok(draft)
+        });
+        let draft = match writing.await {
             Ok(draft) => draft,
             Err(e) => return Some(rejected(e)),
         };
@@ -451,7 +456,7 @@ fn contradicts(entry: LogId, committed: LogId) -> bool {
 }
 
 /// Returns the message that both nodes log when a leader lacks committed entries.
-fn lost_writes(leader: NodeId, me: NodeId) -> String {
+fn lost_writes_message(leader: NodeId, me: NodeId) -> String {
     format!(
         "server {leader} was elected without writes that server {me} knows to be committed, so \
          some server runs on an older copy of its data directory. {}",

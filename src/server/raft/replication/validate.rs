@@ -35,9 +35,9 @@ pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> R
             check_vote(&append.vote, Sender::Leader, peer, own.term)?;
             check_append(append)
         }
-        RaftRequest::Other(SmallRequest::Vote(election) | SmallRequest::PreVote(election)) => {
-            check_vote(&election.vote, Sender::Candidate, peer, own.term)?;
-            check_term(election.last_log_id, &election.vote)
+        RaftRequest::Other(SmallRequest::Vote(candidacy) | SmallRequest::PreVote(candidacy)) => {
+            check_vote(&candidacy.vote, Sender::Candidate, peer, own.term)?;
+            check_entry_term(candidacy.last_log_id, &candidacy.vote)
         }
         RaftRequest::Other(SmallRequest::Transfer(transfer)) => {
             check_vote(transfer.from_leader(), Sender::Leader, peer, own.term)
@@ -76,14 +76,14 @@ pub fn check_response(
         *vote = Vote::new(term, peer);
     }
 
-    check_distance(term, own.term)
+    check_term_distance(term, own.term)
 }
 
 /// Checks that the entries are consecutive, and that none has a later term than their sender.
 pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), String> {
     // The request of a deposed leader must not carry the commit index of a newer leader (openraft
     // #2245). The follower would then treat its own, different entry at that index as committed.
-    check_term(append.leader_commit, &append.vote)?;
+    check_entry_term(append.leader_commit, &append.vote)?;
 
     let mut last = append.prev_log_id;
     for entry in &append.entries {
@@ -98,7 +98,7 @@ pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Str
     }
 
     // The terms never decrease, so the last entry has the latest one.
-    check_term(last, &append.vote)
+    check_entry_term(last, &append.vote)
 }
 
 /// Returns whether an entry can come directly after `previous` in a log, or first if there is none.
@@ -133,7 +133,7 @@ fn check_snapshot(
     meta: &SnapshotMeta,
     committed: Option<LogId>,
 ) -> Result<(), String> {
-    check_term(meta.last_log_id, vote)?;
+    check_entry_term(meta.last_log_id, vote)?;
     check_membership(meta.last_membership.membership())?;
     let Some(last) = meta.last_log_id else {
         return Err("the snapshot covers no log entries".to_owned());
@@ -158,11 +158,11 @@ fn check_vote(vote: &Vote, sender: Sender, peer: NodeId, own_term: u64) -> Resul
         return Err(format!("the peer sent a vote that is not its own: {vote}"));
     }
 
-    check_distance(candidate.term, own_term)
+    check_term_distance(candidate.term, own_term)
 }
 
 /// Checks that a peer's term leaves room for later elections.
-fn check_distance(term: u64, own_term: u64) -> Result<(), String> {
+fn check_term_distance(term: u64, own_term: u64) -> Result<(), String> {
     if term > own_term.saturating_add(TERMS_AHEAD_MAX) {
         return Err(format!("its term {term} is too far ahead of {own_term}"));
     }
@@ -170,7 +170,7 @@ fn check_distance(term: u64, own_term: u64) -> Result<(), String> {
 }
 
 /// Checks that an entry is not newer than the vote of the peer that mentions it.
-fn check_term(entry: Option<LogId>, vote: &Vote) -> Result<(), String> {
+fn check_entry_term(entry: Option<LogId>, vote: &Vote) -> Result<(), String> {
     match entry {
         Some(entry) if term(entry) > vote.leader_id().term => {
             Err(format!("entry {} has a later term than {vote}", entry.index()))
