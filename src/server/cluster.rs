@@ -1,4 +1,12 @@
-//! The cluster as one node sees it: its nodes, their roles, and the injected faults.
+//! The interface through which the HTTP API inspects and administers the cluster.
+//!
+//! Requests about names and groups go to one of the two registries, `cp` (Raft) or `ap` (gossip).
+//! All other requests go to the [`Cluster`] trait: the status, changes of the membership, backups,
+//! conflict records and fault injection.
+//!
+//! The file also has the types of a membership change. A [`MembershipChange`] ends in a
+//! [`MembershipOutcome`] or a [`MembershipRejection`]. A node is added as a *learner*, which gets
+//! the Raft log but does not vote, and is later promoted to a *voter*.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +59,9 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Applies a change to the cluster. Any node can transfer leadership, but only the leader can
     /// change the membership. Every change is idempotent.
+    ///
+    /// The inner error is a rejection of the change. The outer one is a failure, such as a timeout,
+    /// and says whether the change may have been made.
     async fn change(
         &self,
         change: MembershipChange,
@@ -66,15 +77,17 @@ pub trait Cluster: Send + Sync + 'static {
     /// Begins a backup of the `cp` table, which has every command that completed before this call.
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason>;
 
-    /// Returns up to `limit` conflict records that follow the record `after`, oldest first. Fails
-    /// until the node serves `ap`.
+    /// Returns up to `limit` conflict records that follow the record `after`, oldest first. Such a
+    /// record says that `ap` granted a name to two owners, and which of them lost it. Fails until
+    /// the node serves `ap`.
     fn conflicts(
         &self,
         after: Option<&RecordId>,
         limit: usize,
     ) -> Result<Vec<ConflictRecord>, FailureReason>;
 
-    /// Acknowledges a conflict record for its loser. Returns false if there is no such record.
+    /// Acknowledges a conflict record on behalf of the owner that lost the name. Returns false if
+    /// there is no such record.
     fn acknowledge_conflict(&self, id: &RecordId) -> Result<bool, FailureReason>;
 
     /// Returns the injected faults, or `None` if the node was started without fault injection.
@@ -90,6 +103,7 @@ pub trait Cluster: Send + Sync + 'static {
 /// A backup in progress. The node produces pieces only as fast as they are read.
 #[derive(Debug)]
 pub struct Backup {
+    /// The revision of the `cp` table in the backup.
     pub revision: u64,
     /// The number of bytes in all pieces.
     pub len: u64,
@@ -108,8 +122,9 @@ pub struct ClusterMember {
     pub disk: u64,
     /// If true, the leader does not promote this member automatically.
     pub stays_learner: bool,
-    /// The cluster version. It is the same for all members, so that a single log entry decides both
-    /// who must support a version and that the version may be written (protocol V2).
+    /// The cluster version, which limits the formats that nodes may write. All members' records
+    /// have the same value. One log entry thus both raises the version and lists the nodes that
+    /// must support it, so no older node can join in between (protocol V2).
     pub version: u16,
 }
 
@@ -129,10 +144,11 @@ pub enum MembershipChange {
     Upgrade,
 }
 
-/// The result of a change.
+/// The result of a change. `now` is true if this request made the change, and false if the cluster
+/// already was as requested.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipOutcome {
-    /// The node is a member with this role. `now` is true if this request made the change.
+    /// The node is a member with this role, at the address `peer`.
     Member {
         node: NodeId,
         peer: String,
@@ -146,7 +162,7 @@ pub enum MembershipOutcome {
     Leads {
         node: NodeId,
     },
-    /// The cluster has this version. `now` is true if this request raised it.
+    /// The cluster has this version.
     Version {
         version: u16,
         now: bool,
@@ -160,7 +176,8 @@ pub enum MembershipRejection {
     Unknown { node: NodeId },
     /// The node was removed.
     Removed { node: NodeId },
-    /// A node cannot be added, or blocks an upgrade. `reason` is a one-line explanation.
+    /// A node cannot be added or promoted, or blocks an upgrade. `reason` is a one-line
+    /// explanation.
     Unfit { reason: String },
     /// The learner cannot be reached, or is this many log entries behind.
     Behind { node: NodeId, entries: u64 },

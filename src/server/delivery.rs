@@ -1,7 +1,17 @@
-//! Delivery of messages to the holder of a name or the members of a group.
+//! Routes a message to the owner of a name or the members of a group, at whichever node they
+//! listen.
 //!
-//! The node that receives a message looks up its recipients, and forwards the message to all nodes.
-//! Each node delivers it to its own open inboxes.
+//! An owner receives messages through *inboxes*, which are streams that it opens at any node (see
+//! `messages.rs`). The registry knows who owns a name, but not where that owner's inboxes are. A
+//! message is therefore broadcast. If a client sends one to the name `jobs` at node 1:
+//!
+//! - Node 1 looks up `jobs`, and finds the owner `worker-7`.
+//! - Node 1 sends the message and that owner to all other nodes.
+//! - Each node, including node 1, puts the message into the inboxes that `worker-7` has open there.
+//! - Node 1 adds up how many inboxes received the message, and responds with that number.
+//!
+//! [`MessageRouter`] is the sending side, [`LocalDelivery`] the receiving side, and [`Inboxes`] the
+//! table of one node's open inboxes.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -244,7 +254,8 @@ impl LocalDelivery {
             let copy =
                 InboxMessage { to: message.to.clone(), token: *token, text: message.text.clone() };
 
-            // The sending node may not know that the owner has given up the name (protocol A12).
+            // The sending node's lookup may be out of date. Skip a receiver if this node knows that
+            // it no longer holds the name or the membership (protocol A12).
             let has_ended = copy
                 .holder(owner)
                 .is_none_or(|holder| self.registry(message.mode).has_ended(&holder, *token));

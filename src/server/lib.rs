@@ -24,9 +24,10 @@
 //! [`ServeArgs`] has all settings. [`restore`] makes the first node of a new cluster from a backup.
 //! To read the code, begin with `docs/internals/architecture.md` in the repository.
 
-// These macros block if nobody reads the output. Use `log_queue` instead.
+// `println!` and `eprintln!` block if nobody reads the output. Use `log_queue` instead.
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
-// Unit tests run in the real environment. `clippy.toml` is for the node.
+// `clippy.toml` forbids direct use of the clock, the disk, the network and threads, so that the
+// simulation can replace them (see `env`). Unit tests may use the real ones.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod cluster;
@@ -68,12 +69,14 @@ pub use crate::panics::end_process_on_panic;
 pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
 pub use crate::service::{AUDIT_WRITES, Rights, create_credential};
 
+/// Reads which node a data directory belongs to, without starting that node.
 pub mod identity {
     pub use crate::node::identity::read;
 }
 
-/// For the simulation, and for the few tests that need the real program or the referee. A test that
-/// needs any other private part belongs in this crate.
+/// Private parts that tests outside this crate need: the simulation, and the few tests that run the
+/// real program or the referee (the consistency checker in `src/referee`). A test that needs any
+/// other private part belongs in this crate.
 #[cfg(any(test, feature = "injected-bugs"))]
 #[doc(hidden)]
 pub mod internals {

@@ -1,4 +1,9 @@
 //! Standard error and standard output for threads that must not wait (protocol H3).
+//!
+//! A write to a pipe blocks when the program at its other end stops reading. A stuck log shipper
+//! would thus stop every thread that logs, and with them the node's heartbeats. Threads therefore
+//! only put their lines into a queue, and a dedicated thread writes them. If the queue fills up,
+//! the node loses log lines but keeps running.
 
 #![allow(
     clippy::disallowed_methods,
@@ -25,15 +30,16 @@ pub static STDOUT: LogQueue = LogQueue::new(|text| write_all(io::stdout(), text)
 
 /// A queue of lines that a dedicated thread writes. Invariants:
 ///
-/// - Only that thread waits for the reader, and it holds no lock while it does. A stuck log shipper
-///   would otherwise stop every thread that logs, and with them the heartbeats.
+/// - The thread holds no lock while it writes, so queueing a line never waits for the output.
 /// - A line that does not fit, or cannot be written, is dropped and counted. A warning gives the
 ///   number once the output works again.
 /// - The queue holds at most [`QUEUED_BYTES_MAX`] bytes, apart from the last lines of a process, so
 ///   a stuck reader cannot exhaust the memory.
 pub struct LogQueue {
+    /// Writes one line to the output, and may block.
     write: fn(&[u8]) -> io::Result<()>,
     state: Mutex<State>,
+    /// Signalled when a line is queued, for the thread, and when one is written, for `flush`.
     changed: Condvar,
 }
 

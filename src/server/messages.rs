@@ -1,7 +1,16 @@
-//! Messages to names and groups.
+//! Messages to names and groups: the interface for sending them, and the inbox that queues them.
 //!
-//! A message goes to all open inboxes of the current owner or members, at any node. It is delivered
-//! at most once: nothing is stored or repeated.
+//! A client can send a message to whoever owns a name, or to all members of a group. To receive
+//! messages, an owner opens an *inbox* at any node. A message goes to all open inboxes of its
+//! receivers (see `delivery.rs`), at most once: nothing is stored on disk or repeated.
+//!
+//! Senders never wait for a slow reader. If an inbox is full, further messages are dropped, and the
+//! reader gets a *gap* with their number in their place. If 259 messages arrive before it reads
+//! any, and one more afterwards, it reads:
+//!
+//! ```text
+//! message 1, ..., message 256, Gap(3), message 260
+//! ```
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -58,6 +67,7 @@ pub struct InboxReader {
 #[derive(Default)]
 pub struct InboxQueue {
     state: Mutex<QueueState>,
+    /// Wakes the reader.
     arrived: Notify,
 }
 
@@ -83,8 +93,9 @@ impl InboxReader {
         (Self { queue: queue.clone() }, queue)
     }
 
-    /// Limits a new inbox to some recipients. Other messages take no room, leave no gap, and their
-    /// senders do not count this inbox.
+    /// Limits a new inbox to the names and groups that `filter` accepts, and discards anything that
+    /// is already queued. Other messages take no room, leave no gap, and their senders do not count
+    /// this inbox.
     pub fn only(self, filter: impl Fn(&Recipient) -> bool + Send + 'static) -> Self {
         *self.queue.lock() = QueueState { filter: Some(Box::new(filter)), ..QueueState::default() };
         self
@@ -101,14 +112,15 @@ impl InboxReader {
         })
     }
 
-    /// Returns the next message. This method is cancel-safe.
+    /// Waits for the next message or gap. This method is cancel-safe.
     pub async fn next(&mut self) -> Delivery {
         loop {
             if let Some(delivery) = self.queue.take() {
                 return delivery;
             }
 
-            // A message that has arrived since the check has left a permit, so it is not missed.
+            // `Notify` remembers a notification that was sent since the check, so no message is
+            // missed.
             self.queue.arrived.notified().await;
         }
     }

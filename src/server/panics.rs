@@ -1,8 +1,12 @@
-//! Panic handling: a panic ends either one request or the whole process (protocol T6).
+//! Panic handling: a panic ends either one piece of work or the whole process (protocol T6).
 //!
-//! A node that has lost its consensus task or gossip timer would still pass `/livez`, and would
-//! never be restarted. A panic therefore ends the process, unless the work was for a single client
-//! or peer, or the node can continue without its result.
+//! By default, a panic ends only its own task. A node that has lost its consensus task or gossip
+//! timer in that way would still pass the health check `/livez`, and would never be restarted. The
+//! hook that [`end_process_on_panic`] installs therefore ends the process, with two exceptions:
+//!
+//! - [`contained`] wraps the work for a single client or peer, so that a request that triggers a
+//!   bug does not stop the node.
+//! - [`catch`] wraps work whose result the node can do without.
 
 use std::any::Any;
 use std::backtrace::{Backtrace, BacktraceStatus};

@@ -1,4 +1,20 @@
 //! The trait that both registries implement, and the options and results of its calls.
+//!
+//! A registry maps names to their owners, and groups to their members. Every node has two, and a
+//! request selects one by its *mode*:
+//!
+//! - `cp` replicates through Raft. It is linearizable, and needs a majority of the nodes.
+//! - `ap` replicates through gossip. It keeps working in a network partition, and resolves
+//!   conflicts afterwards.
+//!
+//! The layers above use both through [`Registry`]. A *command* changes the registry, a *query*
+//! reads it, and a *watch* streams its changes. A command ends in one of three ways:
+//!
+//! | result                            | example                | was it applied? |
+//! |-----------------------------------|------------------------|-----------------|
+//! | an [`Outcome`]                    | granted, or name taken | as it says      |
+//! | [`CommandFailure::NotApplied`]    | not the leader         | no              |
+//! | [`CommandFailure::Unknown`]       | timed out in the log   | perhaps         |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +45,9 @@ pub trait Registry: Send + Sync + 'static {
         options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure>;
 
-    /// Returns a generated lease id, with which a caller can revoke a lease after an unknown
-    /// outcome. Returns `None` if only the creation can generate an id.
+    /// Generates an id for a lease that is about to be created. A caller that knows the id in
+    /// advance can revoke the lease even if the outcome of its creation is unknown. Returns `None`
+    /// if this registry assigns ids only when it creates the lease.
     fn new_lease_id(&self) -> Option<LeaseId> {
         None
     }
@@ -61,8 +78,9 @@ pub trait Registry: Send + Sync + 'static {
         options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure>;
 
-    /// Releases the permit of a finished request once the commands so far have been replicated
-    /// (protocol M7). A registry that replicates before it responds releases it immediately.
+    /// Holds a finished request's permit until the commands so far have been replicated. The permit
+    /// is the request's share of its tenant's limit on writes in progress (protocol M7). By default
+    /// it is released immediately, which suits a registry that replicates before it responds.
     fn release_when_replicated(&self, _permit: OwnedSemaphorePermit) {}
 
     /// Keeps up to [`KEEP_ALIVE_LEN_MAX`](quorate_api::KEEP_ALIVE_LEN_MAX) leases alive.
@@ -80,8 +98,9 @@ pub trait Registry: Send + Sync + 'static {
         deadline: Instant,
     ) -> Result<Box<dyn WatchStream>, WatchFailure>;
 
-    /// Looks for changes of the wanted names in this node's history, without asking other nodes.
-    /// Returns `None` while queries show changes that the history does not have yet.
+    /// Checks whether any name that `wants` accepts has changed after the position `since`. It uses
+    /// only this node's history of recent events. Returns `None` if that history cannot tell, as
+    /// while queries show changes that it does not have yet.
     fn check_history(
         &self,
         _since: Option<&Position>,
@@ -90,7 +109,8 @@ pub trait Registry: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether this node knows that a grant has ended, without asking other nodes.
+    /// Returns whether this node knows that `holder` has lost the entry that it got with this
+    /// fencing token. It does not ask other nodes, so false may be out of date.
     fn has_ended(&self, holder: &Holder, token: Token) -> bool;
 
     /// Checks that this node serves this mode. `cp` makes a linearizable read.
@@ -107,14 +127,15 @@ pub fn grants_name(outcome: &Outcome) -> bool {
 pub struct HistoryCheck {
     /// The position of the state that queries show now.
     pub position: Position,
-    /// True if the history has every event between the two positions, and none of them is wanted.
+    /// True if the history has every event from `since` to `position`, and none of them changes a
+    /// wanted name.
     pub is_unchanged: bool,
 }
 
 /// A function that returns the bytes which a stream keeps alive because its reader lags.
 pub type StreamBacklog = Arc<dyn Fn() -> usize + Send + Sync>;
 
-/// A message together with its server-sent event.
+/// A watch message, together with its encoding as a server-sent event for the HTTP response.
 #[derive(Debug, PartialEq, Eq)]
 pub struct EncodedMessage {
     pub message: WatchMessage,
@@ -171,7 +192,8 @@ pub trait WatchStream: Send {
 /// The reason why a watch did not begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFailure {
-    /// The history no longer has the position.
+    /// The watch asked to resume from a position that this node's history no longer has. `oldest`
+    /// is the oldest revision that is left.
     Compacted {
         oldest: Revision,
     },
@@ -187,7 +209,8 @@ pub struct CommandOptions {
     pub forward: bool,
     /// `ap`: how many nodes, including this one, must have the command before the response is sent.
     pub acks: usize,
-    /// `ap`: whether to ask a name's arbiter before the name is granted. A batch never does.
+    /// `ap`: whether to first reserve a name at its arbiter, the one node that is asked about that
+    /// name, which makes two simultaneous grants less likely. A batch never does.
     pub reserves: bool,
     /// The credential whose leases the command may use. `None` allows any lease.
     pub by: Option<CredentialName>,

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::Notify;
 
-/// A value that a server currently trusts.
+/// A value that a server currently trusts, such as its set of access tokens.
 ///
-/// A connection or a stream is authenticated only when it opens, and could therefore outlive the
-/// key or the access token that admitted it. To prevent that, it waits for [`Trusted::withdrawn`],
-/// and then ends.
+/// A connection or a stream is authenticated only when it opens. If an operator then removes a
+/// leaked access token, a watch that was opened with it would go on forever. To prevent that, the
+/// watch also waits for [`Trusted::withdrawn`], with a function that checks its token against each
+/// new value, and ends when that wait returns.
 pub struct Trusted<T> {
     current: ArcSwap<T>,
     replaced: Notify,

@@ -1,5 +1,16 @@
-//! The changes of membership that the leader makes by itself: it promotes new learners, and
-//! removes members that are dead (protocol T12 and T13).
+//! The changes of membership that the leader makes by itself: it promotes new learners, and removes
+//! members that are dead (protocol T12 and T13).
+//!
+//! An operator should be able to replace a machine by just starting a new one. If node 3 of the
+//! voters {1, 2, 3} is destroyed and node 4 is started, the leader removes 3 as soon as it is dead
+//! and 4 has caught up, and then promotes 4. Promoting first would raise the quorum from two to
+//! three while only three nodes are alive. The terms are:
+//!
+//! - *joining*: a learner that is waiting to become a voter, unlike one started with `--learner`
+//! - *working*: a member that responds to the leader, and whose disk does not hang
+//! - *down*: a member that nobody has heard for two election timeouts
+//! - *dead*: a member that has been down for `--remove-dead-after-ms`. Without that flag, nobody is
+//!   ever removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +38,8 @@ const DOWN_AFTER_ELECTIONS: u32 = 2;
 pub struct DeadMemberPolicy {
     /// The time after which a member that is down counts as dead.
     pub after: Duration,
-    /// The number of working voters that makes a dead voter unnecessary. Without it, a dead voter
-    /// is removed only for a replacement.
+    /// A dead voter is removed if this many working voters remain, counting learners that are ready
+    /// to vote. Otherwise, or if this is `None`, it is removed only when a learner replaces it.
     pub min_voters: Option<usize>,
 }
 
@@ -48,16 +59,16 @@ pub struct Autopilot {
     timing: Timing,
 }
 
-/// The times that one leadership has measured.
+/// What this node has observed since it last became a leader with a majority.
 ///
-/// - All times lie within one leadership that has had a majority at every check. A follower cannot
-///   measure them, because followers do not talk to each other, and a leader in a minority would
+/// - It is reset whenever a check finds that the node is no such leader. A follower cannot tell who
+///   is down, because followers send each other no heartbeats, and a leader in a minority would
 ///   take the majority for dead.
 /// - A node that is heard again loses its entry, so separate outages do not add up.
 /// - The leader is never down, so it never plans its own removal.
 #[derive(Default)]
 struct Observations {
-    /// The voters and the joining learners that nobody hears.
+    /// Since when each voter or joining learner has been down.
     down_since: BTreeMap<NodeId, Instant>,
     /// When this leader first saw each learner that is waiting to become a voter.
     joining_since: BTreeMap<NodeId, Instant>,
@@ -101,7 +112,8 @@ impl Autopilot {
         loop {
             sleep(CHECK_PERIOD).await;
 
-            // Every node warns, but only when the number of voters has grown.
+            // Followers warn too. To avoid a warning at every check, warn only when the number of
+            // voters has grown.
             let voters = self.view.membership().borrow().voters().len();
             if let Some(min_voters) = self.policy.and_then(|policy| policy.min_voters)
                 && voters > min_voters.max(last_voters)
@@ -140,6 +152,7 @@ impl Autopilot {
         }
     }
 
+    /// Remembers which learner replaces a removed member, and logs the removal.
     fn record_removal(&mut self, dead: NodeId, replacement: Option<NodeId>) {
         self.observations.last_replacement = replacement.or(self.observations.last_replacement);
 
@@ -152,7 +165,8 @@ impl Autopilot {
         tracing::info!(target: AUDIT, on, result = "done", "remove");
     }
 
-    /// Returns the changes that are due, in the order in which to try them.
+    /// Updates the observations, and returns the changes that are due, in the order in which to try
+    /// them.
     fn observe_and_plan(&mut self) -> Vec<Step> {
         let membership = self.view.membership().borrow().clone();
         let voters = membership.voters();
@@ -165,8 +179,8 @@ impl Autopilot {
         let next_learner = ready.first().map(|id| **id);
         let may_promote = next_learner.is_some_and(|id| self.is_promotion_safe(id, &voters));
 
-        // A dead voter is removed only for a replacement, or if enough voters remain. Its removal
-        // comes first, because a voter that is down can block a promotion (protocol T12).
+        // A dead voter is removed only if a learner replaces it, or if enough voters remain. Its
+        // removal comes first, because a voter that is down can block a promotion (protocol T12).
         let mut steps = Vec::new();
         if let Some(policy) = self.policy
             && let Some(dead) = self.longest_dead(&voters, policy)
@@ -174,8 +188,8 @@ impl Autopilot {
             let working = voters.iter().filter(|id| self.health.is_working(**id)).count();
             let has_enough = policy.min_voters.is_some_and(|min| working + ready.len() >= min);
 
-            // A next_learner replaces one dead voter even if it could be promoted without a removal. It
-            // replaces another one only if it cannot be promoted otherwise.
+            // A learner normally justifies the removal of one dead voter. If it has done so
+            // already, it justifies another removal only if it still cannot be promoted.
             let has_replaced = self.observations.last_replacement == next_learner;
             let replacement = if has_replaced && may_promote { None } else { next_learner };
             if has_enough || replacement.is_some() {
@@ -198,7 +212,8 @@ impl Autopilot {
 
     /// Records which members are down, and which learners are joining.
     fn update_times(&mut self, voters: &BTreeSet<NodeId>, joining: &BTreeSet<NodeId>) {
-        // A member that only a peer hears may in turn hear any other, so then nobody is down.
+        // If a peer hears a member that this node does not, this node lacks that member's reports,
+        // and the member may hear any of the others. Nobody counts as down then.
         let has_hidden_member = self.transport.table().has_hidden_member();
         let down = voters.union(joining).filter(|id| {
             let is_silent =

@@ -1,4 +1,20 @@
-//! One outgoing connection for Raft's RPCs.
+//! One outgoing connection for Raft's RPCs, which dials on demand and matches responses to
+//! requests.
+//!
+//! Messages carry no request id. The peer responds in order, so it is enough to count the requests
+//! that have no response yet. A caller that times out or is cancelled *abandons* its request: the
+//! response may still arrive, and the next caller has to skip it.
+//!
+//! ```text
+//! send A                      1 outstanding
+//! A's caller times out        1 outstanding
+//! send B                      2 outstanding
+//! read a response, skip it    1 outstanding
+//! read a response, return it  0 outstanding
+//! ```
+//!
+//! A caller with several requests in flight selects a response by the number of requests that it
+//! has sent after the one in question.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,14 +43,14 @@ const NO_LATER_REQUESTS: u32 = 0;
 
 pub type CallError = RPCError<TypeConfig>;
 
-/// A connection whose responses arrive in the order of its requests. It is opened when needed.
+/// A connection to one peer for one purpose, such as heartbeats.
 ///
 /// - It is open, or being dialled, or closed. A dial never runs beside an open connection.
-/// - Responses carry no id, so `outstanding` is all that matches them to requests. A caller that
-///   gives up leaves its request counted, and the next caller skips that response.
-/// - After an error in reading or writing, the count is unreliable, so the connection is dropped.
+/// - After an error in reading or writing, `outstanding` is unreliable, so the connection is
+///   dropped.
 pub struct PeerConnection {
     pub transport: PeerTransport,
+    /// Records when each peer was last heard.
     pub contacts: Arc<Contacts>,
     pub peer: NodeId,
     addr: String,
@@ -78,8 +94,8 @@ impl PeerConnection {
         Self::new(transport.clone(), contacts.clone(), running.clone(), *peer, addr, *purpose)
     }
 
-    /// Sends a request under this vote, and returns the response. Cancelling loses only the
-    /// response.
+    /// Sends a request, and returns the response. `vote` is the one in the request, against which
+    /// the response is validated. Cancelling the call abandons the request.
     pub async fn call(
         &mut self,
         request: &[u8],
@@ -109,8 +125,8 @@ impl PeerConnection {
         self.exchange_limit(time_limit).run(self.write(request)).await
     }
 
-    /// Returns the response to the request after which `later_requests` more were sent. This method is
-    /// cancel safe.
+    /// Waits for the response to the request that was followed by `later_requests` more. This
+    /// method is cancel safe.
     pub async fn receive(
         &mut self,
         later_requests: u32,
@@ -177,8 +193,8 @@ impl PeerConnection {
         result
     }
 
-    /// Skips the responses to abandoned requests, and returns the response after which `later_requests`
-    /// more are outstanding.
+    /// Skips the responses to abandoned requests, and returns the one that leaves `later_requests`
+    /// outstanding.
     async fn read(&mut self, later_requests: u32) -> Result<RaftResponse, CallError> {
         let Some(Ok(connection)) = self.connection.as_mut().map(std::sync::Mutex::get_mut) else {
             return Err(network_error("the connection is gone"));
@@ -209,7 +225,8 @@ impl PeerConnection {
 
     /// Starts a dial, unless there is a connection or a dial is in progress.
     fn begin_dial(&mut self) {
-        // Collect a dial that has finished while nobody waited. Its error would be out of date.
+        // Use a dial that has succeeded while nobody waited. If it has failed, its error is out of
+        // date, so dial again.
         if let Some(Ok(Ok(connection))) = self.dialling.try_join_next() {
             self.use_connection(connection);
         }
@@ -234,8 +251,8 @@ impl PeerConnection {
     pub fn keep_open(&mut self) {
         self.begin_dial();
 
-        // A read that fails drops a dead connection, which is then dialled again. The first read
-        // may only consume the response to an abandoned request.
+        // Read whatever has arrived, without waiting. That discards the responses to abandoned
+        // requests, and fails if the peer has closed the connection, which is then dialled again.
         while let Some(Ok(_)) = self.read_or_close(NO_LATER_REQUESTS).now_or_never() {}
         self.begin_dial();
     }
@@ -306,6 +323,8 @@ pub fn timed_out(time_limit: Duration) -> CallError {
     unreachable_peer(format!("no response within {time_limit:?}"))
 }
 
+/// Returns the error for a peer that cannot be dialled or does not respond. openraft backs off
+/// before it retries.
 pub fn unreachable_peer(reason: impl ToString) -> CallError {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
@@ -314,6 +333,7 @@ pub fn unexpected_response() -> CallError {
     network_error("the peer sent an unexpected response")
 }
 
+/// Returns the error for any other failed request.
 pub fn network_error(reason: impl ToString) -> CallError {
     RPCError::Network(NetworkError::from_string(reason))
 }

@@ -1,5 +1,9 @@
-//! Reads a peer's requests, and merges the entries that have queued up, so that they share one sync
-//! (protocol C20).
+//! Reads a peer's requests, and merges consecutive AppendEntries requests (protocol C20).
+//!
+//! A follower syncs its disk once for each request with entries. If the disk slows down, the
+//! leader's next requests queue up in the socket, and each would wait for a sync of its own. The
+//! follower therefore merges the requests that have already arrived: three requests with the
+//! entries 5-6, 7 and 8-9 become one with 5-9, which needs a single sync.
 
 use std::io;
 
@@ -25,6 +29,7 @@ impl RequestInbox {
         Self { reader, left_over: None }
     }
 
+    /// Returns the next encoded request.
     pub async fn recv(&mut self) -> io::Result<Bytes> {
         match self.left_over.take() {
             Some(frame) => frame,
@@ -32,10 +37,11 @@ impl RequestInbox {
         }
     }
 
-    /// Extends a request with those that continue it and have already arrived, and returns their
-    /// number. Each of them needs a copy of the response.
+    /// Extends `append` with the requests that continue it and have already arrived. Returns how
+    /// many were merged into it. The leader expects a response to each of them.
     pub fn merge_into(&mut self, append: &mut AppendEntriesRequest<TypeConfig>) -> usize {
-        // The limits are those of the leader's window, which a faulty peer may ignore.
+        // A correct leader never has more than this in flight, but a faulty peer could make the
+        // merged request grow without end.
         let mut count = 0;
         let mut bytes = 0;
         while count < REQUESTS_MAX && bytes < BYTES_MAX {
@@ -49,7 +55,7 @@ impl RequestInbox {
                 count += 1;
                 bytes += frame.len();
             } else {
-                // Any other request, or an error, has its turn after the merged request.
+                // Any other request, or an error, is handled after the merged request.
                 self.left_over = Some(received);
                 break;
             }

@@ -1,5 +1,21 @@
-//! Online cluster changes: adding, promoting and removing nodes, transferring the leadership, and
-//! raising the cluster version.
+//! Changes a running cluster: adds, promotes and removes nodes, transfers the leadership, and
+//! raises the cluster version.
+//!
+//! The membership is stored in the Raft log, so the leader changes it by appending entries. It
+//! reads the committed membership, plans the change (see `plan.rs`), proposes it, and starts over
+//! if another change got in between.
+//!
+//! A change of the voters takes two entries. The first begins *joint consensus*, in which a commit
+//! needs a majority of both the old and the new voters. The second ends it. To promote node 4:
+//!
+//! ```text
+//! before     voters {1, 2, 3}, learner 4
+//! entry 1    voters {1, 2, 3} and {1, 2, 3, 4}
+//! entry 2    voters {1, 2, 3, 4}
+//! ```
+//!
+//! Two background tasks are here too. One appends the second entry if a leader has failed between
+//! the two. The other records the new address of a member that has moved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,20 +58,16 @@ pub(super) const BACKGROUND_CHANGE_ELECTIONS: u32 = 4;
 /// The leader's response to a request for a change.
 pub type Decision = Result<MembershipOutcome, MembershipRejection>;
 
-/// The part of a node that changes the cluster while the node leads.
+/// The part of a node that changes the cluster while the node leads. Invariants:
 ///
-/// The leader plans a change from a linearizable read of the membership (see `plan.rs`). These
-/// invariants hold:
-///
-/// - A change is proposed on the condition that the membership has not changed since that read. Two
-///   changes are therefore never based on the same membership, even under two leaders.
-/// - Whoever starts a proposal holds the `turn` lock, so that the changes at one node take turns.
-/// - The cluster does not stay in joint consensus, where every commit needs two majorities. A
-///   proposal outlives its request, and the next leader completes one that was interrupted.
+/// - A change is proposed on the condition that the membership is still the one it was planned for.
+///   Two changes are therefore never based on the same membership, even under two leaders.
+/// - Whoever starts a proposal holds `change_lock`, so that a node plans one change at a time.
+/// - The cluster does not stay in joint consensus. A proposal outlives its request, and the next
+///   leader completes one that was interrupted.
 pub struct MembershipChanger {
-    /// Held while this node changes the cluster.
     change_lock: Mutex<()>,
-    /// The number of handovers that this process has begun.
+    /// The number of leadership transfers (*handovers*) that this process has begun.
     handovers: AtomicU64,
 
     health: Arc<MemberHealth>,
@@ -93,7 +105,9 @@ impl MembershipChanger {
         }
     }
 
-    /// Makes a change at this node, which is expected to be the leader.
+    /// Makes a change at this node, which is expected to be the leader. The inner error is a
+    /// rejection of the change. The outer one is a failure, such as a timeout, and says whether the
+    /// change may have been made.
     pub async fn make_change(
         &self,
         change: MembershipChange,
@@ -105,7 +119,8 @@ impl MembershipChanger {
 
         // Once something has been proposed, a failure leaves the outcome unknown.
         let mut has_proposed = false;
-        // A plan may wait for half of the time, which leaves the other half for its proposal.
+        // A plan may ask to wait (`Plan::Wait`). Allow it half of the time, which leaves the other
+        // half for the proposal.
         let wait_until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
 
         // Each attempt plans anew, because the previous one may have changed the membership.
@@ -140,6 +155,7 @@ impl MembershipChanger {
             };
 
             match self.propose_change(changes, &membership.stored, deadline).await {
+                // Without an outcome, only the previous leader's change is done, and ours is next.
                 ChangeAttempt::Done => match outcome {
                     Some(outcome) => return Ok(Ok(outcome)),
                     None => has_proposed = true,
@@ -259,8 +275,8 @@ impl MembershipChanger {
 
 /// Transferring the leadership.
 impl MembershipChanger {
-    /// Tells the voters that a successor should campaign. This cannot be undone, because openraft
-    /// sends no more heartbeats in this term.
+    /// Asks the successor `to` to campaign. This cannot be undone, because openraft sends no more
+    /// heartbeats in this term.
     pub async fn begin_handover(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
         self.handovers.fetch_add(1, Ordering::Relaxed);
         self.raft.trigger().transfer_leader(to).await
@@ -339,7 +355,7 @@ impl MembershipChanger {
                 return;
             }
 
-            // The node that makes the change is nearly always about to finish it.
+            // Joint consensus is normally brief, so give the proposal that began it time to end it.
             tokio::time::sleep(self.timing.election_max).await;
             let membership = memberships.borrow().clone();
             if membership.is_joint()
@@ -367,7 +383,8 @@ impl MembershipChanger {
                 continue;
             }
 
-            // Another change goes first. The addresses are compared again after the next pause.
+            // If another change is in progress, skip this round. The next one compares the
+            // addresses again.
             if !membership.is_joint()
                 && let Ok(_guard) = self.change_lock.try_lock()
             {

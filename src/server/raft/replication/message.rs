@@ -1,8 +1,23 @@
 //! The messages between Raft nodes, and their encoding.
 //!
-//! A request starts with a postcard-encoded [`RequestHead`]. Entries or a snapshot piece follow the
-//! header, so that the receiver can use the frame's bytes without copying them. A response is a
-//! [`ResponseRecord`]. Messages carry no version, because the handshake has negotiated it.
+//! Each message has two forms. The node works with [`RaftRequest`] and [`RaftResponse`], which
+//! contain openraft's types. The wire has the private [`RequestHead`] and [`ResponseRecord`],
+//! encoded with postcard, so that a change in openraft cannot change the format. One frame holds
+//! one of these:
+//!
+//! ```text
+//! entries              RequestHead::Append | length, entry | length, entry | ...
+//! snapshot piece       RequestHead::Piece | bytes
+//! any other request    RequestHead
+//! heartbeat response   ResponseRecord::Capacity | ResponseRecord
+//! any other response   ResponseRecord
+//! ```
+//!
+//! Entries and pieces follow the header, so that the receiver can use the frame's bytes without
+//! copying them. Messages carry no version, because the handshake has negotiated it.
+//!
+//! As in openraft, a [`Vote`] is a term together with the node that was voted for. A leader sends
+//! its own vote where the Raft paper sends its term and id.
 
 use std::collections::BTreeMap;
 
@@ -117,7 +132,8 @@ pub enum RaftResponse {
 /// the order of the variants is part of the wire format.
 #[derive(Serialize, Deserialize)]
 enum RequestHead {
-    /// The entries from index `first` on follow, laid out as on disk.
+    /// The entries from index `first` on follow, laid out as on disk. `previous` is the entry
+    /// before them, and `committed` is the leader's last committed entry.
     Append {
         #[serde(with = "as_record")]
         vote: Vote,
@@ -170,14 +186,14 @@ enum ResponseRecord {
         last: Option<LogId>,
     },
     Transferred,
-    /// The successor follows another leader.
+    /// A transfer has failed, because the successor's vote is no longer that of the sender.
     TransferVoteChanged {
         #[serde(with = "as_record")]
         expected: Vote,
         #[serde(with = "as_record")]
         actual: Vote,
     },
-    /// The successor's disk lacks entries.
+    /// A transfer has failed, because the successor's disk lacks entries.
     TransferLogBehind {
         #[serde(with = "as_record")]
         expected: Option<LogId>,
@@ -202,6 +218,7 @@ pub fn encode_heartbeat(
     encode(&RequestHead::Heartbeat { vote, previous, committed, report })
 }
 
+/// Encodes a request with its entries. Without entries, the index of the first one is written as 0.
 pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     let AppendEntriesRequest { vote, prev_log_id, ref entries, leader_commit } = *request;
     let first = entries.first().map_or(0, |entry| entry.log_id.index());

@@ -1,7 +1,22 @@
 //! The client side of Raft's RPCs: openraft's network traits, implemented over [`PeerTransport`].
 //!
+//! openraft asks the [`NetworkFactory`] for a [`PeerClient`] for each peer and purpose, and calls
+//! it to send a request. Each kind of request has its own connection, so that a vote or a heartbeat
+//! never waits behind megabytes of entries:
+//!
+//! | request                  | how it is sent                                    |
+//! |--------------------------|---------------------------------------------------|
+//! | vote, pre-vote, transfer | one at a time, over a connection from the pool    |
+//! | heartbeat                | likewise, over another connection                 |
+//! | log entries              | several in flight, through a [`Pipeline`]         |
+//! | snapshot                 | in pieces, of which only the last gets a response |
+//!
+//! The client also records which peers have responded, and detects a follower that has lost entries
+//! (see [`AcknowledgedEntry`]).
+//!
 //! openraft waits for a request as long as this module lets it, even after a step down or a
-//! shutdown. Every request therefore has a timeout, and fails when openraft stops.
+//! shutdown. Every request therefore has a timeout, and openraft's stop ends the wait for a
+//! response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,15 +61,20 @@ const REPLICATION_TIMEOUT: Duration = DISK_TIMEOUT;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a new commit index waits for entries to piggyback on.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// The number of commit index updates that are sent without that delay, both initially and after a
-/// delay in which no entries arrived.
+/// How many requests with only a commit index are sent without [`COMMIT_DELAY`], both initially and
+/// after a delay in which no other request arrived.
 const UNDELAYED_COMMITS: u32 = 32;
 
 type Append = AppendEntriesRequest<TypeConfig>;
+/// The outer error means that there is no usable response. The inner one is the follower's: a
+/// conflict with its log, or a higher vote.
 type AppendOutcome = Result<AppendResult<TypeConfig>, CallError>;
 
-/// The last entry that a peer has acknowledged in one term. openraft assumes that a peer never
-/// loses an acknowledged entry, and this type is used to verify that (protocol T9).
+/// The last entry that a peer has acknowledged in one term.
+///
+/// openraft assumes that a peer never loses an acknowledged entry, but a peer that was restarted on
+/// an older copy of its data directory does. If it acknowledged entry 90 and now reports that it
+/// lacks entry 80, this record shows that it is not merely behind (protocol T9).
 ///
 /// - Within a term, the entry never moves back, although responses arrive over several connections.
 /// - The entry says nothing about another term, because another leader may have replaced it.
@@ -172,7 +192,7 @@ impl Drop for PeerClient {
 }
 
 impl PeerClient {
-    /// Sends an election message, whose response waits for the peer's disk.
+    /// Sends a vote or transfer request, after any earlier election request to this peer has ended.
     async fn call_election(
         &mut self,
         request: &SmallRequest,
@@ -209,7 +229,8 @@ impl PeerClient {
 
     /// Checks a request, and returns the facts that are needed to interpret its response.
     fn check_and_describe(&self, rpc: &Append) -> Result<SentAppend, CallError> {
-        // A deposed leader can build a request with the commit index of its successor.
+        // If this node has just been deposed, openraft can build a request with the next leader's
+        // commit index. Such a request must not be sent (see `check_append`).
         validate::check_append(rpc).map_err(network_error)?;
 
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
@@ -220,8 +241,8 @@ impl PeerClient {
             vote: rpc.vote,
             previous: rpc.prev_log_id,
             last: rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
-            // Check this before sending, because the peer may receive the entry over another
-            // connection after it has responded.
+            // Look this up now, and not when the response arrives. The peer may rightly report a
+            // conflict, and then acknowledge the entry over another connection.
             is_previous_acknowledged: self.acknowledged.covers(&rpc.vote, rpc.prev_log_id),
             bytes: 0,
             sent_at: Instant::now(),
@@ -335,7 +356,8 @@ impl<'c> Pipeline<'c> {
                 continue;
             };
 
-            // openraft builds a request when it is taken, with all entries that exist by then.
+            // Take the next request only when the window allows it. openraft builds the request at
+            // that moment, so it has all entries that have arrived during the wait.
             let next_request = async {
                 let delay = self.window.delay(Instant::now())?;
                 if !delay.is_zero() {
@@ -344,7 +366,8 @@ impl<'c> Pipeline<'c> {
                 self.requests.next().await
             };
 
-            // A request's time starts only when the follower has finished the one before it.
+            // The follower handles requests in order, so a request's timeout starts only when the
+            // one before it has its response.
             let waited = oldest.sent_at.max(self.last_response).elapsed();
             let time_left = REPLICATION_TIMEOUT.saturating_sub(waited);
             let later_count = self.window.later_count();
@@ -395,8 +418,11 @@ impl<'c> Pipeline<'c> {
     }
 }
 
-/// Drops a request that carries only a commit index if the next request follows immediately. This
-/// halves the number of messages under a steady write load (protocol C9).
+/// Drops a request that carries only a commit index if the next request follows immediately.
+///
+/// After each commit, openraft sends the new commit index in a request without entries. Under a
+/// steady write load, the next entries follow within a moment and carry that index too, so waiting
+/// for them halves the number of messages (protocol C9).
 fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
     stream::unfold(
         (requests.fuse(), UNDELAYED_COMMITS),
@@ -411,8 +437,9 @@ fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Strea
                 return Some((request, (requests, undelayed_left - 1)));
             }
 
-            // Only an earlier request is ever dropped, so no response acknowledges a request that is
-            // newer than the one that was sent. Reads rely on this.
+            // Keep the later of two requests, never the earlier. openraft takes a response as proof
+            // that this node still led when the request was built, and linearizable reads rely on
+            // that.
             match timeout(COMMIT_DELAY, requests.next()).await {
                 Ok(Some(next)) => Some((next, (requests, 0))),
                 Ok(None) | Err(_) => Some((request, (requests, UNDELAYED_COMMITS))),
@@ -469,7 +496,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let response = self.call_election(&SmallRequest::Vote(rpc.into()), &vote, option).await?;
         let RaftResponse::Vote(response) = response else { return Err(unexpected_response()) };
 
-        // A vote counts as an acknowledgement, so a new leader has a majority from the start.
+        // A granted vote counts as contact with a follower. Otherwise a new leader would seem to
+        // lack a majority until its first heartbeats return.
         if response.vote_granted {
             self.connection.contacts.heard_follower(self.connection.peer);
         }
@@ -493,8 +521,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let response =
             self.shared.call_election(&mut connection, &request, &vote, time_limit).await?;
 
-        // If this node has yielded to another candidate meanwhile, its campaign would split the
-        // vote (protocol C13).
+        // While it waited, this node may have let another candidate go first. Its own campaign
+        // would then split the vote (protocol C13).
         if self.connection.contacts.yield_count() != yield_count {
             return Err(network_error("another candidate goes first"));
         }
@@ -513,7 +541,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let transport = &self.connection.transport;
         let me = transport.identity().node;
 
-        // The successor must not wait for entries that cannot arrive. Its voters compare the logs.
+        // A successor normally waits for the leader's last entry before it campaigns, but that
+        // entry cannot arrive over a broken link. Skipping the wait is safe, because the voters
+        // still compare their logs with the successor's.
         if transport.table().is_broken(me, successor) {
             let entry_to_wait_for = None;
             request = TransferLeaderRequest::new(vote, successor, entry_to_wait_for);

@@ -1,12 +1,16 @@
 //! Decides whether a change of the cluster is allowed, and what the leader has to do for it.
 //!
-//! The planning functions change nothing. They get a membership from a linearizable read, and keep
-//! these rules:
+//! Raft accepts any change of the membership, even one that stops the cluster. For example, if node
+//! 3 of the voters {1, 2, 3} is down, removing node 2 leaves {1, 3}, which has no working majority.
+//! The cluster could then commit nothing, not even the entry that undoes the change.
 //!
-//! - A plan adds or removes at most one voter, and a majority of the new voters works. Otherwise
-//!   the cluster would be stuck in joint consensus, where it could not even undo the change.
+//! Each function here checks one kind of change against the committed membership and the members'
+//! health, and returns a [`Plan`], which `members.rs` carries out. A node joins as a *learner*,
+//! which gets the log but does not vote, and is promoted to a voter later. The rules are:
+//!
+//! - A plan adds or removes at most one voter, and a majority of the new voters must be working.
 //! - A change that has already been made succeeds again, because the client may have lost the first
-//!   response.
+//!   response. Its outcome then has `now: false`.
 //! - A leader never removes itself. It hands over, and its successor makes the change.
 //! - A new node gets an id that was never used (protocol C12).
 
@@ -32,7 +36,8 @@ pub(super) enum Plan {
     /// Propose these changes, and respond with this outcome once they are committed.
     Propose(Changes, MembershipOutcome),
     TransferLead(NodeId),
-    /// Plan again soon, because a measurement may be about to arrive. Reject if none does.
+    /// Plan again soon, because the result of a link probe may be about to allow the change. If the
+    /// time runs out, respond with this rejection.
     Wait(MembershipRejection),
 }
 
@@ -141,8 +146,9 @@ pub(super) fn plan_removal(
         return Ok(Plan::Propose(ChangeMembers::RemoveNodes([node].into()), removed));
     }
 
-    // A leader leaves its own removal to its successor, including the check of the quorum. The
-    // successor may reach a voter that rejects this node (protocol T9).
+    // A leader leaves its own removal to its successor, including the check of the quorum. A voter
+    // that rejects this node's connections (protocol T9) looks down from here, but may work for the
+    // successor.
     if node == health.this_node()
         && let Some(successor) = health.choose_successor(membership)
     {
@@ -195,8 +201,8 @@ pub(super) fn plan_upgrade(
         return Ok(Plan::AlreadyDone(MembershipOutcome::Version { version: current, now: false }));
     }
 
-    // The member with the lowest version decides. A silent member sorts first, because it may run
-    // any release.
+    // The member with the lowest version decides. `None` sorts first, so a silent member blocks the
+    // upgrade, because it may run any release.
     let versions =
         members.iter().map(|(id, member)| (supported.get(id).copied().flatten(), &member.name));
     let (lowest, name) = versions.min().expect("the leader is a member");

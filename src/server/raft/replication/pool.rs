@@ -1,4 +1,16 @@
 //! The connections that outlive an election and a leadership (protocol C19).
+//!
+//! openraft creates a new network client for every election and every term as leader. If each
+//! client dialled its own connections, every change of leader would wait for several handshakes.
+//! The pool therefore keeps three connections to each peer, which `standby.rs` holds open:
+//!
+//! - one for election requests
+//! - one for heartbeats
+//! - a spare one for log entries, which this node takes out when it becomes the leader
+//!
+//! An idle connection has its own risk: a firewall may have forgotten it without telling either
+//! end. An election cannot wait for TCP to notice, so a request on an idle connection is *hedged*:
+//! if there is no response within 100 ms, it is also sent over a new connection.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
@@ -16,9 +28,9 @@ use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
 use crate::raft::types::Vote;
 
-/// An election connection that has had no response for this long may have been dropped silently.
+/// An election connection counts as idle once it has had no response for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
-/// The time for which a request waits on such a connection, before it also tries a new one.
+/// How long a request waits on an idle connection, before it also tries a new one.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
 /// The shared connections to every peer.
@@ -89,11 +101,10 @@ impl PeerPool {
     }
 }
 
-/// The connections to one peer that all its clients share, because openraft creates a new client
-/// for every election and every term as leader.
+/// The connections to one peer, which all of openraft's clients for that peer share.
 ///
-/// - A request holds a connection's lock until its response arrives. Maintenance therefore uses
-///   `try_lock`, and skips a connection that is in use.
+/// - A request holds a connection's lock until its response arrives. Code that only opens or closes
+///   a connection therefore uses `try_lock`, and skips one that is in use.
 /// - All connections go to `addr`. If the peer moves, the pool replaces the whole set.
 pub struct SharedConnections {
     addr: String,
@@ -103,7 +114,6 @@ pub struct SharedConnections {
     /// one, because a term would then wait for the last request of its predecessor.
     spare_replication: Mutex<PeerConnection>,
     round_trip: std::sync::Mutex<RoundTrip>,
-    /// The time of the last response on the election connection.
     last_election_response: std::sync::Mutex<Option<Instant>>,
 }
 
@@ -124,7 +134,7 @@ impl SharedConnections {
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        // Only a connection that has been open and idle may have been dropped silently.
+        // A connection that was just used, or has yet to be dialled, needs no hedge.
         let was_just_used =
             self.last_election_response().is_some_and(|at| at.elapsed() < IDLE_AFTER);
         let response = if was_just_used || election.is_closed() {
@@ -137,9 +147,9 @@ impl SharedConnections {
         Ok(response)
     }
 
-    /// Sends a request over an idle connection, and soon repeats it over a new one. A firewall may
-    /// have forgotten the idle connection, or may drop the new one. All election requests are
-    /// idempotent.
+    /// Sends a request over an idle connection, and soon repeats it over a new one. The idle one is
+    /// not given up, because a firewall may instead be dropping new connections. The peer may get
+    /// the request twice, which is safe because election requests are idempotent.
     async fn call_hedged(
         &self,
         idle: &mut PeerConnection,
@@ -154,7 +164,8 @@ impl SharedConnections {
             Some(hedged) = hedge => hedged,
         };
 
-        // The other idle connections to this peer have probably shared the fate of this one.
+        // The new connection has responded first, so the idle one is probably dead, and so are the
+        // other idle connections to this peer.
         *idle = new;
         for connection in [&self.heartbeat, &self.spare_replication] {
             if let Ok(mut connection) = connection.try_lock() {
@@ -176,7 +187,7 @@ impl SharedConnections {
         keep_open(&self.spare_replication);
     }
 
-    /// Replaces a closed replication connection with the one that was kept open.
+    /// Swaps a client's `own` replication connection for the spare one, if its own is closed.
     pub fn take_replication(&self, own: &mut PeerConnection) {
         if own.is_closed()
             && let Ok(mut spare) = self.spare_replication.try_lock()
@@ -187,7 +198,8 @@ impl SharedConnections {
         }
     }
 
-    /// Keeps the replication connection of a term that has ended, for the next one.
+    /// Makes the `own` connection of a client that is being dropped the spare one, unless it is
+    /// closed.
     pub fn return_replication(&self, own: &mut PeerConnection) {
         if !own.is_closed()
             && let Ok(mut spare) = self.spare_replication.try_lock()

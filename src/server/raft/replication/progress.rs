@@ -1,4 +1,10 @@
-//! Times how long entries have been pending, at the leader and for each follower.
+//! Measures how long each member has been stuck in the leader's log.
+//!
+//! A member whose disk hangs still responds to heartbeats, so silence does not reveal it. An index
+//! that stands still is no sign either, because the cluster may be idle. A member is therefore
+//! *stalled* only while the leader has entries that the member lacks, and the member's index does
+//! not move. With a leader at index 7, a member that stays at 5 is stalled. One that moves from 5
+//! to 6, or stays at 7, is not.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,15 +18,18 @@ pub struct ReplicationProgress(BTreeMap<NodeId, Position>);
 
 #[derive(Debug)]
 struct Position {
+    /// The last entry that the member has, or `None` if it is not known to have any.
     index: Option<u64>,
     /// The last time at which the index changed, or no entry was pending.
     since: Instant,
 }
 
 impl ReplicationProgress {
-    /// Records the members' indexes, given the leader's last one. Call this at short intervals.
+    /// Records each member's last index. `last` is that of the leader's log. Call this at short
+    /// intervals, because a stall is measured from the call that first sees it.
     pub fn observe(&mut self, last: Option<u64>, indexes: BTreeMap<NodeId, Option<u64>>) {
-        // A stall goes on only while entries are pending and the index stays the same.
+        // Keep only the stalled members. All others are inserted again below, which restarts their
+        // clocks.
         self.0.retain(|node, known| known.index < last && indexes.get(node) == Some(&known.index));
 
         for (node, index) in indexes {

@@ -1,7 +1,17 @@
-//! The server side of Raft's RPCs.
+//! The server side of Raft's RPCs: handles the requests that peers send to this node.
 //!
-//! A connection's requests are handled in order. Each purpose has its own connection, so that
-//! heartbeats and votes do not wait behind a megabyte of log entries.
+//! Each connection has a task that handles its requests in order. Votes, heartbeats, entries and
+//! snapshots use separate connections, so that a heartbeat does not wait behind a megabyte of
+//! entries. A request passes through three steps:
+//!
+//! - `serve_connection` decodes it, and merges it with any entries that have queued up behind it.
+//! - `screen` stops it if it is invalid, if its sender leads without committed entries, or if it
+//!   announces a snapshot that does not fit on the disk.
+//! - `respond` passes it to openraft, or to the [`Elector`] if it asks for a vote.
+//!
+//! Two requests are special. A heartbeat gets a response even if the disk hangs and openraft with
+//! it. A snapshot arrives as an announcement followed by pieces, and gets one response, after it
+//! has been installed.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -65,16 +75,14 @@ enum Screening {
     Disconnect,
 }
 
-/// A partially received snapshot.
-///
-/// A connection keeps one only while pieces are missing. It holds the permit until it is installed
-/// or dropped, and the node cannot write another snapshot meanwhile.
+/// A snapshot of which pieces are still missing.
 struct IncomingSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
     /// The number of pieces that have not arrived yet.
     missing: u32,
     draft: SnapshotDraft,
+    /// Keeps the node from writing another snapshot, until this one is installed or dropped.
     permit: DraftPermit,
 }
 
@@ -105,6 +113,7 @@ impl RpcServer {
         }
     }
 
+    /// Serves a connection, and notifies the elector afterwards if it was the leader's.
     async fn serve_until_closed(self, connection: Connection) {
         let peer = PeerProcess { node: connection.peer, incarnation: connection.peer_incarnation };
         self.serve_connection(connection).await;
@@ -160,9 +169,9 @@ impl RpcServer {
         }
     }
 
-    /// Waits for the next piece of a snapshot. Returns `None` if its sender has disconnected,
-    /// stalled or been deposed, because the next leader's snapshot has to wait for this one
-    /// (protocol S4).
+    /// Waits for the next piece of a snapshot. Returns `None` if the sender has disconnected,
+    /// stalled or been deposed. Giving up matters, because an unfinished snapshot blocks that of
+    /// the next leader (protocol S4).
     async fn next_piece(&self, inbox: &mut RequestInbox, sender: Vote) -> Option<Bytes> {
         let mut metrics = self.raft.server_metrics();
         let deposed = metrics.wait_until(|own| own.vote.leader_id().term > sender.leader_id().term);
@@ -187,8 +196,8 @@ impl RpcServer {
             return Screening::Disconnect;
         }
 
-        // The leader reads no response before it has sent all pieces, but it notices when the
-        // connection closes.
+        // A rejection would not stop the snapshot, because the leader reads no response before it
+        // has sent all pieces. It does notice a closed connection.
         if self.lacks_room_for_snapshot(request).await {
             return Screening::Disconnect;
         }
@@ -202,8 +211,9 @@ impl RpcServer {
         LogProgress { term: metrics.current_term, committed: metrics.local_committed }
     }
 
-    /// Returns whether a leader's log lacks an entry that this node knows to be committed (protocol
-    /// T9). openraft would assume that the two logs match.
+    /// Returns whether a leader's log lacks an entry that this node knows to be committed. Raft
+    /// rules that out, unless some node runs on an older copy of its data directory (protocol T9).
+    /// openraft would not notice, and would assume that the two logs match.
     fn leader_lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
         let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _)) = request else {
             return false;
@@ -252,8 +262,8 @@ impl RpcServer {
         let response = match request {
             RaftRequest::Heartbeat(request, report) => self.heartbeat(request, report).await,
 
-            // A hanging disk rejects everything but heartbeats. Otherwise each request would hold
-            // its connection and its entries until the disk recovers.
+            // While its disk hangs, a node rejects everything but heartbeats. Otherwise each
+            // request would hold its connection and its entries until the disk recovers.
             _ if self.log.sync_times().stall() >= DISK_TIMEOUT => {
                 rejected("this server's disk hangs")
             }
@@ -347,12 +357,13 @@ impl RpcServer {
         RaftResponse::Alive { stall_ms: self.log.stall().as_millis() as u64 }
     }
 
-    /// Returns this node's stored vote, if it is of a later term than this one.
+    /// Returns this node's stored vote, if its term is later than that of `vote`.
     fn later_vote(&self, vote: &Vote) -> Option<Vote> {
         self.log.stored_vote().filter(|stored| stored.leader_id().term > vote.leader_id().term)
     }
 
-    /// Records contact with a leader. Returns false if a later leader is known.
+    /// Records contact with a leader, and its commit index. Returns false, and records neither, if
+    /// a later leader is known.
     fn record_leader_contact(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         if !self.contacts.heard_leader(&request.vote) {
             return false;
@@ -435,7 +446,7 @@ impl RpcServer {
             Err(e) => return Some(rejected(e)),
         };
 
-        // The leader need not wait until the old snapshot is deleted.
+        // Dropping the future leaves the deletion running, so the leader does not wait for it.
         drop(self.snapshots.on_disk(|store| store.delete_garbage()));
         Some(RaftResponse::Snapshot(response))
     }

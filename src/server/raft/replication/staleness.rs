@@ -1,28 +1,39 @@
-//! How old a node's state may be (protocol C8).
+//! Measures how old a node's copy of the `cp` state may be (protocol C8).
+//!
+//! Recent contact with the leader does not show that the copy is recent, because a node that lags,
+//! or whose disk hangs, receives heartbeats too. The node therefore remembers when it received each
+//! of the leader's commit indexes. Once it has applied the log up to such an index, it has
+//! everything that was committed at that time. For example:
+//!
+//! ```text
+//! time  event                           the state is known to be current as of
+//! 1 s   the leader reports commit 10    unknown
+//! 2 s   the leader reports commit 20    unknown
+//! 3 s   this node has applied entry 15  1 s
+//! 4 s   this node has applied entry 20  2 s
+//! ```
+//!
+//! The *staleness* is the age of the time in the last column: 2 s in each of the last two rows.
 
 use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
-/// Maximum number of commit indexes that wait to be applied. Beyond that, the latest one is
-/// replaced, which can only overestimate the staleness.
+/// Maximum number of reports that are kept until their commit index is applied.
 const UNAPPLIED_MAX: usize = 64;
 
-/// Tracks the last time at which this node's state included every committed entry.
-///
-/// Contact with the leader is not enough, because a node that lags, or whose disk hangs, receives
-/// heartbeats too. A commit index therefore counts only once it is applied, and it shows that the
-/// state was current at the time when the index was received.
+/// The last time at which this node's state included every committed entry, and the reports that
+/// will advance that time.
 #[derive(Debug, Default)]
 pub struct Freshness {
-    /// The commit indexes that are not applied yet. They rise strictly, so the applied ones are
-    /// always at the front.
+    /// The reports whose commit index was not applied at the last check. The indexes rise strictly,
+    /// so they are applied from the front.
     unapplied: VecDeque<CommitReport>,
-    /// The latest time of an applied mark. It never moves back.
+    /// The time of the latest report whose commit index is applied. It never moves back.
     last_current_at: Option<Instant>,
 }
 
-/// A time at which nothing beyond an index was committed.
+/// The leader's commit index, and the time at which it was known to be the latest.
 #[derive(Debug)]
 struct CommitReport {
     committed: u64,
@@ -30,7 +41,7 @@ struct CommitReport {
 }
 
 impl Freshness {
-    /// Records that nothing beyond this index was committed at this time.
+    /// Records that the leader's commit index was `committed` at the time `at`.
     pub fn note(&mut self, committed: u64, at: Instant) {
         if let Some(last) = self.unapplied.back() {
             // Heartbeats and entries use separate connections, so an older index can arrive late.
@@ -55,8 +66,9 @@ impl Freshness {
         self.unapplied.push_back(CommitReport { committed, at });
     }
 
-    /// Returns the last time at which a state with all entries before `next` was current. Returns
-    /// `None` if the node has not caught up since it started.
+    /// Discards the reports of indexes below `next_to_apply`, and returns the last time at which
+    /// the state is known to have been current. Returns `None` if the node has not caught up since
+    /// it started.
     pub fn fresh_at(&mut self, next_to_apply: u64) -> Option<Instant> {
         while let Some(applied) =
             self.unapplied.pop_front_if(|report| report.committed < next_to_apply)

@@ -1,7 +1,11 @@
 //! Keeps the connections open that any next leader will need (protocol C19).
 //!
+//! In a stable cluster, Raft's traffic flows only between the leader and each follower. When the
+//! leader changes, the followers suddenly need each other: for votes, then for heartbeats and
+//! entries, and to forward their clients' requests. This task dials those connections in advance.
+//!
 //! A change of leader then waits for no dial, and succeeds even if a firewall has begun to drop new
-//! connections. That matters most for a handover, which cannot be undone.
+//! connections. That matters most when a leader transfers its leadership, which cannot be undone.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,13 +64,15 @@ impl Standby {
 
     /// Opens the connections that this node would need if any of these voters became the leader.
     fn open_connections(&self, voters: &BTreeSet<NodeId>) {
-        // A peer reads only the newest replication connection (protocol T7), so a spare one would
-        // close the one that a leader is using. A node stores its vote before it can lead.
+        // A peer reads only the newest replication connection (protocol T7). If this node leads, a
+        // spare connection would therefore close the one that it is using. A node stores its vote
+        // for itself before it can lead, so the stored vote is a safe test.
         let voted_for = self.log.stored_vote().map(|vote| vote.leader_id().voted_for);
         let may_be_replicating = voted_for == Some(self.node);
 
         for peer in voters.iter().copied().filter(|id| *id != self.node) {
-            // The monitor of the links already dials a silent peer, and notices when it returns.
+            // Skip a silent peer. The transport's link monitor already dials it, and notices when
+            // it returns.
             if !self.transport.table().hears(peer) {
                 continue;
             }

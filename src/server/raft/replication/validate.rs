@@ -1,4 +1,16 @@
 //! Validates Raft's messages from peers (protocol T2).
+//!
+//! openraft trusts its peers, so one faulty message could do lasting damage. Messages are therefore
+//! checked before openraft sees them. For example:
+//!
+//! | message                                | what it would cause                 |
+//! |----------------------------------------|-------------------------------------|
+//! | entries 5, 6 and 8                     | a crash of openraft's task          |
+//! | a term close to `u64::MAX`             | no term left for later elections    |
+//! | a later term's snapshot at a low index | the loss of committed entries       |
+//!
+//! A [`Vote`] is a term together with the node that was voted for, and a [`LogId`] is the term and
+//! the index of an entry. Each check returns the reason for a rejection as text.
 
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
@@ -27,8 +39,7 @@ enum Sender {
     Candidate,
 }
 
-/// Validates a request from this peer. openraft trusts its peers: a gap in the entries would crash
-/// its task, and a term close to `u64::MAX` would prevent all later elections.
+/// Validates a request from `peer`, given this node's `own` term and commit index.
 pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> Result<(), String> {
     match request {
         RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _) => {
@@ -50,8 +61,8 @@ pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> R
     }
 }
 
-/// Validates this peer's response to a request that was sent under this vote, and corrects an
-/// impossible vote in it.
+/// Validates the response to a request that this node sent under the vote `sent`. It also rewrites
+/// a vote that names this node in a term that the request did not have yet.
 pub fn check_response(
     response: &mut RaftResponse,
     peer: NodeId,
@@ -70,8 +81,9 @@ pub fn check_response(
     let term = vote.leader_id().term;
     let own = sent.leader_id();
 
-    // If the response has a vote for this node in a later term, keep only the term. A leader that
-    // adopted that vote would stop leading, while its heartbeats would still prevent an election.
+    // This node sent the request in term 5, say, and the peer claims to have voted for it in term
+    // 6. A leader that adopted that vote would stop leading, while its heartbeats would still
+    // prevent an election. Keep the term, but make it the peer's vote for itself.
     if vote.leader_id().voted_for == own.voted_for && term > own.term {
         *vote = Vote::new(term, peer);
     }
@@ -139,8 +151,8 @@ fn check_snapshot(
         return Err("the snapshot covers no log entries".to_owned());
     };
 
-    // Log ids are ordered by their terms first. A snapshot that is later than the committed entry
-    // by its term alone would replace committed entries.
+    // Log ids are ordered by their terms first. If entry 20 of term 6 is committed, a snapshot that
+    // ends at entry 15 of term 7 counts as later, and would replace committed entries.
     let contradicts =
         committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
     if contradicts || last.index() > INDEX_MAX {

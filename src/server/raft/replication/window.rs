@@ -1,4 +1,17 @@
 //! Decides when a leader may send its next request to a follower (protocol C20).
+//!
+//! If each request waited for the previous response, a write could take two round trips. If the
+//! leader sent every entry immediately, requests would queue at the follower, where each may cost a
+//! disk sync. Entries should rather wait at the leader, where they share one request.
+//!
+//! The leader therefore keeps several requests in flight (the *window*), but sends them only as
+//! fast as the follower's disk takes them. It estimates the disk's time as the response time beyond
+//! the network's round trip. With a round trip of 200 ms:
+//!
+//! | response time | spacing | the leader sends                 |
+//! |---------------|---------|----------------------------------|
+//! | 250 ms        | 50 ms   | at most one request every 50 ms  |
+//! | 500 ms        | 300 ms  | one request at a time            |
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +24,8 @@ use crate::raft::types::{LogId, Vote};
 /// Maximum number of requests in flight. Their responses fit into any socket buffer, so a follower
 /// never blocks on a leader that is blocked in sending.
 pub const REQUESTS_MAX: usize = 64;
-/// No further request is sent once this many bytes are in flight, as in protocol C17.
+/// No further request is sent once this many bytes are in flight. It is the size of the largest
+/// command (protocol C17).
 pub const BYTES_MAX: usize = LOG_COMMAND_LEN_MAX;
 /// The number of recent heartbeats from which the round-trip time is taken.
 const SAMPLES_MAX: usize = 8;
@@ -26,7 +40,7 @@ impl RoundTrip {
         self.0.truncate(SAMPLES_MAX);
     }
 
-    /// Returns zero before the first heartbeat.
+    /// Returns the shortest recent sample, or zero before the first heartbeat.
     pub fn estimate(&self) -> Duration {
         self.0.iter().min().copied().unwrap_or_default()
     }
@@ -35,12 +49,15 @@ impl RoundTrip {
 /// An AppendEntries request that awaits its response.
 #[derive(Clone, Copy)]
 pub struct SentAppend {
+    /// The leader's vote, under which the request was sent.
     pub vote: Vote,
+    /// The entry before the request's first one.
     pub previous: Option<LogId>,
     /// The last entry of the request, or `previous` if it has none.
     pub last: Option<LogId>,
     /// True if the follower must have `previous`, so that a conflict means that it has lost data.
     pub is_previous_acknowledged: bool,
+    /// The size of the encoded request.
     pub bytes: usize,
     pub sent_at: Instant,
 }
@@ -51,14 +68,11 @@ impl SentAppend {
     }
 }
 
-/// The requests in flight to one follower.
-///
-/// Requests should travel concurrently, but should not queue at the follower, where each may cost
-/// a sync. Entries that wait at the leader instead share one request. Therefore:
+/// The requests in flight to one follower, oldest first.
 ///
 /// - Requests with entries are at least `spacing` apart.
-/// - They span about one round trip at most, so a disk that suddenly slows down gets few of them.
-///   Where a sync takes longer than a round trip, there is only one at a time.
+/// - The oldest and the newest of them were sent within about one round trip, so a disk that
+///   suddenly slows down gets few of them.
 #[derive(Default)]
 pub struct SendWindow {
     in_flight: VecDeque<SentAppend>,
@@ -106,7 +120,8 @@ impl SendWindow {
         self.in_flight.push_back(sent);
     }
 
-    /// Removes the oldest request, whose response has just arrived.
+    /// Removes the oldest request, whose response has just arrived, and adapts the spacing to its
+    /// response time. `round_trip` is the latest estimate.
     pub fn complete(&mut self, round_trip: Duration, now: Instant) {
         let sent = self.in_flight.pop_front().expect("a response has a request");
         self.round_trip = round_trip;
