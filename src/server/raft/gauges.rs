@@ -40,9 +40,14 @@ impl RaftNode {
     /// Returns the name and the value of everything that is zero while no request is in progress.
     pub fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
         let mut resources = self.registry.resources_in_use();
+        let is_sending = self.snapshots.is_read();
+
+        // Whoever writes a snapshot holds the only permit. If we get it, we drop it immediately.
+        let is_writing = self.snapshots.try_reserve().is_none();
+
         resources.extend([
-            ("snapshots that are being sent", self.snapshots.is_read().into()),
-            ("snapshots that are being written", self.snapshots.try_reserve().is_none().into()),
+            ("snapshots that are being sent", usize::from(is_sending)),
+            ("snapshots that are being written", usize::from(is_writing)),
         ]);
         resources
     }

@@ -50,10 +50,10 @@ pub enum LogCommand {
 impl LogCommand {
     /// Returns the log command for one client command. `by` is the client's credential, and
     /// `version` returns the cluster version.
-    pub fn of_one(
+    pub fn for_command(
         command: Command,
         by: Option<&CredentialName>,
-        version: impl Fn() -> u16,
+        cluster_version: impl Fn() -> u16,
     ) -> Self {
         // Only a strict batch rejects such a join if the member has a lease (protocol H11).
         if is_join_without_lease(&command) {
@@ -68,7 +68,7 @@ impl LogCommand {
         }
 
         // After an upgrade, test builds write entries that the previous version cannot read.
-        if crate::IS_TEST_BUILD && version() >= NextVersion::NUMBER {
+        if crate::IS_TEST_BUILD && cluster_version() >= NextVersion::NUMBER {
             return Self::CommandOfNextVersion(NextVersion, command);
         }
 
@@ -76,7 +76,7 @@ impl LogCommand {
     }
 
     /// Returns the log command for a client's batch, by the same rules as for one command.
-    pub fn of_batch(commands: Vec<Command>, by: Option<&CredentialName>) -> Self {
+    pub fn for_batch(commands: Vec<Command>, by: Option<&CredentialName>) -> Self {
         let by = if commands.iter().any(binds_to_lease) { by.cloned() } else { None };
 
         if commands.iter().any(is_join_without_lease) {

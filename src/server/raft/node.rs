@@ -189,80 +189,14 @@ pub struct RaftNode {
     /// The background tasks, which [`stop`](Self::stop) aborts.
     pub(super) tasks: Vec<AbortHandle>,
     /// Signals that the log has closed its files.
-    pub(super) closed: CloseSignal,
+    pub(super) log_closed: CloseSignal,
     pub(super) snapshots: Arc<SnapshotStore>,
     pub(super) snapshots_closed: Option<CloseSignal>,
     /// A permit for each backup that may be in progress.
-    pub(super) backups: Arc<Semaphore>,
+    pub(super) backup_permits: Arc<Semaphore>,
 }
 
-/// Returns openraft's configuration for this node.
-pub fn openraft_config(
-    config: &RaftConfig,
-    cluster_name: String,
-) -> Result<Config, RaftStartError> {
-    let ms = |duration: Duration| duration.as_millis() as u64;
-    let timing = &config.timing;
-    let raft = Config {
-        cluster_name,
-        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains, so
-        // openraft's two timers and its campaign after a restart are off.
-        enable_tick: false,
-        enable_elect: false,
-        enable_leader_restore: Some(false),
-
-        // These times therefore only set the timeouts of a heartbeat and of a vote request, and
-        // the leader lease. The range has one value, so that a simulation is deterministic.
-        heartbeat_interval: ms(timing.election_max * 3 / 2),
-        election_timeout_min: ms(timing.election_limit()),
-        election_timeout_max: ms(timing.election_limit()) + 1,
-
-        max_payload_entries: 1024,
-        install_snapshot_timeout: 10_000,
-
-        // The trimmer alone decides on snapshots and purges. openraft's own policy would replace a
-        // purge that is still waiting for a follower with a shorter one.
-        snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: u64::MAX,
-        ..Config::default()
-    };
-    raft.validate().map_err(|e| RaftStartError::Raft(e.to_string()))
-}
-
-/// Stops the node if Raft terminates unexpectedly.
-pub async fn end_node_when_raft_fails(
-    raft: Raft,
-    mut role_changes: watch::Receiver<()>,
-    Env { fatal, .. }: Env,
-) {
-    // This channel closes when openraft's task exits. The metrics would wake this task at every
-    // step.
-    while role_changes.changed().await.is_ok() {}
-
-    match raft.metrics().borrow_watched().running_state.clone() {
-        Err(RaftFatal::Stopped) => {}
-        Err(e) => fatal(&format!("Raft has failed: {e}; this server stops")),
-        // The task exited without recording an error.
-        Ok(()) => fatal("Raft has crashed because of a bug (see the log above); this server stops"),
-    }
-}
-
-/// Stops Raft, but not the rest of the node, if a log entry cannot be applied (protocol T6).
-pub(super) async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership>) {
-    view.wait_for_failure().await;
-    if let Some(reason) = view.failure() {
-        tracing::error!("cp has stopped on this server, but ap keeps running: {reason}");
-        leadership.stop();
-        shut_down(raft).await;
-    }
-}
-
-/// Stops Raft and waits until it has stopped. This is cancel safe: openraft's `shutdown` runs in
-/// its own task, because cancelling it would make each pending proposal panic.
-async fn shut_down(raft: Raft) {
-    let _ = tokio::spawn(async move { raft.shutdown().await }).await;
-}
-
+/// Status reports.
 impl RaftNode {
     /// Returns this node's view of the cluster. It contacts no other node.
     pub fn status(&self) -> RaftStatus {
@@ -364,6 +298,17 @@ impl RaftNode {
         }
     }
 
+    /// Returns which entries this node's log has.
+    pub fn log_extent(&self) -> LogExtent {
+        let metrics = self.handles.raft.metrics().borrow_watched().clone();
+        let index = |id: Option<LogId>| id.map(|id| id.index());
+        LogExtent {
+            purged: index(metrics.purged),
+            snapshot: index(metrics.snapshot),
+            last: metrics.last_log_index,
+        }
+    }
+
     pub fn memory_used(&self) -> MemoryUsed {
         let RaftHandles { view, log, .. } = &self.handles;
         MemoryUsed {
@@ -395,21 +340,19 @@ impl RaftNode {
     /// Returns the voters of each configuration in the last membership of this node's log, applied
     /// or not.
     pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
-        self.handles
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .membership()
-            .get_joint_config()
-            .clone()
+        let metrics = self.handles.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.membership().get_joint_config().clone()
     }
 
     /// Returns a watch on the members and removed nodes, as far as this node has applied the log.
     pub fn membership(&self) -> watch::Receiver<Arc<Membership>> {
         self.handles.view.membership()
     }
+}
 
+/// Snapshots, backups and shutdown.
+impl RaftNode {
     /// Writes a snapshot of everything applied before this call. Returns the index of its last
     /// entry.
     pub async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
@@ -417,7 +360,7 @@ impl RaftNode {
             return Err(FailureReason::Starting);
         };
         if !self.handles.disk.state().capacity.fits_snapshot() {
-            return Err(internal(
+            return Err(internal_failure(
                 "this server's disk has no room for a snapshot: free up disk space",
             ));
         }
@@ -458,7 +401,7 @@ impl RaftNode {
         loop {
             self.handles.view.want_snapshot(true);
             if let Err(e) = self.handles.raft.trigger().snapshot().await {
-                return internal(e);
+                return internal_failure(e);
             }
             tokio::time::sleep(SNAPSHOT_POLL).await;
         }
@@ -466,8 +409,11 @@ impl RaftNode {
 
     /// Returns a backup of the whole table, taken with a linearizable read.
     pub async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
-        let permit =
-            self.backups.clone().try_acquire_owned().map_err(|_| FailureReason::Overloaded)?;
+        let permit = self
+            .backup_permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| FailureReason::Overloaded)?;
 
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
         self.registry.catch_up(&call).await?;
@@ -483,35 +429,25 @@ impl RaftNode {
         let drafting = env.spawn_blocking(move || {
             BackupDraft::new(RELEASE, &cluster, table, term, at).map(|draft| (draft, permit))
         });
-        let (draft, permit) = match timeout_at(deadline, drafting).await {
-            Ok(Ok(Ok(drafted))) => drafted,
-            Ok(Ok(Err(e))) => return Err(internal(e)),
-            Ok(Err(e)) => return Err(internal(e)),
-            Err(_) => return Err(FailureReason::Timeout),
+        let Ok(joined) = timeout_at(deadline, drafting).await else {
+            return Err(FailureReason::Timeout);
         };
+        let drafted = joined.map_err(internal_failure)?;
+        let (draft, permit) = drafted.map_err(internal_failure)?;
 
         // The pieces are written only as fast as the client reads them.
         let (sender, pieces) = mpsc::channel(BACKUP_PIECES_AHEAD);
         let len = draft.len;
-        drop(self.handles.env.spawn_blocking(move || {
+        let writing = self.handles.env.spawn_blocking(move || {
             // This fails if the client has disconnected.
             let _ = draft
                 .write(&mut |piece| env.block_on(sender.send(piece)).map_err(io::Error::other));
             drop(permit);
-        }));
+        });
 
+        // Dropping the handle detaches the thread, which outlives this call.
+        drop(writing);
         Ok(Backup { revision, len, pieces })
-    }
-
-    /// Returns which entries this node's log has.
-    pub fn log_extent(&self) -> LogExtent {
-        let metrics = self.handles.raft.metrics().borrow_watched().clone();
-        let index = |id: Option<LogId>| id.map(|id| id.index());
-        LogExtent {
-            purged: index(metrics.purged),
-            snapshot: index(metrics.snapshot),
-            last: metrics.last_log_index,
-        }
     }
 
     /// Transfers the leadership to the best successor, if this node leads. Returns by the deadline.
@@ -524,14 +460,21 @@ impl RaftNode {
     pub async fn stop(self) {
         self.tasks.iter().for_each(AbortHandle::abort);
         let Self {
-            registry, health, changer, handles, snapshots, closed, snapshots_closed, ..
+            registry,
+            health,
+            changer,
+            handles,
+            snapshots,
+            log_closed,
+            snapshots_closed,
+            ..
         } = self;
 
         // Do not wait for a hanging disk. Everything that was acknowledged is already durable.
         let time_limit =
             if check_disk(&handles.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
-        let until = Instant::now() + time_limit;
-        let _ = timeout_at(until, shut_down(handles.raft.clone())).await;
+        let deadline = Instant::now() + time_limit;
+        let _ = timeout_at(deadline, shut_down(handles.raft.clone())).await;
 
         // The log and the snapshot store close when their last handles are dropped.
         let env = handles.env.clone();
@@ -539,14 +482,85 @@ impl RaftNode {
 
         // A snapshot in progress is finished first.
         let closing = env.spawn_blocking(move || {
-            for closed in [Some(closed), snapshots_closed].into_iter().flatten() {
-                closed.wait(until - Instant::now());
+            for closed in [Some(log_closed), snapshots_closed].into_iter().flatten() {
+                closed.wait(deadline - Instant::now());
             }
         });
         let _ = closing.await;
     }
 }
 
-fn internal(error: impl ToString) -> FailureReason {
+/// Returns openraft's configuration for this node.
+pub fn openraft_config(
+    config: &RaftConfig,
+    cluster_name: String,
+) -> Result<Config, RaftStartError> {
+    let ms = |duration: Duration| duration.as_millis() as u64;
+    let timing = &config.timing;
+    let raft = Config {
+        cluster_name,
+        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains, so
+        // openraft's two timers and its campaign after a restart are off.
+        enable_tick: false,
+        enable_elect: false,
+        enable_leader_restore: Some(false),
+
+        // These times therefore only set the timeouts of a heartbeat and of a vote request, and
+        // the leader lease. The range has one value, so that a simulation is deterministic.
+        heartbeat_interval: ms(timing.election_max * 3 / 2),
+        election_timeout_min: ms(timing.election_limit()),
+        election_timeout_max: ms(timing.election_limit()) + 1,
+
+        max_payload_entries: 1024,
+        install_snapshot_timeout: 10_000,
+
+        // The trimmer alone decides on snapshots and purges. openraft's own policy would replace a
+        // purge that is still waiting for a follower with a shorter one.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        ..Config::default()
+    };
+    raft.validate().map_err(|e| RaftStartError::Raft(e.to_string()))
+}
+
+/// Stops the node if Raft terminates unexpectedly.
+pub async fn end_node_when_raft_fails(
+    raft: Raft,
+    mut role_changes: watch::Receiver<()>,
+    Env { fatal, .. }: Env,
+) {
+    // This channel closes when openraft's task exits. The metrics would wake this task at every
+    // step.
+    while role_changes.changed().await.is_ok() {}
+
+    match raft.metrics().borrow_watched().running_state.clone() {
+        Err(RaftFatal::Stopped) => {}
+        Err(e) => fatal(&format!("Raft has failed: {e}; this server stops")),
+        // The task exited without recording an error.
+        Ok(()) => fatal("Raft has crashed because of a bug (see the log above); this server stops"),
+    }
+}
+
+/// Stops Raft, but not the rest of the node, if a log entry cannot be applied (protocol T6).
+pub(super) async fn stop_raft_when_apply_fails(
+    raft: Raft,
+    view: StateView,
+    leadership: Arc<Leadership>,
+) {
+    view.wait_for_failure().await;
+    if let Some(reason) = view.failure() {
+        tracing::error!("cp has stopped on this server, but ap keeps running: {reason}");
+        leadership.stop();
+        shut_down(raft).await;
+    }
+}
+
+/// Stops Raft and waits until it has stopped. This is cancel safe: openraft's `shutdown` runs in
+/// its own task, because cancelling it would make each pending proposal panic.
+async fn shut_down(raft: Raft) {
+    let _ = tokio::spawn(async move { raft.shutdown().await }).await;
+}
+
+fn internal_failure(error: impl ToString) -> FailureReason {
     FailureReason::Internal(error.to_string())
 }

@@ -162,7 +162,7 @@ impl Proposal {
         let list = match kind {
             LogCommandKind::Batch => fields,
             LogCommandKind::BatchBy => skip_field::<&str>(fields)?,
-            // `LogCommand::of_one` wraps some single commands in a strict batch.
+            // `LogCommand::for_command` wraps some single commands in a strict batch.
             LogCommandKind::StrictBatch if self.as_single_command().is_some() => return None,
             LogCommandKind::StrictBatch => skip_field::<Option<&str>>(fields)?,
             LogCommandKind::Command
@@ -231,8 +231,8 @@ impl Proposal {
                 Some(SingleCommand { batch_kind: LogCommandKind::BatchBy, credential, command })
             }
 
-            // There is no strict variant for one command. `LogCommand::of_one` uses a strict batch
-            // that has no credential, and a list of length 1.
+            // There is no strict variant for one command. `LogCommand::for_command` uses a strict
+            // batch that has no credential, and a list of length 1.
             LogCommandKind::StrictBatch => {
                 let command = fields.strip_prefix(&[NO_CREDENTIAL, 1])?;
                 Some(SingleCommand { batch_kind: kind, credential: &[NO_CREDENTIAL], command })

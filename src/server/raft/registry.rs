@@ -98,22 +98,22 @@ impl Registry for RaftRegistry {
             Action::RevokeLease { lease, .. } => Some(lease.clone()),
             _ => None,
         };
-        let log_command = self.log_command(action, call);
+        let log_command = self.build_log_command(action, call);
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the command is too long for the log"));
         };
 
-        let Some(CommandResult { outcome, mut revision }) =
-            self.execute_proposal(proposal, call).await?.pop()
-        else {
+        let result = self.execute_proposal(proposal, call).await?.pop();
+        let Some(CommandResult { outcome, mut revision }) = result else {
             return Err(unknown_outcome("a command had no outcome"));
         };
 
         // A long lease is deleted over several log entries, and the response follows the last one
         // (protocol C5). A lease that had already ended may still be in the middle of that.
+        let is_large = matches!(log_command, LogCommand::Revoke { .. });
+        let had_ended = outcome == Outcome::Ended(DeleteOutcome::Before);
         if let Some(lease) = revoked
-            && (outcome == Outcome::Ended(DeleteOutcome::Before)
-                || matches!(log_command, LogCommand::Revoke { .. }))
+            && (is_large || had_ended)
         {
             revision = Box::pin(self.wait_until_released(&lease, revision, call)).await?;
         }
@@ -173,7 +173,7 @@ impl Registry for RaftRegistry {
         let at = UnixMillis(self.env.clock.wall_ms());
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
-        let log_command = LogCommand::of_batch(commands, call.by.as_ref());
+        let log_command = LogCommand::for_batch(commands, call.by.as_ref());
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
@@ -196,7 +196,7 @@ impl Registry for RaftRegistry {
         // This mode has no conflict records.
         request.seen.clear();
 
-        match self.at_leader(ForwardRequest::KeepAlive(request), call).await? {
+        match self.execute_at_leader(ForwardRequest::KeepAlive(request), call).await? {
             ForwardReply::KeptAlive { leases, revision } => Ok(reply_at(revision, leases)),
             _ => Err(unexpected_reply()),
         }
@@ -243,20 +243,20 @@ impl Registry for RaftRegistry {
 /// The steps of a write, at the node that received it.
 impl RaftRegistry {
     /// Turns a client's action into the command for the log.
-    fn log_command(&self, action: Action, call: &CommandOptions) -> LogCommand {
+    fn build_log_command(&self, action: Action, call: &CommandOptions) -> LogCommand {
         let action = match action {
             // Choose the id before proposing, so that every replica stores the same id.
             Action::CreateLease { lease: None, ttl_ms, credential } => {
                 Action::CreateLease { lease: self.new_lease_id(), ttl_ms, credential }
             }
-            Action::RevokeLease { lease, by } if self.is_long(&lease) => {
+            Action::RevokeLease { lease, by } if self.is_large_lease(&lease) => {
                 return LogCommand::Revoke { lease, by };
             }
             action => action,
         };
 
         let cluster_version = || self.view.membership().borrow().version();
-        LogCommand::of_one(self.command(action), call.by.as_ref(), cluster_version)
+        LogCommand::for_command(self.command(action), call.by.as_ref(), cluster_version)
     }
 
     /// Turns an action into a command by adding this node's id and wall-clock time.
@@ -265,8 +265,9 @@ impl RaftRegistry {
     }
 
     /// Returns whether a lease has too many entries to be deleted by one log entry.
-    fn is_long(&self, lease: &LeaseId) -> bool {
-        self.view.now().table.renewable(lease, None).is_ok_and(|facts| facts.is_long())
+    fn is_large_lease(&self, lease: &LeaseId) -> bool {
+        let any_credential = None;
+        self.view.now().table.renewable(lease, any_credential).is_ok_and(|facts| facts.is_long())
     }
 
     /// Executes a command or a batch, and returns the result of each command.
@@ -275,14 +276,14 @@ impl RaftRegistry {
         proposal: Proposal,
         call: &CommandOptions,
     ) -> Result<Vec<CommandResult>, CommandFailure> {
-        match self.at_leader(ForwardRequest::Command { proposal }, call).await? {
+        match self.execute_at_leader(ForwardRequest::Command { proposal }, call).await? {
             ForwardReply::Applied(results) => Ok(results),
             _ => Err(unexpected_reply()),
         }
     }
 
     /// Executes a request at the leader, which may be this node.
-    fn at_leader(
+    fn execute_at_leader(
         &self,
         request: ForwardRequest,
         call: &CommandOptions,
@@ -351,7 +352,7 @@ impl RaftRegistry {
         let options =
             CommandOptions { forward: call.forward, ..CommandOptions::new(call.deadline) };
         let request = ForwardRequest::Lease(lease.clone());
-        let (index, left_ms) = match self.at_leader(request, &options).await {
+        let (index, left_ms) = match self.execute_at_leader(request, &options).await {
             Ok(ForwardReply::Lease { index, left_ms }) => (index, left_ms),
             Ok(_) => return Err(QueryFailure(unexpected_reply().into())),
             Err(failure) => return Err(QueryFailure(failure.into())),
@@ -375,7 +376,7 @@ impl RaftRegistry {
         let MembershipChange::Lead { node: to } = change else {
             return self.changer.make_change(change, call.deadline).await;
         };
-        match self.at_leader(ForwardRequest::TransferLead { to }, call).await? {
+        match self.execute_at_leader(ForwardRequest::TransferLead { to }, call).await? {
             ForwardReply::LeadDecided(decision) => Ok(decision),
             _ => Err(unexpected_reply()),
         }

@@ -19,7 +19,7 @@ use super::handles::RaftHandles;
 use super::lease::expiry::LeaseExpiry;
 use super::lease::timers::LeaseClock;
 use super::node::{
-    RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure,
+    RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_raft_when_apply_fails,
 };
 use super::registry::RaftRegistry;
 use super::replication::autopilot::Autopilot;
@@ -58,24 +58,25 @@ pub fn start(
     transport: PeerTransport,
 ) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
     // Boxed, so that it is compiled in this crate alone, and not again in the tests.
-    Box::pin(start_parts(config, transport))
+    Box::pin(start_node(config, transport))
 }
 
-async fn start_parts(
+async fn start_node(
     config: RaftConfig,
     transport: PeerTransport,
 ) -> Result<RaftNode, RaftStartError> {
     // Register the acceptors first, so that a peer that connects during recovery waits instead of
     // being rejected.
     let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
-    let incoming = purposes.map(|purpose| transport.accept(purpose));
-    let forwarded = transport.accept(Purpose::Forward);
+    let raft_connections = purposes.map(|purpose| transport.accept(purpose));
+    let forward_connections = transport.accept(Purpose::Forward);
 
     let disk_fault = DiskFaultSwitch::default();
-    let (log, closed, snapshots) = open(&config, &transport, disk_fault.clone()).await?;
+    let Storage { log, log_closed, snapshots } =
+        open_storage(&config, &transport, disk_fault.clone()).await?;
     log.sync_times().record_in(config.meter.log_syncs.clone());
     let snapshots_closed = snapshots.when_closed();
-    let bootstraps = config.may_bootstrap && log.is_pristine();
+    let should_bootstrap = config.may_bootstrap && log.is_pristine();
 
     let handles = start_consensus(&config, transport, log, &snapshots).await?;
 
@@ -102,9 +103,9 @@ async fn start_parts(
         spawn(update_leader_status(handles.leadership.clone(), config.timing, leader_status)),
         spawn(trimmer.run()),
     ];
-    tasks.extend(serve_peers(&handles, &parts, &snapshots, incoming, forwarded));
+    tasks.extend(serve_peers(&handles, &parts, &snapshots, raft_connections, forward_connections));
     tasks.extend(spawn_maintenance(&config, &handles, &parts));
-    if bootstraps {
+    if should_bootstrap {
         tasks.push(spawn(bootstrap(handles.raft.clone(), config)));
     }
 
@@ -115,19 +116,27 @@ async fn start_parts(
         handles,
         disk_fault,
         tasks,
-        closed,
+        log_closed,
         snapshots,
         snapshots_closed,
-        backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+        backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
     })
 }
 
+/// The two databases of a data directory.
+struct Storage {
+    log: LogStore,
+    /// Fires once the log has closed its files.
+    log_closed: CloseSignal,
+    snapshots: Arc<SnapshotStore>,
+}
+
 /// Opens the log and the snapshots, and creates them in a new data directory.
-async fn open(
+async fn open_storage(
     config: &RaftConfig,
     transport: &PeerTransport,
     fault: DiskFaultSwitch,
-) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
+) -> Result<Storage, RaftStartError> {
     let data = config.data_dir.clone();
     let env = config.env.clone();
     let limits = config.log_limits;
@@ -149,7 +158,7 @@ async fn open(
             is_claimed,
             fault.wrap(&env, Box::new(Fdatasync)),
         )?;
-        let (log, closed) = LogStore::open(
+        let (log, log_closed) = LogStore::open(
             &env,
             &data.join("raft"),
             is_claimed,
@@ -163,7 +172,7 @@ async fn open(
         if !is_claimed {
             owner.claim(&*env.disk, &data).map_err(unusable)?;
         }
-        Ok((log, closed, snapshots))
+        Ok(Storage { log, log_closed, snapshots })
     };
 
     config.env.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
@@ -301,8 +310,8 @@ fn serve_peers(
     handles: &RaftHandles,
     parts: &Parts,
     snapshots: &Arc<SnapshotStore>,
-    incoming: [mpsc::Receiver<Connection>; 4],
-    forwarded: mpsc::Receiver<Connection>,
+    raft_connections: [mpsc::Receiver<Connection>; 4],
+    forward_connections: mpsc::Receiver<Connection>,
 ) -> Vec<AbortHandle> {
     let Parts { health, disks, changer, leader, .. } = parts;
     let elector = Arc::new(Elector::new(handles, health.clone(), disks.clone(), changer.clone()));
@@ -314,9 +323,9 @@ fn serve_peers(
         async move { leader.respond_to_peer(request, deadline).await }
     };
 
-    let mut tasks = incoming.map(|accepted| spawn(server.clone().serve(accepted))).to_vec();
+    let mut tasks = raft_connections.map(|accepted| spawn(server.clone().serve(accepted))).to_vec();
     tasks.push(spawn(elector.run()));
-    tasks.push(spawn(forward::serve(forwarded, handles.contacts.clone(), respond)));
+    tasks.push(spawn(forward::serve(forward_connections, handles.contacts.clone(), respond)));
     tasks
 }
 
@@ -347,7 +356,7 @@ fn spawn_maintenance(
             leadership.role_changes(),
             config.env.clone(),
         )),
-        spawn(stop_on_failure(raft.clone(), view.clone(), leadership.clone())),
+        spawn(stop_raft_when_apply_fails(raft.clone(), view.clone(), leadership.clone())),
         spawn(leases.run()),
         spawn(measure_links(raft.clone(), leadership.clone(), transport.clone())),
         spawn(Standby::new(handles, router.clone()).run()),

@@ -138,7 +138,7 @@ pub struct StateMachine {
     published: Arc<ArcSwap<PublishedState>>,
     next_index: watch::Sender<u64>,
     events: Feed<ChangeSet>,
-    leases: Arc<LeaseClock>,
+    lease_clock: Arc<LeaseClock>,
     snapshots: Arc<SnapshotStore>,
     /// Set by [`StateView::want_snapshot`], and cleared by the next attempt to build a snapshot.
     snapshot_wanted: Arc<AtomicBool>,
@@ -157,7 +157,7 @@ impl StateMachine {
         snapshots: Arc<SnapshotStore>,
         durable: Option<watch::Receiver<u64>>,
         events: Feed<ChangeSet>,
-        leases: Arc<LeaseClock>,
+        lease_clock: Arc<LeaseClock>,
     ) -> (Self, StateView) {
         let machine = Self {
             table: Table::default(),
@@ -166,7 +166,7 @@ impl StateMachine {
             published: Arc::default(),
             next_index: watch::Sender::new(0),
             events,
-            leases,
+            lease_clock,
             snapshots,
             snapshot_wanted: Arc::default(),
             failure: watch::Sender::new(None),
@@ -224,7 +224,7 @@ impl StateMachine {
             Ok(())
         });
         if let Err(error) = outcome.flatten() {
-            self.fail(&error);
+            self.roll_back_and_halt(&error);
             return Ok(());
         }
 
@@ -237,7 +237,7 @@ impl StateMachine {
         // Watchers and lease timers learn of a change only once a read would show it.
         self.events.append(events.change_sets);
         self.events.publish();
-        self.leases.apply(&events.leases);
+        self.lease_clock.apply(&events.leases);
 
         // Respond after publishing, so that a client can always read its own write.
         for (responder, results) in responses {
@@ -272,7 +272,7 @@ impl StateMachine {
 
     /// Records that the next entry cannot be applied, and freezes the state. Other replicas may be
     /// able to apply the entry, so skipping it would make this replica diverge.
-    fn fail(&mut self, reason: &str) {
+    fn roll_back_and_halt(&mut self, reason: &str) {
         let index = self.applied.map_or(0, |applied| applied.index() + 1);
 
         // Roll back the whole batch, because the entry may have been applied partially.
@@ -313,16 +313,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.applied, self.membership.borrow().stored.clone()))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    async fn apply<EntryStream>(&mut self, mut entries: EntryStream) -> io::Result<()>
     where
-        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+        EntryStream: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while let Some(entry) = entries.next().await {
-            let entry = entry?;
-            bytes += cache::entry_bytes(&entry.0);
-            batch.push(entry);
+            let (entry, responder) = entry?;
+            bytes += cache::entry_bytes(&entry);
+            batch.push((entry, responder));
 
             // The stream can be long, for example while the log is replayed. Clients and readers
             // should not have to wait for its end.

@@ -13,7 +13,7 @@ use crate::raft::log_command::CommandResult;
 use crate::raft::proposal::Proposal;
 
 /// The numbers at the end of a node's name that may become its id.
-const IDS_FROM_NAMES: Range<NodeId> = 1..1_000;
+const NAME_SUFFIX_IDS: Range<NodeId> = 1..1_000;
 
 openraft::declare_raft_types!(
     /// openraft's type configuration. There is at most one leader per term, as in the Raft paper.
@@ -114,7 +114,7 @@ impl Membership {
         used.extend(self.stored.nodes().map(|(id, _)| *id));
 
         if let Some(number) = trailing_number(name)
-            && IDS_FROM_NAMES.contains(&number)
+            && NAME_SUFFIX_IDS.contains(&number)
             && !used.contains(&number)
         {
             return number;

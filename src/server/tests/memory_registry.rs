@@ -71,7 +71,8 @@ fn carry_out(
     action: Action,
     events: &mut Events,
 ) -> Outcome {
-    let log_command = LogCommand::of_one(command(action), call.by.as_ref(), || PROTOCOL_VERSION);
+    let log_command =
+        LogCommand::for_command(command(action), call.by.as_ref(), || PROTOCOL_VERSION);
     table.apply_log_command(&log_command, events).remove(0).outcome
 }
 

@@ -14,12 +14,15 @@ const BINDING_ROW_BYTES: usize = 36;
 const LEASE_ROW_BYTES: usize = 36;
 const GROUP_ROW_BYTES: usize = 9;
 
+/// The tree's branches and the allocator's rounding add about a quarter to the size of the rows.
+const ROW_BYTES_PER_OVERHEAD_BYTE: usize = 4;
+
 /// The maximum factor by which an encoded command grows when it is stored in the table.
 pub const GROWTH_FACTOR_MAX: usize = 8;
 
 /// Adds the overhead of the tree's branches and of the allocator's rounding to a size of rows.
 pub(super) fn with_overhead(row_bytes: usize) -> usize {
-    row_bytes + row_bytes / 4
+    row_bytes + row_bytes / ROW_BYTES_PER_OVERHEAD_BYTE
 }
 
 /// The sizes of the live leases with their entries.
@@ -27,7 +30,7 @@ pub(super) fn with_overhead(row_bytes: usize) -> usize {
 /// Invariants between log commands:
 /// - The ledger charges each credential for exactly its live leases and their entries. An ending
 ///   lease costs nothing, although its entries still have rows.
-/// - The charges equal [`Table::count_charges`]. Otherwise a leader that was restored from a
+/// - The charges equal [`Table::recompute_charges`]. Otherwise a leader that was restored from a
 ///   snapshot would enforce other limits than one that has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Charges {
@@ -46,21 +49,21 @@ impl Charges {
     /// Removes the charge for a lease and its entries, even if later log commands release the
     /// entries.
     pub fn remove_lease(&mut self, number: u64, id: &LeaseId, credential: &Option<CredentialName>) {
-        let bytes = Table::lease_bytes(Some(id), credential.as_ref())
-            + self.entry_bytes.remove(&number).unwrap_or(0);
+        let entry_bytes = self.entry_bytes.remove(&number).unwrap_or(0);
+        let bytes = Table::lease_bytes(Some(id), credential.as_ref()) + entry_bytes;
         self.ledger.replace(credential, LeaseUsage { leases: 1, bytes }, LeaseUsage::default());
     }
 
-    /// Applies `change` to the bytes of a lease's entries, and charges the difference to the
+    /// Applies `adjust` to the bytes of a lease's entries, and charges the difference to the
     /// lease's credential.
-    fn change_entries(
+    fn adjust_entry_bytes(
         &mut self,
         number: u64,
         credential: &Option<CredentialName>,
-        change: impl Fn(usize) -> usize,
+        adjust: impl Fn(usize) -> usize,
     ) {
         let old = self.entry_bytes.get(&number).unwrap_or(0);
-        let new = change(old);
+        let new = adjust(old);
 
         // Zero is never stored, so that equal tables have equal charges whatever their history.
         if new == 0 {
@@ -88,7 +91,7 @@ impl Table {
     }
 
     /// Brings the charges up to date with a change that has just been made.
-    pub(super) fn charge(&mut self, change: &Change) {
+    pub(super) fn update_charges(&mut self, change: &Change) {
         let (old, new) = match change {
             Change::Registered { entry, previous } | Change::Updated { entry, previous } => {
                 (previous.as_deref(), Some(entry))
@@ -103,24 +106,24 @@ impl Table {
 
         // The two entries may have different leases, and so different credentials.
         if let Some(old) = old {
-            self.change_charge(old, |bytes| bytes - size_of_entry(old));
+            self.adjust_lease_charge(old, |bytes| bytes - size_of_entry(old));
         }
         if let Some(new) = new {
-            self.change_charge(new, |bytes| bytes + size_of_entry(new));
+            self.adjust_lease_charge(new, |bytes| bytes + size_of_entry(new));
         }
     }
 
-    /// Applies `change` to the bytes that are charged to an entry's lease, if it has a live one.
-    fn change_charge(&mut self, entry: &Entry, change: impl Fn(usize) -> usize) {
+    /// Applies `adjust` to the bytes that are charged to an entry's lease, if it has a live one.
+    fn adjust_lease_charge(&mut self, entry: &Entry, adjust: impl Fn(usize) -> usize) {
         if let Some(lease) = &entry.lease
             && let Ok((number, info)) = self.lease_info(lease)
         {
-            self.charges.change_entries(number, &info.credential, change);
+            self.charges.adjust_entry_bytes(number, &info.credential, adjust);
         }
     }
 
     /// Computes the charges from the leases and their entries. The table need not be valid.
-    pub(super) fn count_charges(&self) -> Charges {
+    pub(super) fn recompute_charges(&self) -> Charges {
         let mut charges = Charges::default();
         for info in self.lease_infos(&Page::default()) {
             charges.add_lease(&info.lease, &info.credential);
@@ -129,9 +132,10 @@ impl Table {
             // In a damaged table, many leases may have the same number and the same entries.
             // Those entries are counted only for the lease that the number refers to.
             if self.leases.id(number) == Some(info.lease) {
-                let entries = self.leases.keys(number, None).filter_map(|key| self.entry(&key));
+                let entries =
+                    self.leases.keys(number, None).filter_map(|key| self.entry_by_key(&key));
                 let bytes = entries.map(|entry| size_of_entry(&entry)).sum();
-                charges.change_entries(number, &info.credential, |_| bytes);
+                charges.adjust_entry_bytes(number, &info.credential, |_| bytes);
             }
         }
         charges

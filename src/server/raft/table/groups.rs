@@ -10,8 +10,8 @@ use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::leases::Key;
-use super::packed::{EachEntry, PackedBuilder, PackedMap, group_prefix};
-use super::{Events, Grant, NeverIssued, Table};
+use super::packed::{EntryReader, PackedBuilder, PackedMap, group_prefix};
+use super::{Events, Grant, NoSuchGrant, Table};
 
 /// Every group with its members.
 ///
@@ -54,7 +54,8 @@ impl Groups {
 
     /// Adds or replaces a membership. The first member creates the group.
     fn insert(&mut self, group: &Group, member: &Member, grant: &Grant) {
-        if self.members.insert(&(group.clone(), member.clone()), grant).is_none() {
+        let previous = self.members.insert(&(group.clone(), member.clone()), grant);
+        if previous.is_none() {
             let size = self.sizes.get(group).unwrap_or(0);
             self.sizes.insert(group, &(size + 1));
         }
@@ -71,70 +72,6 @@ impl Groups {
     }
 }
 
-/// Writes each group as a map of its own.
-impl Serialize for Groups {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.sizes.len()))?;
-        for (group, size) in self.sizes.iter() {
-            map.serialize_entry(&group, &GroupMembers { groups: self, group: &group, size })?;
-        }
-        map.end()
-    }
-}
-
-/// The members of one group, which are written as a map without being collected first.
-struct GroupMembers<'a> {
-    groups: &'a Groups,
-    group: &'a Group,
-    size: u64,
-}
-
-impl Serialize for GroupMembers<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.size as usize))?;
-        for (member, grant) in self.groups.members(self.group, &Page::default()) {
-            map.serialize_entry(&member, &grant)?;
-        }
-        map.end()
-    }
-}
-
-impl<'de> Deserialize<'de> for Groups {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(GroupsVisitor)
-    }
-}
-
-/// A reader of groups, which counts the members of each.
-struct GroupsVisitor;
-
-impl<'de> Visitor<'de> for GroupsVisitor {
-    type Value = Groups;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("groups with their members")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut groups: A) -> Result<Groups, A::Error> {
-        let mut members = PackedBuilder::default();
-        let mut sizes = PackedBuilder::default();
-        while let Some(group) = groups.next_key::<Group>()? {
-            let mut size = 0_u64;
-            groups.next_value_seed(EachEntry::new(|member: Member, grant: Grant| {
-                size += 1;
-                members.push(&(group.clone(), member), &grant)
-            }))?;
-
-            // A zero byte separates the group from the member in a key. With one in its name, this
-            // group's members would be read back as those of another group.
-            if group.as_str().contains('\0') || !sizes.push(&group, &size) {
-                return Err(A::Error::custom("a group has a zero byte, or is out of order"));
-            }
-        }
-        Ok(Groups { members: members.finish(), sizes: sizes.finish() })
-    }
-}
-
 impl Table {
     /// Returns the number of memberships.
     pub fn members_len(&self) -> u64 {
@@ -143,19 +80,19 @@ impl Table {
 
     /// Returns the entry of a membership.
     pub fn member(&self, group: &Group, member: &Member) -> Option<Entry> {
-        let grant = self.membership(group, member)?;
+        let grant = self.member_grant(group, member)?;
         Some(grant.entry(Holder::Member(group.clone(), member.clone())))
     }
 
     /// Returns the grant of a membership, unless its lease has expired or was revoked.
-    fn membership(&self, group: &Group, member: &Member) -> Option<Grant> {
+    fn member_grant(&self, group: &Group, member: &Member) -> Option<Grant> {
         let grant = self.groups.get(group, member)?;
-        if self.shows_member(group, member, &grant) { Some(grant) } else { None }
+        if self.is_member_visible(group, member, &grant) { Some(grant) } else { None }
     }
 
     /// Returns whether clients can see a membership, which they cannot once its lease has ended.
-    pub(super) fn shows_member(&self, group: &Group, member: &Member, grant: &Grant) -> bool {
-        self.leases.shows(grant.lease.as_ref(), || Key::Member(group.clone(), member.clone()))
+    pub(super) fn is_member_visible(&self, group: &Group, member: &Member, grant: &Grant) -> bool {
+        self.leases.is_visible(grant.lease.as_ref(), || Key::Member(group.clone(), member.clone()))
     }
 
     /// Adds a member to a group with the grant `new`, or updates the membership if it exists.
@@ -172,7 +109,7 @@ impl Table {
             return Outcome::Rejected(rejection);
         }
 
-        match self.membership(group, member) {
+        match self.member_grant(group, member) {
             Some(current) => self.update_member(group, member, current, new, events),
             None => self.add_member(group, member, new, events),
         }
@@ -245,8 +182,8 @@ impl Table {
         token: Option<Token>,
         events: &mut Events,
     ) -> Outcome {
-        let current = self.membership(group, member).map(|grant| grant.token);
-        match self.delete_outcome(current, token) {
+        let current = self.member_grant(group, member).map(|grant| grant.token);
+        match self.decide_delete(current, token) {
             Ok(DeleteOutcome::Now) => {
                 let change =
                     self.end_member(group, member, EndReason::Given).expect("it has joined");
@@ -254,7 +191,7 @@ impl Table {
                 Outcome::Ended(DeleteOutcome::Now)
             }
             Ok(DeleteOutcome::Before) => Outcome::Ended(DeleteOutcome::Before),
-            Err(NeverIssued) => Outcome::Rejected(match token {
+            Err(NoSuchGrant) => Outcome::Rejected(match token {
                 Some(_) => Rejection::TokenStale { current: self.member(group, member) },
                 None => Rejection::NotFound,
             }),
@@ -272,5 +209,75 @@ impl Table {
         self.leases.unbind(&grant, Key::Member(group.clone(), member.clone()));
         let entry = grant.entry(Holder::Member(group.clone(), member.clone()));
         Some(Change::Left { entry, reason })
+    }
+}
+
+/// Writes each group as a map of its own.
+impl Serialize for Groups {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.sizes.len()))?;
+        for (group, size) in self.sizes.iter() {
+            map.serialize_entry(&group, &GroupMembers { groups: self, group: &group, size })?;
+        }
+        map.end()
+    }
+}
+
+/// The members of one group, which are written as a map without being collected first.
+struct GroupMembers<'a> {
+    groups: &'a Groups,
+    group: &'a Group,
+    size: u64,
+}
+
+impl Serialize for GroupMembers<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.size as usize))?;
+        for (member, grant) in self.groups.members(self.group, &Page::default()) {
+            map.serialize_entry(&member, &grant)?;
+        }
+        map.end()
+    }
+}
+
+impl<'de> Deserialize<'de> for Groups {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(GroupsVisitor)
+    }
+}
+
+/// A reader of groups, which counts the members of each.
+struct GroupsVisitor;
+
+impl<'de> Visitor<'de> for GroupsVisitor {
+    type Value = Groups;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("groups with their members")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut groups: A) -> Result<Groups, A::Error> {
+        let mut members = PackedBuilder::default();
+        let mut sizes = PackedBuilder::default();
+        while let Some(group) = groups.next_key::<Group>()? {
+            let mut size = 0_u64;
+            groups.next_value_seed(EntryReader::new(|member: Member, grant: Grant| {
+                size += 1;
+                members.push(&(group.clone(), member), &grant)
+            }))?;
+
+            // A zero byte separates the group from the member in a key. With one in its name, this
+            // group's members would be read back as those of another group.
+            let invalid = || A::Error::custom("a group has a zero byte, or is out of order");
+            if group.as_str().contains('\0') {
+                return Err(invalid());
+            }
+
+            let is_in_order = sizes.push(&group, &size);
+            if !is_in_order {
+                return Err(invalid());
+            }
+        }
+        Ok(Groups { members: members.finish(), sizes: sizes.finish() })
     }
 }

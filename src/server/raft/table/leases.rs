@@ -54,19 +54,35 @@ pub(super) struct Leases {
     ended: PackedMap<LeaseId, u64>,
     /// The same leases, by that revision.
     ended_at: PackedMap<u64, LeaseId>,
-    ending: EndingLeases,
+    pub ending: EndingLeases,
 }
 
 /// A live lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Lease {
-    number: u64,
-    ttl_ms: u64,
-    credential: Option<CredentialName>,
+pub(super) struct Lease {
+    pub number: u64,
+    pub ttl_ms: u64,
+    pub credential: Option<CredentialName>,
     /// The number of entries that are bound to the lease.
     entries: u64,
     /// The digest of those entries' fencing tokens.
     digest: TokenDigest,
+}
+
+impl Lease {
+    pub fn facts(&self) -> LeaseFacts {
+        let Self { number, ttl_ms, entries, digest, .. } = *self;
+        LeaseFacts { number, ttl_ms, entries, digest }
+    }
+
+    pub fn info(&self, id: &LeaseId) -> LeaseInfo {
+        LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
+    }
+
+    /// Returns whether a credential may renew or revoke the lease. `None` may change any lease.
+    pub fn may_change(&self, by: Option<&CredentialName>) -> bool {
+        by.is_none() || self.credential.as_ref() == by
+    }
 }
 
 /// The key of an entry that is bound to a lease.
@@ -129,6 +145,18 @@ impl EndingLeases {
     pub fn contains(&self, lease: &LeaseId) -> bool {
         self.0.iter().any(|(_, (id, _))| id == *lease)
     }
+
+    pub(super) fn reason(&self, number: u64) -> Option<EndReason> {
+        self.0.get(&number).map(|(_, reason)| reason)
+    }
+
+    pub(super) fn insert(&mut self, number: u64, id: LeaseId, reason: EndReason) {
+        self.0.insert(&number, &(id, reason));
+    }
+
+    pub(super) fn remove(&mut self, number: u64) {
+        self.0.remove(&number);
+    }
 }
 
 /// When a revoked lease releases its entries.
@@ -159,6 +187,31 @@ impl LeaseFacts {
 }
 
 impl Leases {
+    /// Returns the live lease with this id.
+    pub fn get(&self, id: &LeaseId) -> Option<Lease> {
+        self.live.get(id)
+    }
+
+    pub fn is_live(&self, id: &LeaseId) -> bool {
+        self.live.contains_key(id)
+    }
+
+    /// Returns whether this is the id of an ended lease that has not been forgotten yet.
+    pub fn has_ended(&self, id: &LeaseId) -> bool {
+        self.ended.contains_key(id)
+    }
+
+    /// Returns the live leases in the order of their numbers.
+    pub fn oldest_first(&self) -> impl Iterator<Item = Lease> {
+        self.ids.iter().filter_map(|(_, id)| self.live.get(&id))
+    }
+
+    /// Returns the live leases in the order of their ids, starting at a page's cursor.
+    pub fn page(&self, page: &Page) -> impl Iterator<Item = (LeaseId, Lease)> {
+        self.live.page(&[], page)
+    }
+
+    /// Returns the id of the live lease with this number.
     pub fn id(&self, number: u64) -> Option<LeaseId> {
         self.ids.get(&number)
     }
@@ -188,7 +241,7 @@ impl Leases {
     }
 
     /// Returns whether the grant with this fencing token is bound to the lease with this number.
-    fn has_token(&self, number: u64, token: &Token) -> bool {
+    pub fn has_token(&self, number: u64, token: &Token) -> bool {
         matches!(token, Token::Cp(token) if self.tokens.get(token) == Some(number))
     }
 
@@ -211,6 +264,129 @@ impl Leases {
         self.live.len() + self.ended.len()
     }
 
+    /// Returns why the lease cannot be used, or `None` if it is live.
+    pub fn rejection(&self, lease: &LeaseId) -> Option<Rejection> {
+        if self.live.contains_key(lease) {
+            None
+        } else if self.ended.contains_key(lease) {
+            Some(Rejection::LeaseExpired)
+        } else {
+            Some(Rejection::LeaseUnknown)
+        }
+    }
+
+    /// Binds a grant to its lease, if it has one. The lease must be live.
+    pub fn bind(&mut self, grant: &Grant, key: Key) {
+        let Some(id) = &grant.lease else { return };
+        let mut lease = self.live.get(id).expect("only live leases are bound to");
+
+        let former = self.bound.insert(&(lease.number, Some(key)), &());
+        debug_assert!(former.is_none(), "the grant before this one was unbound");
+        self.tokens.insert(&grant.token, &lease.number);
+
+        lease.entries += 1;
+        lease.digest.toggle(grant.token);
+        self.live.insert(id, &lease);
+    }
+
+    /// Unbinds a grant from its lease, if it has one.
+    pub fn unbind(&mut self, grant: &Grant, key: Key) {
+        let Some(id) = &grant.lease else { return };
+        self.tokens.remove(&grant.token);
+
+        // A lease that ends is removed before its entries, and their bindings are already gone.
+        let Some(mut lease) = self.live.get(id) else { return };
+
+        // The live lease may be a newer one with the same id, which does not have this entry.
+        let was_bound = self.bound.remove(&(lease.number, Some(key))).is_some();
+        if was_bound {
+            lease.entries -= 1;
+            lease.digest.toggle(grant.token);
+            self.live.insert(id, &lease);
+        }
+    }
+
+    /// Returns the keys that are bound to a lease, in order, starting after the key `after`.
+    pub fn keys(&self, number: u64, after: Option<Key>) -> impl Iterator<Item = Key> {
+        self.bound
+            .after(&(number, after))
+            .take_while(move |((lease, _), ())| *lease == number)
+            .filter_map(|((_, key), ())| key)
+    }
+
+    /// Adds a lease without entries. No live lease may have its id.
+    pub fn create(
+        &mut self,
+        id: LeaseId,
+        number: u64,
+        ttl_ms: u64,
+        credential: Option<CredentialName>,
+    ) {
+        // The id of an ended lease can be used again, and a lease is never both live and ended.
+        if let Some(ended_revision) = self.ended.remove(&id) {
+            self.ended_at.remove(&ended_revision);
+        }
+
+        let lease =
+            Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() };
+        self.ids.insert(&number, &id);
+        self.live.insert(&id, &lease);
+        debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");
+    }
+
+    /// Removes a live lease, but not its entries, and remembers that it ended at revision `at`.
+    pub fn end(&mut self, number: u64, at: u64) -> (LeaseId, Lease) {
+        let id = self.ids.remove(&number).expect("it is live");
+        let lease = self.live.remove(&id).expect("it is live");
+
+        // Each lease ends in a revision of its own, so the revision can serve as a key.
+        self.ended.insert(&id, &at);
+        self.ended_at.insert(&at, &id);
+        debug_assert_eq!(self.ended.len(), self.ended_at.len(), "{id} ended at revision {at}");
+
+        // A forgotten lease is rejected as unknown instead of expired.
+        while self.ended_at.len() > ENDED_KEPT_MAX || self.ended_at.bytes() > ENDED_BYTES_MAX {
+            let (oldest_at, oldest_id) = self.ended_at.first().expect("there are many");
+            self.ended_at.remove(&oldest_at);
+            self.ended.remove(&oldest_id);
+        }
+        (id, lease)
+    }
+
+    /// Unbinds up to `len_max` entries from an ended lease, in order. Returns their keys.
+    pub fn release(&mut self, number: u64, len_max: usize) -> Vec<Key> {
+        let keys = self.keys(number, None).take(len_max).collect::<Vec<_>>();
+        for key in &keys {
+            self.bound.remove(&(number, Some(key.clone())));
+        }
+        keys
+    }
+
+    /// Returns whether a grant with this lease is visible to clients. If not, the lease has ended,
+    /// and a later log command will release the grant.
+    pub fn is_visible(&self, lease: Option<&LeaseId>, key: impl FnOnce() -> Key) -> bool {
+        // Usually no lease is ending, and then the lease of every grant is live.
+        if self.ending.is_empty() {
+            return true;
+        }
+
+        // A live lease with this id is not enough, because the id may have been used again.
+        lease.is_none_or(|lease| self.binds(lease, key()))
+    }
+
+    /// Unbinds this entry if it belongs to an ended lease, and returns why that lease ended.
+    pub fn unbind_from_ending(&mut self, key: &Key) -> Option<EndReason> {
+        for (number, (_, reason)) in self.ending.0.iter() {
+            if self.bound.remove(&(number, Some(key.clone()))).is_some() {
+                return Some(reason);
+            }
+        }
+        None
+    }
+}
+
+/// Validation.
+impl Leases {
     /// Checks the invariants of the leases, for a table at this revision.
     pub fn check(&self, revision: u64) -> Result<(), &'static str> {
         self.check_numbers(revision)?;
@@ -287,143 +463,9 @@ impl Leases {
         }
         Ok(())
     }
-
-    /// Returns why the lease cannot be used, or `None` if it is live.
-    pub fn rejection(&self, lease: &LeaseId) -> Option<Rejection> {
-        if self.live.contains_key(lease) {
-            None
-        } else if self.ended.contains_key(lease) {
-            Some(Rejection::LeaseExpired)
-        } else {
-            Some(Rejection::LeaseUnknown)
-        }
-    }
-
-    /// Binds a grant to its lease, if it has one. The lease must be live.
-    pub fn bind(&mut self, grant: &Grant, key: Key) {
-        let Some(id) = &grant.lease else { return };
-        let mut lease = self.live.get(id).expect("only live leases are bound to");
-
-        let former = self.bound.insert(&(lease.number, Some(key)), &());
-        debug_assert!(former.is_none(), "the grant before this one was unbound");
-        self.tokens.insert(&grant.token, &lease.number);
-
-        lease.entries += 1;
-        lease.digest.toggle(grant.token);
-        self.live.insert(id, &lease);
-    }
-
-    /// Unbinds a grant from its lease, if it has one.
-    pub fn unbind(&mut self, grant: &Grant, key: Key) {
-        let Some(id) = &grant.lease else { return };
-        self.tokens.remove(&grant.token);
-
-        // A lease that ends is removed before its entries, and their bindings are already gone.
-        let Some(mut lease) = self.live.get(id) else { return };
-
-        // The live lease may be a newer one with the same id, which does not have this entry.
-        if self.bound.remove(&(lease.number, Some(key))).is_some() {
-            lease.entries -= 1;
-            lease.digest.toggle(grant.token);
-            self.live.insert(id, &lease);
-        }
-    }
-
-    /// Returns the keys that are bound to a lease, in order, starting after the key `after`.
-    pub fn keys(&self, number: u64, after: Option<Key>) -> impl Iterator<Item = Key> {
-        self.bound
-            .after(&(number, after))
-            .take_while(move |((lease, _), ())| *lease == number)
-            .filter_map(|((_, key), ())| key)
-    }
-
-    /// Adds a lease without entries. No live lease may have its id.
-    fn create(
-        &mut self,
-        id: LeaseId,
-        number: u64,
-        ttl_ms: u64,
-        credential: Option<CredentialName>,
-    ) {
-        // The id of an ended lease can be used again, and a lease is never both live and ended.
-        if let Some(at) = self.ended.remove(&id) {
-            self.ended_at.remove(&at);
-        }
-
-        let lease =
-            Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() };
-        self.ids.insert(&number, &id);
-        self.live.insert(&id, &lease);
-        debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");
-    }
-
-    /// Removes a live lease, but not its entries, and remembers that it ended at revision `at`.
-    fn end(&mut self, number: u64, at: u64) -> (LeaseId, Lease) {
-        let id = self.ids.remove(&number).expect("it is live");
-        let lease = self.live.remove(&id).expect("it is live");
-
-        // Each lease ends in a revision of its own, so the revision can serve as a key.
-        self.ended.insert(&id, &at);
-        self.ended_at.insert(&at, &id);
-        debug_assert_eq!(self.ended.len(), self.ended_at.len(), "{id} ended at revision {at}");
-
-        // A forgotten lease is rejected as unknown instead of expired.
-        while self.ended_at.len() > ENDED_KEPT_MAX || self.ended_at.bytes() > ENDED_BYTES_MAX {
-            let (oldest_at, oldest_id) = self.ended_at.first().expect("there are many");
-            self.ended_at.remove(&oldest_at);
-            self.ended.remove(&oldest_id);
-        }
-        (id, lease)
-    }
-
-    /// Unbinds up to `len_max` entries from an ended lease, in order. Returns their keys.
-    pub fn release(&mut self, number: u64, len_max: usize) -> Vec<Key> {
-        let keys = self.keys(number, None).take(len_max).collect::<Vec<_>>();
-        for key in &keys {
-            self.bound.remove(&(number, Some(key.clone())));
-        }
-        keys
-    }
-
-    /// Returns whether a grant with this lease is visible to clients. If not, the lease has ended,
-    /// and a later log command will release the grant.
-    pub fn shows(&self, lease: Option<&LeaseId>, key: impl FnOnce() -> Key) -> bool {
-        // Usually no lease is ending, and then the lease of every grant is live.
-        if self.ending.is_empty() {
-            return true;
-        }
-
-        // A live lease with this id is not enough, because the id may have been used again.
-        lease.is_none_or(|lease| self.binds(lease, key()))
-    }
-
-    /// Unbinds this entry if it belongs to an ended lease, and returns why that lease ended.
-    pub fn unbind_ended(&mut self, key: &Key) -> Option<EndReason> {
-        for (number, (_, reason)) in self.ending.0.iter() {
-            if self.bound.remove(&(number, Some(key.clone()))).is_some() {
-                return Some(reason);
-            }
-        }
-        None
-    }
 }
 
-impl Lease {
-    fn facts(&self) -> LeaseFacts {
-        let Self { number, ttl_ms, entries, digest, .. } = *self;
-        LeaseFacts { number, ttl_ms, entries, digest }
-    }
-
-    fn info(&self, id: &LeaseId) -> LeaseInfo {
-        LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
-    }
-
-    /// Returns whether a credential may renew or revoke the lease. `None` may change any lease.
-    fn may_change(&self, by: Option<&CredentialName>) -> bool {
-        by.is_none() || self.credential.as_ref() == by
-    }
-}
-
+/// The commands that create and end leases.
 impl Table {
     /// Creates a lease with the id that the client has chosen, or else with a generated id.
     pub(super) fn create_lease(
@@ -435,11 +477,11 @@ impl Table {
     ) -> Outcome {
         let lease = match lease {
             Some(chosen) => chosen.clone(),
-            None => self.free_lease_id(),
+            None => self.unused_lease_id(),
         };
 
         // A live lease with the same terms makes the command a retry, which must succeed.
-        if let Some(live) = self.leases.live.get(&lease) {
+        if let Some(live) = self.leases.get(&lease) {
             if live.ttl_ms == ttl_ms && live.credential.as_ref() == credential {
                 return Outcome::LeaseHeld { lease, ttl_ms };
             }
@@ -457,11 +499,15 @@ impl Table {
 
     /// Returns an id for a new lease: its number in decimal, or the next higher number if a client
     /// has chosen that id for a live lease.
-    fn free_lease_id(&self) -> LeaseId {
-        let mut ids = (self.revision + 1..)
-            .map(|number| number.to_string().parse().expect("digits make an id"));
-        ids.find(|id| !self.leases.live.contains_key(id))
-            .expect("there are more numbers than leases")
+    fn unused_lease_id(&self) -> LeaseId {
+        let mut number = self.revision + 1;
+        loop {
+            let id = number.to_string().parse().expect("digits make an id");
+            if !self.leases.is_live(&id) {
+                return id;
+            }
+            number += 1;
+        }
     }
 
     /// Ends a lease at the request of a client with the credential `by`.
@@ -472,9 +518,9 @@ impl Table {
         release: Release,
         events: &mut Events,
     ) -> Outcome {
-        let Some(live) = self.leases.live.get(lease) else {
+        let Some(live) = self.leases.get(lease) else {
             // If the lease has already ended, this is probably a retry.
-            if self.leases.ended.contains_key(lease) {
+            if self.leases.has_ended(lease) {
                 return Outcome::Ended(DeleteOutcome::Before);
             }
             return Outcome::Rejected(Rejection::LeaseUnknown);
@@ -485,9 +531,12 @@ impl Table {
         }
 
         match release {
-            Release::Now => self.end_lease(live.number, &EndReason::LeaseRevoked, events),
+            Release::Now => {
+                self.end_lease_immediately(live.number, &EndReason::LeaseRevoked, events)
+            }
             Release::Later => {
-                let changes = self.begin_ending(live.number, EndReason::LeaseRevoked, events);
+                let changes =
+                    self.end_lease_gradually(live.number, EndReason::LeaseRevoked, events);
                 self.add_revision(changes, events);
             }
         }
@@ -496,28 +545,24 @@ impl Table {
 
     /// Expires a lease, unless it has already ended.
     pub(super) fn expire(&mut self, number: u64, events: &mut Events) {
-        if self.leases.ids.contains_key(&number) {
-            self.end_lease(number, &EndReason::LeaseExpired, events);
+        if self.leases.has_number(number) {
+            self.end_lease_immediately(number, &EndReason::LeaseExpired, events);
         }
     }
 
     /// Deletes a live lease and its entries.
-    fn end_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
+    fn end_lease_immediately(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
         let mut changes = self.remove_lease(number, reason, events);
 
         // A large lease takes several revisions, so that the size of a change set stays bounded.
-        for (index, key) in self.leases.release(number, usize::MAX).iter().enumerate() {
+        let all_keys = self.leases.release(number, usize::MAX);
+        for (index, key) in all_keys.iter().enumerate() {
             if index > 0 && index.is_multiple_of(RELEASES_PER_EVENT_MAX) {
                 self.add_revision(std::mem::take(&mut changes), events);
             }
             changes.extend(self.end_entry(key, reason.clone()));
         }
         self.add_revision(changes, events);
-    }
-
-    /// Returns the leases that have ended and still have entries to release.
-    pub fn ending(&self) -> &EndingLeases {
-        &self.leases.ending
     }
 
     /// Removes a live lease and its charges, but not its entries. Returns the first changes of the
@@ -541,30 +586,35 @@ impl Table {
     }
 
     /// Ends a live lease whose entries are released by later log commands.
-    fn begin_ending(&mut self, number: u64, reason: EndReason, events: &mut Events) -> Vec<Change> {
+    fn end_lease_gradually(
+        &mut self,
+        number: u64,
+        reason: EndReason,
+        events: &mut Events,
+    ) -> Vec<Change> {
         let lease = self.leases.id(number).expect("it is live");
         let changes = self.remove_lease(number, &reason, events);
-        self.leases.ending.0.insert(&number, &(lease, reason));
+        self.leases.ending.insert(number, lease, reason);
         changes
     }
 
     /// Releases up to `entries_max` entries of a lease. If the lease is still live, it expires
     /// first.
-    pub(super) fn release_some(&mut self, number: u64, entries_max: u64, events: &mut Events) {
+    pub(super) fn release_entries(&mut self, number: u64, entries_max: u64, events: &mut Events) {
         let mut changes = if self.leases.has_number(number) {
-            self.begin_ending(number, EndReason::LeaseExpired, events)
+            self.end_lease_gradually(number, EndReason::LeaseExpired, events)
         } else {
             Vec::new()
         };
 
         // An earlier log command may have released the last entries already.
-        let Some((_, reason)) = self.leases.ending.0.get(&number) else { return };
+        let Some(reason) = self.leases.ending.reason(number) else { return };
 
         for key in self.leases.release(number, entries_max as usize) {
             changes.extend(self.end_entry(&key, reason.clone()));
         }
         if self.leases.keys(number, None).next().is_none() {
-            self.leases.ending.0.remove(&number);
+            self.leases.ending.remove(number);
         }
 
         // New grants may have displaced all remaining entries, which leaves nothing to report.
@@ -575,7 +625,7 @@ impl Table {
 
     /// Releases this entry ahead of its turn if its lease is ending, to make room for a new grant.
     pub(super) fn release_if_ending(&mut self, key: &Key) -> Option<Change> {
-        let reason = self.leases.unbind_ended(key)?;
+        let reason = self.leases.unbind_from_ending(key)?;
         self.end_entry(key, reason)
     }
 
@@ -586,6 +636,14 @@ impl Table {
             Key::Member(group, member) => self.end_member(group, member, reason),
         }
     }
+}
+
+/// Read-only views of the leases.
+impl Table {
+    /// Returns the leases that have ended and still have entries to release.
+    pub fn ending(&self) -> &EndingLeases {
+        &self.leases.ending
+    }
 
     /// Returns a live lease if this credential may renew it.
     pub fn renewable(
@@ -593,7 +651,7 @@ impl Table {
         lease: &LeaseId,
         by: Option<&CredentialName>,
     ) -> Result<LeaseFacts, Rejection> {
-        match self.leases.live.get(lease) {
+        match self.leases.get(lease) {
             Some(live) if live.may_change(by) => Ok(live.facts()),
             Some(_) => Err(Rejection::LeaseForeign),
             None => Err(self.leases.rejection(lease).expect("it is not live")),
@@ -614,14 +672,13 @@ impl Table {
 
     /// Returns the live lease with this number.
     pub fn lease_numbered(&self, number: u64) -> Option<LeaseFacts> {
-        let id = self.leases.ids.get(&number)?;
-        self.leases.live.get(&id).map(|lease| lease.facts())
+        let id = self.leases.id(number)?;
+        self.leases.get(&id).map(|lease| lease.facts())
     }
 
     /// Returns all live leases, oldest first.
     pub fn leases(&self) -> impl Iterator<Item = LeaseFacts> {
-        let leases = self.leases.ids.iter().filter_map(|(_, id)| self.leases.live.get(&id));
-        leases.map(|lease| lease.facts())
+        self.leases.oldest_first().map(|lease| lease.facts())
     }
 
     /// Returns the ids of the live leases with the longest TTLs, longest first.
@@ -633,12 +690,12 @@ impl Table {
 
     /// Returns the live leases, starting at a page's cursor.
     pub(super) fn lease_infos(&self, page: &Page) -> impl Iterator<Item = LeaseInfo> {
-        self.leases.live.page(&[], page).map(|(id, lease)| lease.info(&id))
+        self.leases.page(page).map(|(id, lease)| lease.info(&id))
     }
 
     /// Returns the number and the public description of a live lease.
     pub(super) fn lease_info(&self, id: &LeaseId) -> Result<(u64, LeaseInfo), Rejection> {
-        match self.leases.live.get(id) {
+        match self.leases.get(id) {
             Some(lease) => Ok((lease.number, lease.info(id))),
             None => Err(self.leases.rejection(id).expect("it is not live")),
         }

@@ -82,7 +82,7 @@ struct StoredTable {
 impl From<StoredTable> for Table {
     fn from(StoredTable { revision, names, groups, leases }: StoredTable) -> Self {
         let table = Self { revision, names, groups, leases, charges: Charges::default() };
-        Self { charges: table.count_charges(), ..table }
+        Self { charges: table.recompute_charges(), ..table }
     }
 }
 
@@ -142,7 +142,7 @@ pub enum LeaseEvent {
 }
 
 /// The error for a fencing token that was never issued.
-struct NeverIssued;
+struct NoSuchGrant;
 
 impl Table {
     /// Returns the number of changes so far.
@@ -184,32 +184,20 @@ impl Table {
         log_command: &LogCommand,
         events: &mut Events,
     ) -> Vec<CommandResult> {
-        let revision = self.revision;
-        let change_sets = events.change_sets.len();
+        let revision_before = self.revision;
+        let change_sets_before = events.change_sets.len();
 
-        let results = self.execute_log_command(log_command, events);
+        let results = self.dispatch_log_command(log_command, events);
 
         if cfg!(debug_assertions) {
-            self.assert_invariants(revision, events.change_sets.len() - change_sets);
+            let change_sets_added = events.change_sets.len() - change_sets_before;
+            self.assert_invariants(revision_before, change_sets_added);
         }
         results
     }
 
-    /// Asserts the invariants after a log command that started at revision `before` and produced
-    /// `change_sets` change sets. A table of n rows is checked about every n revisions, so that
-    /// log commands stay cheap.
-    fn assert_invariants(&self, before: u64, change_sets: usize) {
-        assert_eq!(self.revision - before, change_sets as u64, "each revision has one change set");
-
-        let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
-        let period = len.next_power_of_two() as u64;
-        if len <= CHECKED_LEN_MAX && before / period != self.revision / period {
-            assert_eq!(self.check_parts(), Ok(()), "at revision {}", self.revision);
-            assert_eq!(self.charges, self.count_charges(), "at revision {}", self.revision);
-        }
-    }
-
-    fn execute_log_command(
+    /// Passes a log command to the code for its variant.
+    fn dispatch_log_command(
         &mut self,
         log_command: &LogCommand,
         events: &mut Events,
@@ -219,11 +207,11 @@ impl Table {
             | LogCommand::Batch(_)
             | LogCommand::CommandBy { .. }
             | LogCommand::BatchBy { .. }
-            | LogCommand::StrictBatch { .. } => self.apply_all(log_command, events),
+            | LogCommand::StrictBatch { .. } => self.apply_client_commands(log_command, events),
 
             LogCommand::CommandOfNextVersion(..) => {
                 tracing::debug!("a step of the next version is applied");
-                self.apply_all(log_command, events)
+                self.apply_client_commands(log_command, events)
             }
 
             LogCommand::Revoke { lease, by } => {
@@ -240,21 +228,55 @@ impl Table {
             }
 
             LogCommand::Release { lease, entries_max } => {
-                self.release_some(*lease, *entries_max, events);
+                self.release_entries(*lease, *entries_max, events);
                 Vec::new()
             }
         }
     }
 
     /// Applies the client commands of a log command in order. Each succeeds or fails separately.
-    fn apply_all(&mut self, log_command: &LogCommand, events: &mut Events) -> Vec<CommandResult> {
+    fn apply_client_commands(
+        &mut self,
+        log_command: &LogCommand,
+        events: &mut Events,
+    ) -> Vec<CommandResult> {
         let commands = log_command.commands();
         let mut results = Vec::with_capacity(commands.len());
         for command in commands {
-            let outcome = self.apply_within(log_command, command, events);
+            let outcome = match self.check_lease_rules(log_command, command) {
+                Ok(()) => self.apply(command, events),
+                Err(rejection) => Outcome::Rejected(rejection),
+            };
             results.push(CommandResult { outcome, revision: self.revision });
         }
         results
+    }
+
+    /// Checks the rules about leases that depend on which log command contains the command.
+    fn check_lease_rules(
+        &self,
+        log_command: &LogCommand,
+        command: &Command,
+    ) -> Result<(), Rejection> {
+        // A join without a lease would detach a leased member from its lease, and the member would
+        // outlive its holder. Only a strict batch rejects that, because the other variants must
+        // keep the meaning that they have in old logs.
+        if let LogCommand::StrictBatch { .. } = log_command
+            && let Action::Join { group, member, lease: None, .. } = &command.action
+            && let Some(current) = self.member(group, member)
+            && current.lease.is_some()
+        {
+            return Err(Rejection::MemberLeased { current });
+        }
+
+        // A client may bind entries only to the live leases of its own credential, which are the
+        // leases that it may renew.
+        if let Some(credential) = log_command.credential()
+            && let Some(lease) = command.action.lease_bound_to()
+        {
+            self.renewable(lease, Some(credential))?;
+        }
+        Ok(())
     }
 
     /// Applies one command. A rejected command changes nothing, not even the revision.
@@ -279,35 +301,6 @@ impl Table {
         }
     }
 
-    /// Applies a command, with the additional checks of the log command that contains it.
-    fn apply_within(
-        &mut self,
-        log_command: &LogCommand,
-        command: &Command,
-        events: &mut Events,
-    ) -> Outcome {
-        // A join without a lease would detach the member from its lease, and the member would
-        // outlive its holder. Old logs have such joins, so only this log command rejects them.
-        if let LogCommand::StrictBatch { .. } = log_command
-            && let Action::Join { group, member, lease: None, .. } = &command.action
-            && let Some(current) = self.member(group, member)
-            && current.lease.is_some()
-        {
-            return Outcome::Rejected(Rejection::MemberLeased { current });
-        }
-
-        // A client may bind entries only to the leases of its own credential.
-        let by = log_command.credential();
-        if by.is_some()
-            && let Some(lease) = command.action.lease_bound_to()
-            && let Err(rejection) = self.renewable(lease, by)
-        {
-            return Outcome::Rejected(rejection);
-        }
-
-        self.apply(command, events)
-    }
-
     /// Returns the grant that a command creates unless it is rejected.
     fn new_grant(&self, command: &Command, meta: &Meta, lease: &Option<LeaseId>) -> Grant {
         Grant {
@@ -323,14 +316,14 @@ impl Table {
 
     /// Decides whether a delete with this fencing token removes the current grant, or refers to a
     /// grant that is already gone. Without a token, it refers to the current grant.
-    fn delete_outcome(
+    fn decide_delete(
         &self,
-        current: Option<u64>,
-        token: Option<Token>,
-    ) -> Result<DeleteOutcome, NeverIssued> {
-        match (current, token) {
+        current_token: Option<u64>,
+        presented_token: Option<Token>,
+    ) -> Result<DeleteOutcome, NoSuchGrant> {
+        match (current_token, presented_token) {
             (Some(_), None) => Ok(DeleteOutcome::Now),
-            (None, None) => Err(NeverIssued),
+            (None, None) => Err(NoSuchGrant),
             (Some(current), Some(Token::Cp(token))) if token == current => Ok(DeleteOutcome::Now),
 
             // The table does not remember deleted grants, and any past revision may have been the
@@ -339,7 +332,7 @@ impl Table {
             (_, Some(Token::Cp(token))) if (1..=self.revision).contains(&token) => {
                 Ok(DeleteOutcome::Before)
             }
-            (_, Some(_)) => Err(NeverIssued),
+            (_, Some(_)) => Err(NoSuchGrant),
         }
     }
 
@@ -347,11 +340,27 @@ impl Table {
     /// table ends here, which keeps the charges and the watchers in step with the rows.
     fn add_revision(&mut self, changes: Vec<Change>, events: &mut Events) {
         for change in &changes {
-            self.charge(change);
+            self.update_charges(change);
         }
 
         self.revision += 1;
         events.change_sets.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
+    }
+
+    /// Asserts the invariants after a log command.
+    fn assert_invariants(&self, revision_before: u64, change_sets_added: usize) {
+        let revisions_added = self.revision - revision_before;
+        assert_eq!(revisions_added, change_sets_added as u64, "each revision has one change set");
+
+        // The full check reads every row. To keep log commands cheap, it skips large tables, and
+        // checks a small table of n rows only about every n revisions.
+        let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
+        let period = len.next_power_of_two() as u64;
+        let is_due = revision_before / period != self.revision / period;
+        if len <= CHECKED_LEN_MAX && is_due {
+            assert_eq!(self.check_consistency(), Ok(()), "at revision {}", self.revision);
+            assert_eq!(self.charges, self.recompute_charges(), "at revision {}", self.revision);
+        }
     }
 
     /// Validates a table from a peer or a backup (protocol T2). The error names the broken
@@ -361,7 +370,7 @@ impl Table {
             return Err("its revision is too large");
         }
 
-        self.check_parts()?;
+        self.check_consistency()?;
 
         if self.leases().any(|lease| lease.ttl_ms > TTL_MS_MAX) {
             return Err("a lease exceeds the maximum TTL");
@@ -370,7 +379,7 @@ impl Table {
     }
 
     /// Checks that the leases, grants and groups agree with each other and with the revision.
-    fn check_parts(&self) -> Result<(), &'static str> {
+    fn check_consistency(&self) -> Result<(), &'static str> {
         self.leases.check(self.revision)?;
         self.check_grants()?;
 

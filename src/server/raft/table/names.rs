@@ -6,19 +6,19 @@ use quorate_api::{
 };
 
 use super::leases::Key;
-use super::{Events, Grant, NeverIssued, Table};
+use super::{Events, Grant, NoSuchGrant, Table};
 
 impl Table {
     /// Returns the entry of a name.
     pub fn name(&self, name: &Name) -> Option<Entry> {
-        let (owner, grant) = self.held(name)?;
+        let (owner, grant) = self.name_grant(name)?;
         Some(grant.entry(Holder::Owner(name.clone(), owner)))
     }
 
     /// Returns the grant of a name, unless its lease has expired or was revoked.
-    fn held(&self, name: &Name) -> Option<(Owner, Grant)> {
+    fn name_grant(&self, name: &Name) -> Option<(Owner, Grant)> {
         let (owner, grant) = self.names.get(name)?;
-        let is_visible = self.leases.shows(grant.lease.as_ref(), || Key::Name(name.clone()));
+        let is_visible = self.leases.is_visible(grant.lease.as_ref(), || Key::Name(name.clone()));
         if is_visible { Some((owner, grant)) } else { None }
     }
 
@@ -39,15 +39,15 @@ impl Table {
         }
 
         // This condition fails even if the name belongs to the same owner and lease.
-        let held = self.held(name);
-        if let (Condition::Absent, Some((holder, grant))) = (condition, &held) {
-            let current = grant.entry(Holder::Owner(name.clone(), holder.clone()));
+        let held = self.name_grant(name);
+        if let (Condition::Absent, Some((current_owner, grant))) = (condition, &held) {
+            let current = grant.entry(Holder::Owner(name.clone(), current_owner.clone()));
             return Outcome::Rejected(Rejection::NameExists { current });
         }
 
         // For idempotence, a retry must find its own grant before other conditions are checked.
-        if let Some((holder, grant)) = &held
-            && holder == owner
+        if let Some((current_owner, grant)) = &held
+            && current_owner == owner
             && grant.lease == new.lease
             && *condition != Condition::Takeover
         {
@@ -170,7 +170,7 @@ impl Table {
         // that grant end first, and the lease must not release the new grant later.
         changes.extend(self.release_if_ending(&Key::Name(name.clone())));
 
-        let previous = self.replace(name, owner, grant).map(Box::new);
+        let previous = self.replace_grant(name, owner, grant).map(Box::new);
         changes.push(Change::Registered { entry: entry.clone(), previous });
         self.add_revision(changes, events);
         Outcome::Granted { entry, hides: None }
@@ -184,15 +184,15 @@ impl Table {
         token: Option<Token>,
         events: &mut Events,
     ) -> Outcome {
-        let current = self.held(name).map(|(_, grant)| grant.token);
-        match self.delete_outcome(current, token) {
+        let current = self.name_grant(name).map(|(_, grant)| grant.token);
+        match self.decide_delete(current, token) {
             Ok(DeleteOutcome::Now) => {
                 let change = self.end_name(name, EndReason::Given).expect("it is held");
                 self.add_revision(vec![change], events);
                 Outcome::Ended(DeleteOutcome::Now)
             }
             Ok(DeleteOutcome::Before) => Outcome::Ended(DeleteOutcome::Before),
-            Err(NeverIssued) => Outcome::Rejected(match token {
+            Err(NoSuchGrant) => Outcome::Rejected(match token {
                 Some(_) => Rejection::TokenStale { current: self.name(name) },
                 None => Rejection::NotFound,
             }),
@@ -209,7 +209,7 @@ impl Table {
 
     /// Stores a grant, and moves the name from the previous grant's lease to the new one's. Returns
     /// the previous entry.
-    fn replace(&mut self, name: &Name, owner: &Owner, grant: Grant) -> Option<Entry> {
+    fn replace_grant(&mut self, name: &Name, owner: &Owner, grant: Grant) -> Option<Entry> {
         let row = (owner.clone(), grant);
         let previous = self.names.insert(name, &row);
         let (_, grant) = &row;

@@ -82,11 +82,11 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
         self.rows.range(Bound::Excluded(&key.to_bytes())).map(decode_entry)
     }
 
-    /// Returns the entries whose keys begin with `list` and the page's prefix, starting at its
-    /// cursor. `list` selects one of several lists in the map, such as the members of one group.
-    pub fn page(&self, list: &[u8], page: &Page) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
-        let prefix = [list, page.prefix.as_bytes()].concat();
-        let after = page.after.as_ref().map(|after| [list, after.as_bytes()].concat());
+    /// Returns the entries whose keys begin with `scope` and the page's prefix, starting at its
+    /// cursor. `scope` selects one of several lists in the map, such as the members of one group.
+    pub fn page(&self, scope: &[u8], page: &Page) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
+        let prefix = [scope, page.prefix.as_bytes()].concat();
+        let after = page.after.as_ref().map(|after| [scope, after.as_bytes()].concat());
 
         // A client may send a cursor that sorts before the prefix. A scan from there could stop at
         // a key without the prefix, before it has reached the keys that have it.
@@ -141,7 +141,7 @@ impl<'de, K: PackedKey + Deserialize<'de>, V: Serialize + DeserializeOwned> Dese
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut map = PackedBuilder::default();
-        EachEntry::new(|key: K, value| map.push(&key, &value)).deserialize(deserializer)?;
+        EntryReader::new(|key: K, value| map.push(&key, &value)).deserialize(deserializer)?;
         Ok(map.finish())
     }
 }
@@ -173,20 +173,20 @@ impl<K, V> Default for PackedBuilder<K, V> {
     }
 }
 
-/// A reader that passes each entry of an encoded map to `take`, and fails if `take` returns false.
-/// No memory is reserved in advance, because the number of entries is untrusted.
-pub struct EachEntry<K, V, F> {
-    take: F,
+/// A serde visitor that passes each entry of an encoded map to `accept`, which returns false if the
+/// entry is out of order. No memory is reserved in advance, because the map's length is untrusted.
+pub struct EntryReader<K, V, F> {
+    accept: F,
     types: PhantomData<fn(K, V)>,
 }
 
-impl<K, V, F: FnMut(K, V) -> bool> EachEntry<K, V, F> {
-    pub fn new(take: F) -> Self {
-        Self { take, types: PhantomData }
+impl<K, V, F: FnMut(K, V) -> bool> EntryReader<K, V, F> {
+    pub fn new(accept: F) -> Self {
+        Self { accept, types: PhantomData }
     }
 }
 
-impl<'de, K, V, F> DeserializeSeed<'de> for EachEntry<K, V, F>
+impl<'de, K, V, F> DeserializeSeed<'de> for EntryReader<K, V, F>
 where
     K: Deserialize<'de>,
     V: Deserialize<'de>,
@@ -199,7 +199,7 @@ where
     }
 }
 
-impl<'de, K, V, F> Visitor<'de> for EachEntry<K, V, F>
+impl<'de, K, V, F> Visitor<'de> for EntryReader<K, V, F>
 where
     K: Deserialize<'de>,
     V: Deserialize<'de>,
@@ -213,7 +213,8 @@ where
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<(), A::Error> {
         while let Some((key, value)) = entries.next_entry()? {
-            if !(self.take)(key, value) {
+            let is_accepted = (self.accept)(key, value);
+            if !is_accepted {
                 return Err(A::Error::custom("an entry is out of order"));
             }
         }
@@ -241,12 +242,12 @@ pub mod keys {
         K: PackedKey + Deserialize<'de>,
         D: Deserializer<'de>,
     {
-        deserializer.deserialize_seq(Keys(PhantomData))
+        deserializer.deserialize_seq(KeysVisitor(PhantomData))
     }
 
-    struct Keys<K>(PhantomData<fn() -> K>);
+    struct KeysVisitor<K>(PhantomData<fn() -> K>);
 
-    impl<'de, K: PackedKey + Deserialize<'de>> Visitor<'de> for Keys<K> {
+    impl<'de, K: PackedKey + Deserialize<'de>> Visitor<'de> for KeysVisitor<K> {
         type Value = PackedMap<K, ()>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -256,7 +257,8 @@ pub mod keys {
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
             let mut map = PackedBuilder::default();
             while let Some(key) = list.next_element()? {
-                if !map.push(&key, &()) {
+                let is_in_order = map.push(&key, &());
+                if !is_in_order {
                     return Err(A::Error::custom("a key is out of order"));
                 }
             }
@@ -265,12 +267,12 @@ pub mod keys {
     }
 }
 
-fn text(bytes: &[u8]) -> &str {
+fn decode_text(bytes: &[u8]) -> &str {
     str::from_utf8(bytes).expect("it was a text")
 }
 
 /// Implements [`PackedKey`] for identifiers, which sort by their bytes.
-macro_rules! by_text {
+macro_rules! impl_packed_key_for_identifiers {
     ($($key:ident),*) => {
         $(impl PackedKey for $key {
             fn to_bytes(&self) -> Cow<'_, [u8]> {
@@ -278,13 +280,13 @@ macro_rules! by_text {
             }
 
             fn from_bytes(bytes: &[u8]) -> Self {
-                $key::committed(text(bytes))
+                $key::committed(decode_text(bytes))
             }
         })*
     };
 }
 
-by_text!(Name, Group, LeaseId);
+impl_packed_key_for_identifiers!(Name, Group, LeaseId);
 
 /// Uses big-endian bytes, which sort as the numbers do.
 impl PackedKey for u64 {
@@ -304,9 +306,10 @@ impl PackedKey for (Group, Member) {
     }
 
     fn from_bytes(bytes: &[u8]) -> Self {
-        let mut parts = bytes.splitn(2, |byte| *byte == 0).map(text);
-        let mut next = || parts.next().expect("a group and a member");
-        (Group::committed(next()), Member::committed(next()))
+        let mut parts = bytes.splitn(2, |byte| *byte == 0).map(decode_text);
+        let group = parts.next().expect("a group and a member");
+        let member = parts.next().expect("a group and a member");
+        (Group::committed(group), Member::committed(member))
     }
 }
 

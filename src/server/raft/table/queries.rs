@@ -17,8 +17,10 @@ impl Table {
     /// leader would give it.
     pub fn query(&self, query: &Query) -> QueryResult {
         match query {
-            Query::Whereis { name, token } => found(self.name(name), *token),
-            Query::Membership { group, member, token } => found(self.member(group, member), *token),
+            Query::Whereis { name, token } => lookup_result(self.name(name), *token),
+            Query::Membership { group, member, token } => {
+                lookup_result(self.member(group, member), *token)
+            }
             Query::Names { page } => self.list_names(page),
             Query::Members { group, page, node } => self.list_members(group, page, *node),
             Query::Groups { page } => self.list_groups(page),
@@ -29,7 +31,7 @@ impl Table {
 
     fn list_names(&self, page: &Page) -> QueryResult {
         let rows = self.names.page(&[], page).map(|(name, (owner, grant))| {
-            if !self.leases.shows(grant.lease.as_ref(), || Key::Name(name.clone())) {
+            if !self.leases.is_visible(grant.lease.as_ref(), || Key::Name(name.clone())) {
                 return (name, None);
             }
             (name.clone(), Some(grant.entry(Holder::Owner(name, owner))))
@@ -41,7 +43,7 @@ impl Table {
     fn list_members(&self, group: &Group, page: &Page, node: Option<NodeId>) -> QueryResult {
         let rows = self.groups.members(group, page).map(|(member, grant)| {
             let is_wanted = node.is_none_or(|node| node == grant.node);
-            if !is_wanted || !self.shows_member(group, &member, &grant) {
+            if !is_wanted || !self.is_member_visible(group, &member, &grant) {
                 return (member, None);
             }
             (member.clone(), Some(grant.entry(Holder::Member(group.clone(), member))))
@@ -60,14 +62,15 @@ impl Table {
             (group.clone(), Some(GroupCount { group, count }))
         });
 
-        let (groups, next) = truncate_page(rows, page.limit, |_| 0);
+        let (groups, next) = truncate_page(rows, page.limit, no_metadata);
         QueryResult::Groups { groups, next }
     }
 
     /// Counts the visible members of a group by reading all of its rows.
     fn count_visible(&self, group: &Group) -> u64 {
         let members = self.groups.members(group, &Page::default());
-        members.filter(|(member, grant)| self.shows_member(group, member, grant)).count() as u64
+        members.filter(|(member, grant)| self.is_member_visible(group, member, grant)).count()
+            as u64
     }
 
     /// Returns a live lease with a page of its entries.
@@ -78,7 +81,7 @@ impl Table {
         };
 
         let after = page.after.as_deref().and_then(Key::from_cursor);
-        let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
+        let bound = self.leases.keys(number, after).filter_map(|key| self.entry_by_key(&key));
         let rows = bound.map(|entry| (lease::cursor(&entry.holder), Some(entry)));
         let (entries, next) = truncate_page(rows, page.limit, |entry| entry.meta.size());
 
@@ -95,12 +98,12 @@ impl Table {
             .filter(|info| credential.is_none() || info.credential.as_ref() == credential)
             .map(|info| (info.lease.clone(), Some(info)));
 
-        let (leases, next) = truncate_page(rows, page.limit, |_| 0);
+        let (leases, next) = truncate_page(rows, page.limit, no_metadata);
         QueryResult::Leases { leases, next }
     }
 
     /// Returns the visible entry of a name or membership.
-    pub(super) fn entry(&self, key: &Key) -> Option<Entry> {
+    pub(super) fn entry_by_key(&self, key: &Key) -> Option<Entry> {
         match key {
             Key::Name(name) => self.name(name),
             Key::Member(group, member) => self.member(group, member),
@@ -121,11 +124,16 @@ impl Key {
 }
 
 /// Returns the result of a lookup. If a fencing token is given, the entry must have that token.
-pub fn found(entry: Option<Entry>, token: Option<Token>) -> QueryResult {
+fn lookup_result(entry: Option<Entry>, token: Option<Token>) -> QueryResult {
     match (entry, token) {
         (Some(entry), None) => QueryResult::Entry(entry),
         (Some(entry), Some(token)) if entry.token == token => QueryResult::Entry(entry),
         (current, Some(_)) => QueryResult::Rejected(Rejection::TokenStale { current }),
         (None, None) => QueryResult::Rejected(Rejection::NotFound),
     }
+}
+
+/// Returns the metadata size of a group or a lease, for [`truncate_page`]. Only entries have any.
+fn no_metadata<T>(_item: &T) -> usize {
+    0
 }

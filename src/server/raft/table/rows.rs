@@ -6,16 +6,15 @@
 use std::cmp::Ordering;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::{iter, mem, slice};
+use std::{mem, slice};
 
 /// The size beyond which an insert splits a block. A block with a very long row can be larger.
 const BLOCK_LEN_MAX: usize = 4 * 1024;
 /// Maximum number of children of a branch. A write copies the shared branches above its row, which
 /// is cheap if they are narrow.
 const CHILDREN_MAX: usize = 8;
-/// The size of a row's head, which holds the lengths of the key and the value. A row is its head,
-/// its key and its value, without padding.
-const HEAD_LEN: usize = 8;
+/// The size of a row's header, which holds the lengths of the key and the value.
+const HEADER_LEN: usize = 8;
 
 /// A key and its value.
 type Row<'a> = (&'a [u8], &'a [u8]);
@@ -70,7 +69,7 @@ impl Rows {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Branch(branch) => node = &branch.children[branch.child_of(key)],
+                Node::Branch(branch) => node = &branch.children[branch.child_index(key)],
                 Node::Block(block) => return Position::find(block, key).value,
             }
         }
@@ -80,9 +79,10 @@ impl Rows {
     pub fn insert(&mut self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         // The tree grows at the top: a root that splits gets a new root above its two halves.
         let mut previous = None;
-        if let Some(right) = self.root.insert(key, value, &mut previous) {
+        let split_off = self.root.insert(key, value, &mut previous);
+        if let Some(right) = split_off {
             let left = mem::take(&mut self.root);
-            self.root = Node::above(vec![left, right]);
+            self.root = Node::new_branch(vec![left, right]);
         }
 
         self.bytes += row_len(key, value);
@@ -126,7 +126,7 @@ impl Rows {
         let block = loop {
             match node {
                 Node::Branch(branch) => {
-                    let index = branch.child_of(key);
+                    let index = branch.child_index(key);
                     later.push(branch.children[index + 1..].iter());
                     node = &branch.children[index];
                 }
@@ -159,10 +159,10 @@ impl Default for Node {
 
 impl Node {
     /// Returns a branch with these children, which must be in the order of their keys.
-    fn above(children: Vec<Node>) -> Self {
+    fn new_branch(children: Vec<Node>) -> Self {
         let mut keys = Vec::new();
         for child in &children {
-            append(&mut keys, child.first_key(), &[]);
+            append_row(&mut keys, child.first_key(), &[]);
         }
         Node::Branch(Arc::new(Branch { keys: keys.into(), children }))
     }
@@ -194,19 +194,19 @@ impl Node {
         // A block is never changed in place, because a clone may share it.
         let Position { before, value: replaced, after } = Position::find(block, key);
         *previous = replaced.map(<[u8]>::to_vec);
-        let head = head(key, value);
-        let parts = [before, &head[..], key, value, after];
+        let header = header(key, value);
+        let parts = [before, &header[..], key, value, after];
 
         // A single row cannot be split, however long it is.
         let others_len = before.len() + after.len();
         if others_len == 0 || others_len + row_len(key, value) <= BLOCK_LEN_MAX {
-            *block = join(&parts);
+            *block = concat_shared(&parts);
             return None;
         }
 
         // When appending, split at the end, so that sequential inserts leave full blocks.
         let whole = parts.concat();
-        let middle = if after.is_empty() { before.len() } else { middle(&whole) };
+        let middle = if after.is_empty() { before.len() } else { middle_boundary(&whole) };
         debug_assert!(0 < middle && middle < whole.len(), "split at {middle} of {}", whole.len());
 
         let (left, right) = whole.split_at(middle);
@@ -221,7 +221,7 @@ impl Node {
             Node::Block(block) => {
                 let Position { before, value, after } = Position::find(block, key);
                 debug_assert!(value.is_some(), "the block lacks the key {key:?}");
-                *block = join(&[before, after]);
+                *block = concat_shared(&[before, after]);
             }
         }
     }
@@ -229,19 +229,19 @@ impl Node {
 
 impl Branch {
     /// Returns the index of the child that this key belongs to.
-    fn child_of(&self, key: &[u8]) -> usize {
+    fn child_index(&self, key: &[u8]) -> usize {
         RowIter(&self.keys).skip(1).take_while(|(separator, _)| *separator <= key).count()
     }
 
     /// Returns the offset of a child's separator in `keys`.
     fn separator_offset(&self, child: usize) -> usize {
-        RowIter(&self.keys).take(child).map(|(key, _)| HEAD_LEN + key.len()).sum()
+        RowIter(&self.keys).take(child).map(|(key, _)| HEADER_LEN + key.len()).sum()
     }
 
     /// Inserts a row below this branch, as [`Node::insert`] does.
     fn insert(&mut self, key: &[u8], value: &[u8], previous: &mut Option<Vec<u8>>) -> Option<Node> {
         // The branch itself changes only if the child has split.
-        let index = self.child_of(key);
+        let index = self.child_index(key);
         let sibling = self.children[index].insert(key, value, previous)?;
         let sibling_index = index + 1;
         self.insert_child(sibling_index, sibling);
@@ -259,7 +259,7 @@ impl Branch {
     fn insert_child(&mut self, index: usize, child: Node) {
         let separator = child.first_key();
         let (before, after) = self.keys.split_at(self.separator_offset(index));
-        self.keys = join(&[before, &head(separator, &[]), separator, after]);
+        self.keys = concat_shared(&[before, &header(separator, &[]), separator, after]);
         self.children.insert(index, child);
         debug_assert_eq!(RowIter(&self.keys).count(), self.children.len(), "inserted at {index}");
     }
@@ -276,13 +276,13 @@ impl Branch {
     /// Removes a row that exists. A child is dropped once it is empty, and is never merged with a
     /// sibling.
     fn remove(&mut self, key: &[u8]) {
-        let index = self.child_of(key);
+        let index = self.child_index(key);
         self.children[index].remove(key);
 
         if self.children[index].is_empty() {
             let before = &self.keys[..self.separator_offset(index)];
             let after = &self.keys[self.separator_offset(index + 1)..];
-            self.keys = join(&[before, after]);
+            self.keys = concat_shared(&[before, after]);
             self.children.remove(index);
         }
     }
@@ -340,7 +340,7 @@ impl RowsBuilder {
         if self.rows.len() + row_len(key, value) > BLOCK_LEN_MAX {
             self.end_block();
         }
-        append(&mut self.rows, key, value);
+        append_row(&mut self.rows, key, value);
 
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
@@ -362,7 +362,8 @@ impl RowsBuilder {
 
         let mut nodes = self.blocks;
         while nodes.len() > 1 {
-            nodes = nodes.chunks(CHILDREN_MAX).map(|nodes| Node::above(nodes.to_vec())).collect();
+            nodes =
+                nodes.chunks(CHILDREN_MAX).map(|nodes| Node::new_branch(nodes.to_vec())).collect();
         }
         Rows { root: nodes.pop().unwrap_or_default(), len: self.len, bytes: self.bytes }
     }
@@ -376,11 +377,13 @@ impl<'a> Iterator for RowIter<'a> {
     type Item = Row<'a>;
 
     fn next(&mut self) -> Option<Row<'a>> {
-        let (head, rest) = self.0.split_first_chunk()?;
-        let lengths = u64::from_le_bytes(*head);
+        let (header, rest) = self.0.split_first_chunk()?;
+        let lengths = u64::from_le_bytes(*header);
+        let key_len = (lengths >> 32) as usize;
+        let value_len = lengths as u32 as usize;
 
-        let (key, rest) = rest.split_at((lengths >> 32) as usize);
-        let (value, rest) = rest.split_at(lengths as u32 as usize);
+        let (key, rest) = rest.split_at(key_len);
+        let (value, rest) = rest.split_at(value_len);
         self.0 = rest;
         Some((key, value))
     }
@@ -415,32 +418,33 @@ impl<'a> Iterator for RangeIter<'a> {
 }
 
 fn row_len(key: &[u8], value: &[u8]) -> usize {
-    HEAD_LEN + key.len() + value.len()
+    HEADER_LEN + key.len() + value.len()
 }
 
-/// Encodes the head of a row: the key's length in the high 32 bits, and the value's in the low.
-fn head(key: &[u8], value: &[u8]) -> [u8; HEAD_LEN] {
+/// Encodes the header of a row: the key's length in the high 32 bits, and the value's in the low.
+fn header(key: &[u8], value: &[u8]) -> [u8; HEADER_LEN] {
     let len = |bytes: &[u8]| u64::from(u32::try_from(bytes.len()).expect("no text has 4 GB"));
     ((len(key) << 32) | len(value)).to_le_bytes()
 }
 
-fn append(rows: &mut Vec<u8>, key: &[u8], value: &[u8]) {
-    rows.extend_from_slice(&head(key, value));
+fn append_row(rows: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    rows.extend_from_slice(&header(key, value));
     rows.extend_from_slice(key);
     rows.extend_from_slice(value);
 }
 
-fn join(parts: &[&[u8]]) -> Arc<[u8]> {
+fn concat_shared(parts: &[&[u8]]) -> Arc<[u8]> {
     parts.concat().into()
 }
 
 /// Returns the boundary between two rows that is nearest to the middle of a block.
-fn middle(block: &[u8]) -> usize {
-    let mut rows = RowIter(block);
-    let ends = iter::from_fn(|| rows.next().map(|_| block.len() - rows.0.len()));
-    ends.take_while(|end| *end < block.len())
-        .min_by_key(|end| end.abs_diff(block.len() / 2))
-        .expect("two rows")
+fn middle_boundary(block: &[u8]) -> usize {
+    let row_ends = RowIter(block).scan(0, |end, (key, value)| {
+        *end += row_len(key, value);
+        Some(*end)
+    });
+    let boundaries = row_ends.take_while(|end| *end < block.len());
+    boundaries.min_by_key(|boundary| boundary.abs_diff(block.len() / 2)).expect("two rows")
 }
 
 #[cfg(test)]
