@@ -14,6 +14,7 @@
 
 mod charges;
 mod groups;
+mod lease_commands;
 mod leases;
 mod names;
 mod packed;
@@ -25,7 +26,8 @@ mod tests;
 
 use charges::{Charges, with_overhead};
 use groups::Groups;
-use leases::{Key, Leases, Release};
+use lease_commands::Release;
+use leases::{Key, Leases};
 use packed::PackedMap;
 use quorate_api::{
     Action, Change, ChangeSet, Command, DeleteOutcome, Entry, Holder, LeaseId, Meta, Name, NodeId,

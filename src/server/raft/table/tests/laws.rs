@@ -12,7 +12,8 @@ use quorate_api::{
 
 use crate::raft::log_command::LogCommand;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::table::leases::{ENDED_KEPT_MAX, RELEASES_PER_EVENT_MAX};
+use crate::raft::table::lease_commands::RELEASES_PER_EVENT_MAX;
+use crate::raft::table::leases::ENDED_KEPT_MAX;
 use crate::raft::table::{Events, LeaseEvent, Table};
 
 /// Generates one action. The keys, leases, tokens and revisions come from small sets, so that

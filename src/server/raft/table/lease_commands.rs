@@ -1,0 +1,260 @@
+//! Creating, revoking and expiring leases.
+
+use quorate_api::{
+    Change, CredentialName, DeleteOutcome, EndReason, KeepAliveReply, LeaseId, LeaseInfo, Outcome,
+    Page, Rejection, Token,
+};
+
+use super::leases::{EndingLeases, Key, LeaseFacts};
+use super::{Events, LeaseEvent, Table};
+use crate::raft::log_command::EXPIRE_RELEASES_MAX;
+
+/// Maximum number of entries that are released in one revision. A larger lease takes several
+/// revisions.
+pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
+
+/// When a revoked lease releases its entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Release {
+    /// In the same log command.
+    Now,
+    /// In later `Release` log commands.
+    Later,
+}
+
+/// The commands that create and end leases.
+impl Table {
+    /// Creates a lease with the id that the client has chosen, or else with a generated id.
+    pub(super) fn create_lease(
+        &mut self,
+        lease: Option<&LeaseId>,
+        ttl_ms: u64,
+        credential: Option<&CredentialName>,
+        events: &mut Events,
+    ) -> Outcome {
+        let lease = match lease {
+            Some(chosen) => chosen.clone(),
+            None => self.unused_lease_id(),
+        };
+
+        // A live lease with the same terms makes the command a retry, which must succeed.
+        if let Some(live) = self.leases.get(&lease) {
+            if live.ttl_ms == ttl_ms && live.credential.as_ref() == credential {
+                return Outcome::LeaseHeld { lease, ttl_ms };
+            }
+            return Outcome::Rejected(Rejection::LeaseTaken);
+        }
+
+        // No entry changes, but the lease takes a revision, which becomes its number.
+        let number = self.revision + 1;
+        self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
+        self.charges.add_lease(&lease, &credential.cloned());
+        events.leases.push(LeaseEvent::Began { number, ttl_ms });
+        self.add_revision(Vec::new(), events);
+        Outcome::LeaseCreated { lease, ttl_ms }
+    }
+
+    /// Returns an id for a new lease: its number in decimal, or the next higher number if a client
+    /// has chosen that id for a live lease.
+    fn unused_lease_id(&self) -> LeaseId {
+        let mut number = self.revision + 1;
+        loop {
+            let id = number.to_string().parse().expect("digits make an id");
+            if !self.leases.is_live(&id) {
+                return id;
+            }
+            number += 1;
+        }
+    }
+
+    /// Ends a lease at the request of a client with the credential `by`.
+    pub(super) fn revoke_lease(
+        &mut self,
+        lease: &LeaseId,
+        by: Option<&CredentialName>,
+        release: Release,
+        events: &mut Events,
+    ) -> Outcome {
+        let Some(live) = self.leases.get(lease) else {
+            // If the lease has already ended, this is probably a retry.
+            if self.leases.has_ended(lease) {
+                return Outcome::Ended(DeleteOutcome::Before);
+            }
+            return Outcome::Rejected(Rejection::LeaseUnknown);
+        };
+
+        if !live.may_change(by) {
+            return Outcome::Rejected(Rejection::LeaseForeign);
+        }
+
+        match release {
+            Release::Now => {
+                self.end_lease_immediately(live.number, &EndReason::LeaseRevoked, events)
+            }
+            Release::Later => {
+                let changes =
+                    self.end_lease_gradually(live.number, EndReason::LeaseRevoked, events);
+                self.add_revision(changes, events);
+            }
+        }
+        Outcome::Ended(DeleteOutcome::Now)
+    }
+
+    /// Expires a lease, unless it has already ended.
+    pub(super) fn expire(&mut self, number: u64, events: &mut Events) {
+        if self.leases.has_number(number) {
+            self.end_lease_immediately(number, &EndReason::LeaseExpired, events);
+        }
+    }
+
+    /// Deletes a live lease and its entries.
+    fn end_lease_immediately(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
+        let mut changes = self.remove_lease(number, reason, events);
+
+        // A large lease takes several revisions, so that the size of a change set stays bounded.
+        let all_keys = self.leases.release(number, usize::MAX);
+        for (index, key) in all_keys.iter().enumerate() {
+            if index > 0 && index.is_multiple_of(RELEASES_PER_EVENT_MAX) {
+                self.add_revision(std::mem::take(&mut changes), events);
+            }
+            changes.extend(self.end_entry(key, reason.clone()));
+        }
+        self.add_revision(changes, events);
+    }
+
+    /// Removes a live lease and its charges, but not its entries. Returns the first changes of the
+    /// next revision, which the caller must add.
+    fn remove_lease(
+        &mut self,
+        number: u64,
+        reason: &EndReason,
+        events: &mut Events,
+    ) -> Vec<Change> {
+        let (lease, ended) = self.leases.end(number, self.revision + 1);
+        self.charges.remove_lease(number, &lease, &ended.credential);
+        events.leases.push(LeaseEvent::Ended { number });
+
+        // Watchers see an expiry as a change of its own, and a revocation only through the entries.
+        if *reason == EndReason::LeaseExpired {
+            vec![Change::LeaseExpired { lease }]
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Ends a live lease whose entries are released by later log commands.
+    fn end_lease_gradually(
+        &mut self,
+        number: u64,
+        reason: EndReason,
+        events: &mut Events,
+    ) -> Vec<Change> {
+        let lease = self.leases.id(number).expect("it is live");
+        let changes = self.remove_lease(number, &reason, events);
+        self.leases.ending.insert(number, lease, reason);
+        changes
+    }
+
+    /// Releases up to `entries_max` entries of a lease. If the lease is still live, it expires
+    /// first.
+    pub(super) fn release_entries(&mut self, number: u64, entries_max: u64, events: &mut Events) {
+        let mut changes = if self.leases.has_number(number) {
+            self.end_lease_gradually(number, EndReason::LeaseExpired, events)
+        } else {
+            Vec::new()
+        };
+
+        // An earlier log command may have released the last entries already.
+        let Some(reason) = self.leases.ending.reason(number) else { return };
+
+        for key in self.leases.release(number, entries_max as usize) {
+            changes.extend(self.end_entry(&key, reason.clone()));
+        }
+        if self.leases.keys(number, None).next().is_none() {
+            self.leases.ending.remove(number);
+        }
+
+        // New grants may have displaced all remaining entries, which leaves nothing to report.
+        if !changes.is_empty() {
+            self.add_revision(changes, events);
+        }
+    }
+
+    /// Releases this entry ahead of its turn if its lease is ending, to make room for a new grant.
+    pub(super) fn release_if_ending(&mut self, key: &Key) -> Option<Change> {
+        let reason = self.leases.unbind_from_ending(key)?;
+        self.end_entry(key, reason)
+    }
+
+    /// Removes the grant of a name or membership. The caller must increment the revision.
+    fn end_entry(&mut self, key: &Key, reason: EndReason) -> Option<Change> {
+        match key {
+            Key::Name(name) => self.end_name(name, reason),
+            Key::Member(group, member) => self.end_member(group, member, reason),
+        }
+    }
+}
+
+/// Read-only views of the leases.
+impl Table {
+    /// Returns the leases that have ended and still have entries to release.
+    pub fn ending(&self) -> &EndingLeases {
+        &self.leases.ending
+    }
+
+    /// Returns a live lease if this credential may renew it.
+    pub fn renewable(
+        &self,
+        lease: &LeaseId,
+        by: Option<&CredentialName>,
+    ) -> Result<LeaseFacts, Rejection> {
+        match self.leases.get(lease) {
+            Some(live) if live.may_change(by) => Ok(live.facts()),
+            Some(_) => Err(Rejection::LeaseForeign),
+            None => Err(self.leases.rejection(lease).expect("it is not live")),
+        }
+    }
+
+    /// Returns the response to a keep-alive of a live lease that asks about these fencing tokens.
+    pub fn keep_alive_reply(&self, lease: &LeaseFacts, tokens: &[Token]) -> KeepAliveReply {
+        let ended =
+            tokens.iter().copied().filter(|token| !self.leases.has_token(lease.number, token));
+        KeepAliveReply {
+            expires_in_ms: lease.ttl_ms,
+            digest: lease.digest,
+            ended: ended.collect(),
+            ..KeepAliveReply::default()
+        }
+    }
+
+    /// Returns the live lease with this number.
+    pub fn lease_numbered(&self, number: u64) -> Option<LeaseFacts> {
+        let id = self.leases.id(number)?;
+        self.leases.get(&id).map(|lease| lease.facts())
+    }
+
+    /// Returns all live leases, oldest first.
+    pub fn leases(&self) -> impl Iterator<Item = LeaseFacts> {
+        self.leases.oldest_first().map(|lease| lease.facts())
+    }
+
+    /// Returns the ids of the live leases with the longest TTLs, longest first.
+    pub fn longest_leases(&self, count: usize) -> Vec<LeaseId> {
+        let mut leases = self.leases().collect::<Vec<_>>();
+        leases.sort_by_key(|lease| std::cmp::Reverse(lease.ttl_ms));
+        leases.iter().take(count).filter_map(|lease| self.leases.id(lease.number)).collect()
+    }
+
+    /// Returns the live leases, starting at a page's cursor.
+    pub(super) fn lease_infos(&self, page: &Page) -> impl Iterator<Item = LeaseInfo> {
+        self.leases.page(page).map(|(id, lease)| lease.info(&id))
+    }
+
+    /// Returns the number and the public description of a live lease.
+    pub(super) fn lease_info(&self, id: &LeaseId) -> Result<(u64, LeaseInfo), Rejection> {
+        match self.leases.get(id) {
+            Some(lease) => Ok((lease.number, lease.info(id))),
+            None => Err(self.leases.rejection(id).expect("it is not live")),
+        }
+    }
+}
