@@ -1,5 +1,6 @@
-//! Read-only views of a node's inner state, which the simulation compares with the truth. Only test
-//! builds have them.
+//! Read-only views of a node's inner state. The simulation reads them to check rules that no client
+//! can observe, for example that a finished request has released everything that it held. Only test
+//! builds have this module.
 
 use super::handles::RaftHandles;
 use super::node::RaftNode;
@@ -7,19 +8,18 @@ use super::storage::log::store::VoteProgress;
 use super::table::Table;
 use super::types::{LogEntry, Vote};
 
-/// The values that are cheap enough to be read after each step.
+/// The values that are cheap enough to be read after each step of the simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftGauges {
     /// The vote that is being saved, or else the stored one.
     pub latest_vote: Option<Vote>,
-    /// The term for which lease timers run, and their number.
+    /// The term for which lease timers run, and how many timers there are.
     pub lease_timers: Option<(u64, usize)>,
-    /// The bytes that are reserved in the backlog (protocol C17).
+    /// The bytes that the leader has reserved for admitted commands in progress (protocol C17).
     pub backlog_bytes: usize,
 }
 
 impl RaftNode {
-    /// Reads the current values.
     pub fn gauges(&self) -> RaftGauges {
         let RaftHandles { log, lease_clock, .. } = &self.handles;
         let latest_vote = match log.vote_progress() {
@@ -37,7 +37,8 @@ impl RaftNode {
         self.handles.log.cached_entries(first)
     }
 
-    /// Returns the name and the value of everything that is zero while no request is in progress.
+    /// Returns named counts of the resources that are held. All must be zero while the node is
+    /// idle.
     pub fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
         let mut resources = self.registry.resources_in_use();
         let is_sending = self.snapshots.is_read();
@@ -52,8 +53,9 @@ impl RaftNode {
         resources
     }
 
-    /// Returns a copy of the table whose sizes and charges have been counted from scratch. Decoding
-    /// a table recounts them.
+    /// Returns a copy of the table that was encoded and decoded again. Decoding recomputes the
+    /// sizes and the memory use of each credential, so a difference from the original shows a bug
+    /// in their incremental updates.
     pub fn recounted_table(&self) -> Table {
         let bytes = postcard::to_stdvec(&self.handles.view.now().table).expect("it is plain data");
         quorate_api::committed::decode(|| postcard::from_bytes(&bytes)).expect("it is a table")

@@ -1,4 +1,8 @@
-//! The handles from which the parts of a `cp` node are built.
+//! The shared state of a `cp` node.
+//!
+//! A node consists of *parts*, such as the elector, the RPC server and the registry. Most of them
+//! need openraft, the log or the network. Startup bundles the handles to those in [`RaftHandles`],
+//! and passes the bundle to the constructor of each part.
 
 use std::sync::Arc;
 
@@ -23,23 +27,31 @@ use crate::net::transport::PeerTransport;
 /// - No handle refers to a part that is built from it. The log closes when its last handle is
 ///   dropped, so a reference cycle would keep the data directory locked.
 pub struct RaftHandles {
+    /// This node's id.
     pub node: NodeId,
     pub raft: Raft,
+    /// Who leads, as far as this node knows.
     pub leadership: Arc<Leadership>,
 
-    // The log and the state machine.
     pub log: LogStore,
+    /// The space on the data disk, and how much of it is in use.
     pub disk: DiskBudget,
+    /// The table and the membership, as far as this node has applied the log.
     pub view: StateView,
+    /// The timers by which a leader expires leases.
     pub lease_clock: Arc<LeaseClock>,
 
-    // The network.
     pub transport: PeerTransport,
+    /// The shared connections to every peer.
     pub pool: Arc<PeerPool>,
+    /// What this node has recently heard from each peer.
     pub contacts: Arc<Contacts>,
+    /// Decides which followers are so far behind that they get a snapshot instead of log entries.
     pub slow_followers: Arc<SlowFollowers>,
 
+    /// The clock, the disk and the randomness, which the simulation replaces.
     pub env: Env,
     pub timing: Timing,
+    /// The bugs that a test has switched on deliberately.
     pub bugs: InjectedBugs,
 }

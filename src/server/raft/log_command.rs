@@ -1,9 +1,25 @@
 //! A log command is the content of one log entry: an input to the replicated table.
 //!
-//! The types here are frozen: postcard encodes them by position, in the log and between servers. A
-//! new field or a new rule for applying a command needs a new variant at the end of [`LogCommand`],
-//! so that old entries keep their meaning (protocol V2). The compiler then asks for its
-//! [`LogCommandKind`], and for the cluster version that it requires.
+//! Replicas replay old entries, and must get the results that they got the first time. So the types
+//! here are frozen, both in their encoding, which is by position, and in their meaning. A new field
+//! or a new rule needs a new variant at the end of [`LogCommand`] (protocol V2). That is why six
+//! variants carry client commands. They differ in two checks:
+//!
+//! - The *credential check* rejects a command that binds an entry to another credential's lease.
+//! - The *join check* rejects a join without a lease if the member has a lease (protocol H11).
+//!
+//! ```text
+//! variant                commands   credential check   join check
+//! Command                one        no                 no
+//! Batch                  many       no                 no
+//! CommandBy              one        yes                no
+//! BatchBy                many       yes                no
+//! CommandOfNextVersion   one        no                 no
+//! StrictBatch            many       if `by` is set     yes
+//! ```
+//!
+//! The other three variants end leases. [`LogCommandKind`] is the tag of a variant, and
+//! [`CommandResult`] is what applying a client command returns.
 
 use quorate_api::{Action, Command, CredentialName, LeaseId, Outcome};
 use serde::{Deserialize, Serialize};
@@ -12,14 +28,14 @@ use crate::net::identity::{NextVersion, PROTOCOL_VERSION_MIN};
 
 /// Maximum number of leases that expire in one log command.
 pub const EXPIRE_LEN_MAX: usize = 1_000;
-/// Maximum number of entries that one log command releases. A larger lease takes several log
-/// commands.
+/// Maximum number of entries that the leader releases (deletes with their lease) in one log
+/// command. A lease with more entries is *large*, and takes several log commands.
 pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
 
-/// The content of one log entry. Commands and revocations come from clients. The other log commands
-/// come from the leader, which runs the lease timers.
+/// The content of one log entry. `Expire` and `Release` come from the leader, which runs the lease
+/// timers. The other variants come from clients.
 ///
-/// The leader's log commands identify a lease by its number, which is the revision that created it,
+/// `Expire` and `Release` identify a lease by its *number*, which is the revision that created it,
 /// because a later lease can reuse the id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogCommand {
@@ -30,32 +46,34 @@ pub enum LogCommand {
     Batch(Vec<Command>),
     /// Applies a command from a client that may bind entries only to leases of this credential.
     CommandBy { by: CredentialName, command: Command },
-    /// Applies a batch from such a client.
+    /// Applies a batch, with the same restriction as `CommandBy`.
     BatchBy { by: CredentialName, commands: Vec<Command> },
-    /// Revokes a lease with very many entries. `Release` log commands follow.
+    /// Revokes a large lease. `Release` log commands then delete its entries.
     Revoke { lease: LeaseId, by: Option<CredentialName> },
-    /// Deletes up to [`EXPIRE_LEN_MAX`] expired leases with their entries, each in its own
-    /// revision.
+    /// Deletes the expired leases with these numbers, and their entries. Each lease gets its own
+    /// revision. There are at most [`EXPIRE_LEN_MAX`].
     Expire { leases: Vec<u64> },
-    /// Expires a large lease if it is still live, and releases some of its entries. The leader
-    /// repeats this log command until no entry is left.
+    /// Deletes some entries of the large lease with this number, and expires the lease if it is
+    /// still live. The leader repeats this log command until no entry is left.
     Release { lease: u64, entries_max: u64 },
-    /// Like `Command`. Only test builds have it.
+    /// Like `Command`, but requires the next cluster version, so that tests can rehearse an
+    /// upgrade. Other builds never write this variant, and fail to decode it.
     CommandOfNextVersion(NextVersion, Command),
-    /// Applies a batch, but rejects a join without a lease if the member has one. Old logs have
-    /// such joins in the other log commands, where they remove the member from its lease.
+    /// Applies a batch, but rejects a join without a lease if the member has a lease. In the older
+    /// variants, that join succeeds and detaches the member from its lease.
     StrictBatch { by: Option<CredentialName>, commands: Vec<Command> },
 }
 
 impl LogCommand {
-    /// Returns the log command for one client command. `by` is the client's credential, and
-    /// `version` returns the cluster version.
+    /// Returns the log command for one client command. `by` is the credential to whose leases the
+    /// client is restricted. `cluster_version` is a closure because only test builds need it.
     pub fn for_command(
         command: Command,
         by: Option<&CredentialName>,
         cluster_version: impl Fn() -> u16,
     ) -> Self {
-        // Only a strict batch rejects such a join if the member has a lease (protocol H11).
+        // Only a strict batch has the join check. This join uses no lease, so there is nothing for
+        // a credential check to reject, and `by` can be left out.
         if is_join_without_lease(&command) {
             return Self::StrictBatch { by: None, commands: vec![command] };
         }
@@ -75,7 +93,8 @@ impl LogCommand {
         Self::Command(command)
     }
 
-    /// Returns the log command for a client's batch, by the same rules as for one command.
+    /// Returns the log command for a client's batch: the simplest variant that has the checks that
+    /// its commands need.
     pub fn for_batch(commands: Vec<Command>, by: Option<&CredentialName>) -> Self {
         let by = if commands.iter().any(binds_to_lease) { by.cloned() } else { None };
 

@@ -1,6 +1,9 @@
-//! The `cp` registry: one replicated table, agreed upon by Raft (openraft) and kept on disk (sled).
+//! The `cp` registry: one table of names, groups and leases, which Raft (openraft) replicates and
+//! sled keeps on disk. It stays consistent during a network partition, because only the side with a
+//! majority accepts writes.
 //!
-//! To follow a registration, read in this order:
+//! A write goes to the leader, which appends it to the log. Once a majority has stored the log
+//! entry, every node applies it to its own table. To follow a registration, read in this order:
 //!
 //! - [`registry`]: the interface, which hands each request to the part that serves it
 //! - [`requests`]: routes, batches and proposes commands, and serves reads and watches
@@ -14,7 +17,7 @@
 //! - `gauges`: read-only views for the simulation
 //! - `handles`: the shared state from which the parts are built
 //! - [`lease`]: renews and expires leases
-//! - [`node`]: configuration, status and shutdown
+//! - [`node`]: configuration, status, backups and shutdown
 //! - [`proposal`]: a log command in its encoded form
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with

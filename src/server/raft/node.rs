@@ -1,4 +1,15 @@
-//! A `cp` node: its configuration, status and shutdown.
+//! A running `cp` node, as the rest of the server sees it.
+//!
+//! [`start`](super::start) turns a [`RaftConfig`] into a [`RaftNode`]. Client requests go to the
+//! node's [`RaftRegistry`]. The node itself serves operators and tests: it reports its status,
+//! takes snapshots and backups, and stops.
+//!
+//! Raft can end in three ways (protocol T6):
+//!
+//! - [`RaftNode::stop`] shuts it down in an orderly way.
+//! - If a log entry cannot be applied, [`stop_raft_when_apply_fails`] stops Raft, and `ap` keeps
+//!   running.
+//! - If openraft itself fails, [`end_node_when_raft_fails`] ends the whole process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -45,7 +56,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which a snapshot is requested again until it exists.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
 
-/// The number of backup pieces that are buffered ahead of the reader.
+/// The number of chunks of a backup that are buffered ahead of the client that downloads it.
 const BACKUP_PIECES_AHEAD: usize = 2;
 
 /// Configuration of a `cp` node.
@@ -60,10 +71,12 @@ pub struct RaftConfig {
     pub may_bootstrap: bool,
     /// The rules by which the leader removes members that are down.
     pub dead_members: Option<DeadMemberPolicy>,
-    /// Directory of `raft/`, `snap/` and the file that names their owner.
+    /// The directory of the log (`raft/`), the snapshots (`snap/`), and the file that says which
+    /// cluster and node they belong to.
     pub data_dir: PathBuf,
     pub timing: Timing,
-    /// Creates the barrier that makes the log durable. Tests use slower barriers.
+    /// Creates the operation that makes writes to the log durable, by default `fdatasync`. Tests
+    /// use slower ones.
     pub barrier: fn() -> Box<dyn Barrier>,
     /// The number of log entries between snapshots. Large entries lower the effective number, and a
     /// large table raises it.
@@ -74,6 +87,7 @@ pub struct RaftConfig {
     /// The size at which half of the log is purged, regardless of the number of entries. A larger
     /// snapshot raises this limit to its own size, and a small disk lowers it.
     pub log_bytes_max: u64,
+    /// The memory budget, which limits the table and the watch history.
     pub budget: Budget,
     /// Maximum number of events that are kept for resuming watches. The memory budget also limits
     /// them.
@@ -120,10 +134,12 @@ impl RaftConfig {
 pub struct RaftStatus {
     /// `None` while no majority is reachable.
     pub leader: Option<NodeId>,
+    /// True if this node is in touch with a majority, itself or through the leader.
     pub quorum: bool,
     pub term: u64,
     /// Index of the last log entry applied here; 0 before the first.
     pub applied: u64,
+    /// Index of the last log entry that this node knows to be committed.
     pub committed: u64,
     pub members: BTreeMap<NodeId, MemberStatus>,
 }
@@ -132,6 +148,7 @@ pub struct RaftStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     pub name: String,
+    /// The address at which other nodes reach the member.
     pub peer: String,
     pub role: Role,
     /// Log entries that the member lacks, if this node leads.
@@ -173,7 +190,7 @@ pub struct RaftInsight {
     pub membership_index: Option<u64>,
     /// The number of snapshots that this process has sent to followers.
     pub snapshots_sent: u64,
-    /// The number of handovers that this process has begun.
+    /// The number of leadership transfers that this process has begun.
     pub handovers: u64,
     /// The bytes of the log entries in memory.
     pub log_bytes: usize,
@@ -188,9 +205,10 @@ pub struct RaftNode {
     pub(super) disk_fault: DiskFaultSwitch,
     /// The background tasks, which [`stop`](Self::stop) aborts.
     pub(super) tasks: Vec<AbortHandle>,
-    /// Signals that the log has closed its files.
+    /// Fires once the log has closed its files.
     pub(super) log_closed: CloseSignal,
     pub(super) snapshots: Arc<SnapshotStore>,
+    /// Fires once the snapshot store has closed its files.
     pub(super) snapshots_closed: Option<CloseSignal>,
     /// A permit for each backup that may be in progress.
     pub(super) backup_permits: Arc<Semaphore>,
@@ -337,8 +355,8 @@ impl RaftNode {
         self.disk_fault.set(fault);
     }
 
-    /// Returns the voters of each configuration in the last membership of this node's log, applied
-    /// or not.
+    /// Returns the voters of the last membership in this node's log, applied or not. There is one
+    /// set, or two during joint consensus.
     pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
         let metrics = self.handles.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -424,7 +442,8 @@ impl RaftNode {
         let cluster = self.handles.transport.identity().cluster.clone();
         let at = UnixMillis(self.handles.env.clock.wall_ms());
 
-        // The permit moves to the thread, which keeps running if this request times out.
+        // Preparing the backup is blocking work. The permit moves to that thread, which keeps
+        // running if this request times out.
         let env = self.handles.env.clone();
         let drafting = env.spawn_blocking(move || {
             BackupDraft::new(RELEASE, &cluster, table, term, at).map(|draft| (draft, permit))
@@ -505,8 +524,9 @@ pub fn openraft_config(
         enable_elect: false,
         enable_leader_restore: Some(false),
 
-        // These times therefore only set the timeouts of a heartbeat and of a vote request, and
-        // the leader lease. The range has one value, so that a simulation is deterministic.
+        // With the timers off, these times only set the timeouts of a heartbeat and of a vote
+        // request, and the leader lease. openraft draws its election timeout at random from
+        // `min..max`, so the range has one value, which keeps a simulation deterministic.
         heartbeat_interval: ms(timing.election_max * 3 / 2),
         election_timeout_min: ms(timing.election_limit()),
         election_timeout_max: ms(timing.election_limit()) + 1,
@@ -514,8 +534,8 @@ pub fn openraft_config(
         max_payload_entries: 1024,
         install_snapshot_timeout: 10_000,
 
-        // The trimmer alone decides on snapshots and purges. openraft's own policy would replace a
-        // purge that is still waiting for a follower with a shorter one.
+        // Only `storage/trim.rs` decides when to take a snapshot and purge the log. openraft's own
+        // policy would replace a purge that is still waiting for a follower with a shorter one.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
@@ -529,8 +549,8 @@ pub async fn end_node_when_raft_fails(
     mut role_changes: watch::Receiver<()>,
     Env { fatal, .. }: Env,
 ) {
-    // This channel closes when openraft's task exits. The metrics would wake this task at every
-    // step.
+    // This channel closes when openraft's task exits. So does the channel of the metrics, but that
+    // one would wake this task whenever Raft does anything.
     while role_changes.changed().await.is_ok() {}
 
     match raft.metrics().borrow_watched().running_state.clone() {

@@ -1,14 +1,23 @@
 //! A proposal is a [`LogCommand`] in its encoded form.
 //!
-//! A command is encoded once, by the node that received it. On the way to the log it is weighed,
-//! routed and merged with other commands by looking only at its first bytes:
+//! A command is encoded once, by the node that received it, and the same bytes end up in the log:
 //!
 //! ```text
 //! LOG_COMMAND_VERSION | variant tag | the variant's fields in postcard
 //! ```
 //!
-//! postcard writes fields one after another without names, an `Option` as 0 or as 1 and its value,
-//! and a list as its length and its items.
+//! On the way, the leader validates the proposals that peers have forwarded. It also merges the
+//! commands of different clients, so that they share one log entry. postcard writes fields one
+//! after another without names, an `Option` as 0 or as 1 and its value, and a list as its length
+//! and its items. So merging only has to copy bytes:
+//!
+//! ```text
+//! Command(A)      4 | 0 | A
+//! Command(B)      4 | 0 | B
+//! Batch([A, B])   4 | 1 | 2 | A | B
+//! ```
+//!
+//! Some messages in this file call a log command a "step".
 
 use std::fmt;
 
@@ -23,7 +32,7 @@ use crate::raft::log_command::{LogCommand, LogCommandKind};
 /// Maximum length of an encoded log command. A batch from the largest request body (1 MiB) always
 /// fits.
 pub const LOG_COMMAND_LEN_MAX: usize = 2 * 1024 * 1024;
-/// The length that most single commands do not exceed.
+/// The initial capacity of the buffer for encoding. It fits most single commands.
 const LOG_COMMAND_LEN_USUAL: usize = 128;
 
 /// The maximum total [`weight`](Proposal::weight) of the commands from different clients that share
@@ -113,7 +122,7 @@ impl Proposal {
             }
         }
 
-        // Parsing has validated the strings, but no type enforces these two limits of the API.
+        // Parsing has validated the strings, but no type limits the length of a batch or the TTL.
         let commands = log_command.commands();
         if commands.len() > BATCH_LEN_MAX {
             return Err("the batch has too many commands".to_owned());
@@ -136,12 +145,14 @@ impl Proposal {
         }
     }
 
-    /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`].
+    /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`]. The weight grows with
+    /// the length, so that one limit bounds both the number and the bytes of merged commands.
     pub fn weight(&self) -> usize {
         1 + self.0.len() / BYTES_PER_WEIGHT
     }
 
-    /// Returns whether small commands may overtake this one on its way to the log (protocol C17).
+    /// Returns whether the proposal is longer than [`SMALL_COMMAND_BYTES`], so that small commands
+    /// may overtake it on its way to the log (protocol C17).
     pub fn is_large(&self) -> bool {
         self.0.len() > SMALL_COMMAND_BYTES
     }
@@ -258,7 +269,7 @@ impl Proposal {
 struct SingleCommand<'a> {
     /// The kind of batch that applies the command by the same rules.
     batch_kind: LogCommandKind,
-    /// The `by` field as such a batch encodes it. Empty if the batch has no such field.
+    /// The encoded `by` field of `batch_kind`. Empty if that kind has no such field.
     credential: &'a [u8],
     /// The encoded [`Command`].
     command: &'a [u8],

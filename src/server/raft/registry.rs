@@ -1,8 +1,17 @@
-//! Implements the `Registry` trait for `cp`, by handing each request to the part that serves it.
+//! Implements the `Registry` trait for `cp`: the entry point for every client request to this mode.
 //!
-//! A write takes this path: [`Registry::execute`] encodes it, and the [`Router`] gets it to the
-//! leader. There, the [`LeaderService`] admits it and writes it to the log. A read is served by
-//! this node, once the node has caught up with the leader.
+//! Any node accepts any request, but only the leader can write to the log or renew a lease. So each
+//! request is handed to the part that can serve it:
+//!
+//! ```text
+//! request             path
+//! write, batch        Router -> the leader's LeaderService -> log -> table
+//! keep-alive          Router -> the leader's LeaderService -> lease timers
+//! linearizable read   wait until this node has caught up, then read its table
+//! stale read          read this node's table immediately
+//! watch               this node's RevisionHistory
+//! membership change   MembershipChanger, if this node leads
+//! ```
 //!
 //! The futures of rare paths are boxed. A future is as large as its largest path, and each request
 //! would have to allocate and copy that much.
@@ -38,10 +47,10 @@ use crate::registry::{
     WatchFailure, WatchStream,
 };
 
-/// The staleness of a node that has not caught up since it started: more than any client accepts.
+/// The staleness that a node reports if it has not caught up since it started: about 25 days.
 const STALENESS_UNKNOWN_MS: u64 = i32::MAX as u64;
 
-/// One node's side of the `cp` registry.
+/// The `cp` registry as one node offers it to clients.
 pub struct RaftRegistry {
     // The parts that serve requests.
     router: Router,
@@ -49,6 +58,7 @@ pub struct RaftRegistry {
     leader: Arc<LeaderService>,
     changer: Arc<MembershipChanger>,
 
+    // This node and its state.
     node: NodeId,
     view: StateView,
     log: LogStore,
@@ -84,7 +94,7 @@ impl Registry for RaftRegistry {
         Mode::Cp
     }
 
-    /// Returns a decimal number that is random, so that two nodes do not choose the same one.
+    /// Returns a random decimal number, so that two nodes are unlikely to choose the same id.
     fn new_lease_id(&self) -> Option<LeaseId> {
         Some(self.env.random().to_string().parse().expect("digits make an id"))
     }
@@ -108,8 +118,9 @@ impl Registry for RaftRegistry {
             return Err(unknown_outcome("a command had no outcome"));
         };
 
-        // A long lease is deleted over several log entries, and the response follows the last one
-        // (protocol C5). A lease that had already ended may still be in the middle of that.
+        // A large lease is deleted over several log entries, and its revocation gets a response
+        // only after the last one (protocol C5). A retry finds that the lease has already ended,
+        // but must wait too, because the deletion may still be in progress.
         let is_large = matches!(log_command, LogCommand::Revoke { .. });
         let had_ended = outcome == Outcome::Ended(DeleteOutcome::Before);
         if let Some(lease) = revoked
@@ -193,7 +204,7 @@ impl Registry for RaftRegistry {
         mut request: KeepAlive,
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
-        // This mode has no conflict records.
+        // `seen` refers to conflict records, which only `ap` has, so it need not be forwarded.
         request.seen.clear();
 
         match self.execute_at_leader(ForwardRequest::KeepAlive(request), call).await? {
@@ -320,7 +331,8 @@ impl RaftRegistry {
         self.router.catch_up(call)
     }
 
-    /// Returns how old this node's state may be. Fails if the node must not serve stale reads.
+    /// Returns this node's staleness: the age of the last commit index that it has received and
+    /// applied. Fails if the node must not serve stale reads.
     fn staleness_ms(&self) -> Result<u64, FailureReason> {
         if let Some(reason) = self.view.failure() {
             return Err(FailureReason::Internal(reason));
@@ -342,8 +354,8 @@ impl RaftRegistry {
         self.log.recovery().is_none_or(|index| state.next_index() > index)
     }
 
-    /// Asks the leader for a lease's remaining TTL, and waits until this node has applied the
-    /// leader's read index. Returns `None` if the lease does not exist.
+    /// Asks the leader for a lease's remaining TTL, and waits until this node has applied the log
+    /// as far as the leader's response requires. Returns `None` if the lease does not exist.
     async fn lease_time_left(
         &self,
         lease: &LeaseId,
@@ -366,8 +378,8 @@ impl RaftRegistry {
 
 /// Changes of the cluster.
 impl RaftRegistry {
-    /// Makes a change. Only a leadership transfer is forwarded to the leader. For a membership
-    /// change, the client must contact the leader directly.
+    /// Changes the membership, or transfers the leadership. Only a transfer is forwarded to the
+    /// leader. For a membership change, the client must contact the leader directly.
     pub async fn change(
         &self,
         change: MembershipChange,
@@ -420,7 +432,8 @@ impl RaftRegistry {
         bytes
     }
 
-    /// Returns the name and the value of everything that is zero while no request is in progress.
+    /// Returns named counts of what requests hold. All must be zero while no request is in
+    /// progress.
     pub(super) fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
         let mut resources = self.leader.resources_in_use();
         resources.push(("requests and permits of the forwarder", self.router.queued()));

@@ -1,4 +1,10 @@
-//! The start of a `cp` node: it opens its data, starts openraft, and spawns its tasks.
+//! Starts a `cp` node, and connects its parts. [`start_node`] takes these steps:
+//!
+//! - [`open_storage`] opens the log and the snapshots in the data directory.
+//! - [`start_consensus`] starts openraft, which restores the table from the snapshot and the log.
+//! - [`build_parts`] builds the objects that serve clients and change the membership.
+//! - [`serve_peers`] and [`spawn_maintenance`] spawn the background tasks.
+//! - In a new cluster, one node [`bootstrap`]s: it writes the first membership to its empty log.
 
 use std::error::Error;
 use std::io;
@@ -57,7 +63,7 @@ pub fn start(
     config: RaftConfig,
     transport: PeerTransport,
 ) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
-    // Boxed, so that it is compiled in this crate alone, and not again in the tests.
+    // The future is boxed so that it is compiled once, in this crate, and not again in the tests.
     Box::pin(start_node(config, transport))
 }
 
@@ -80,10 +86,11 @@ async fn start_node(
 
     let handles = start_consensus(&config, transport, log, &snapshots).await?;
 
-    // Watches end when this channel closes.
+    // This channel tells watches whether there is a leader. They end when it closes.
     let leader_status = watch::Sender::new(LeaderStatus::default());
     let parts = build_parts(&config, &handles, leader_status.subscribe());
 
+    // The trimmer takes snapshots and purges the log, and measures the disk for that.
     let trimmer = Trimmer {
         raft: handles.raft.clone(),
         log: handles.log.clone(),
@@ -96,7 +103,9 @@ async fn start_node(
         bugs: config.bugs,
         slow_followers: handles.slow_followers.clone(),
     };
-    // Admission needs the capacity of the disk before the first command arrives.
+
+    // The leader admits only commands that fit on disk, so it must know the disk's capacity before
+    // the first command arrives.
     trimmer.measure_disk().await;
 
     let mut tasks = vec![
@@ -132,6 +141,9 @@ struct Storage {
 }
 
 /// Opens the log and the snapshots, and creates them in a new data directory.
+///
+/// A directory is *claimed* once it has a file that names its cluster and node. If a claimed
+/// directory lacks a database, data was lost, and the node must not start with an empty one.
 async fn open_storage(
     config: &RaftConfig,
     transport: &PeerTransport,
@@ -167,8 +179,8 @@ async fn open_storage(
         )?;
         snapshots.check_log(&log)?;
 
-        // The directory is claimed last, because the databases of a claimed directory must exist.
-        // After a crash before this point, the next start can still create them.
+        // Claim the directory last. After a crash before this point, the next start may still
+        // create the databases.
         if !is_claimed {
             owner.claim(&*env.disk, &data).map_err(unusable)?;
         }
@@ -240,8 +252,8 @@ fn explain_start_error<E: Error>(
     }
 }
 
-/// The parts that the node and its tasks share. Each refers only to those above it, so there is no
-/// reference cycle.
+/// The parts that the node and its tasks share. Each refers only to parts that are listed before
+/// it, so there is no reference cycle.
 struct Parts {
     router: Router,
     health: Arc<MemberHealth>,
@@ -372,6 +384,7 @@ async fn bootstrap(raft: Raft, config: RaftConfig) {
         Ok(()) => {}
         // The log was already initialised before a crash.
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+        // Raft has stopped. If it has failed, `end_node_when_raft_fails` reports that.
         Err(RaftError::Fatal(_)) => {}
         Err(RaftError::APIError(e)) => {
             (config.env.fatal)(&format!("this server cannot bootstrap with its members: {e}"));

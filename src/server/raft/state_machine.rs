@@ -1,9 +1,19 @@
-//! The replicated table: applies the log, and publishes the state for readers.
+//! Connects the table to openraft: applies committed log entries, publishes the result to readers,
+//! and builds and installs snapshots.
 //!
-//! A single task applies entries. After each batch it publishes a clone of the table, which is
-//! cheap because clones share structure. Readers load the latest state without waiting, and may
-//! keep it as long as they like. Changes are appended to a feed, in which events are numbered by
-//! revision.
+//! Reads must not wait for writes, and must not see half of a write. So a single task applies
+//! entries to a private table, and publishes a clone of it after each *batch* of entries. Clones
+//! share memory, so that is cheap. Readers load the latest clone, and may keep it as long as they
+//! like.
+//!
+//! ```text
+//! openraft --entries--> StateMachine --clone of the table--> StateView --> reads
+//!                            |-------change sets-----------> Feed -------> watches
+//!                            |-------lease events----------> LeaseClock
+//!                            +-------results---------------> waiting clients
+//! ```
+//!
+//! A snapshot is one more clone of the table, which [`SnapshotBuilder`] writes in the background.
 
 use std::io;
 use std::sync::Arc;
@@ -29,20 +39,22 @@ use crate::raft::table::{Events, Table};
 /// The handle of openraft, which owns the state machine.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// Limits of a batch: entries, and bytes of entries. Readers and clients see a batch once all of it
-/// is applied.
+/// Maximum number of log entries in a batch. Readers and clients see a batch once all of it is
+/// applied.
 const APPLY_BATCH_LEN_MAX: usize = 512;
+/// A batch also ends once its entries have reached this many bytes.
 const APPLY_BATCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// The table as of one log entry.
 #[derive(Clone, Default)]
 pub struct PublishedState {
     pub table: Table,
+    /// The last log entry that was applied, or `None` before the first.
     pub applied: Option<LogId>,
 }
 
 impl PublishedState {
-    /// Returns the term of the last applied entry.
+    /// Returns the term of the last applied entry, or 0 before the first.
     pub fn applied_term(&self) -> u64 {
         self.applied.map_or(0, |applied| applied.committed_leader_id().term)
     }
@@ -94,8 +106,8 @@ impl StateView {
         applied.map(drop).map_err(|_| FailureReason::stopping())
     }
 
-    /// Requests one snapshot at the next opportunity, even if the current one is being sent to a
-    /// peer. `false` withdraws the request.
+    /// Lets the next attempt to build a snapshot go ahead even if the current snapshot is being
+    /// sent to a peer. This does not trigger an attempt. `false` withdraws the permission.
     pub fn want_snapshot(&self, wanted: bool) {
         self.snapshot_wanted.store(wanted, Ordering::Relaxed);
     }
@@ -144,15 +156,16 @@ pub struct StateMachine {
     snapshot_wanted: Arc<AtomicBool>,
     /// The reason why the next entry cannot be applied.
     failure: watch::Sender<Option<String>>,
-    /// First index that is not on this node's disk, if applying has to wait for the disk.
+    /// The first log index that is not yet on this node's disk. With `None`, entries are applied
+    /// without waiting for the disk.
     durable: Option<watch::Receiver<u64>>,
 }
 
 impl StateMachine {
     /// Returns a state machine with an empty table, and its view. Changes are appended to `events`.
     ///
-    /// With `durable`, only entries on this node's disk are applied, so that a restarted node can
-    /// tell from its log what its readers may have seen.
+    /// With `durable`, an entry is applied only once it is on this node's disk. After a restart,
+    /// the log then contains everything that readers may have seen.
     pub fn new(
         snapshots: Arc<SnapshotStore>,
         durable: Option<watch::Receiver<u64>>,
@@ -343,11 +356,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .current()
             .is_some_and(|current| current.meta.last_log_id == self.applied);
 
-        // openraft never sets `force`, not even when a snapshot is triggered explicitly. That is
-        // why `snapshot_wanted` exists.
+        // openraft never sets `force`, not even when a snapshot is triggered explicitly. So a
+        // caller that needs a snapshot despite a transfer sets `snapshot_wanted`.
         if !force {
-            // A request may arrive just after the snapshot was built, and openraft does not filter
-            // it out.
+            // A snapshot may be triggered just after one was built, and openraft does not filter
+            // that out.
             if is_up_to_date {
                 return None;
             }

@@ -1,4 +1,21 @@
-//! The types that openraft works with: log entries, members, memberships and snapshots.
+//! The types that openraft is instantiated with, and the cluster's [`Membership`].
+//!
+//! openraft's membership lists the current members: *voters*, which form majorities, and
+//! *learners*, which only receive the log. It forgets a node that was removed, but we must remember
+//! that node, so that its id is never used again. [`Membership`] derives the removed nodes from the
+//! sequence of memberships in the log. For example, node 4 joins and then node 3 is removed:
+//!
+//! ```text
+//! voters                 learners   removed
+//! {1,2,3}                4
+//! {1,2,3} and {1,2,3,4}                       joint consensus
+//! {1,2,3,4}
+//! {1,2,3,4} and {1,2,4}                       joint consensus
+//! {1,2,4}                           3
+//! ```
+//!
+//! In *joint consensus*, the old and the new set of voters must both agree (section 6 of the Raft
+//! paper).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +29,7 @@ use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::log_command::CommandResult;
 use crate::raft::proposal::Proposal;
 
-/// The numbers at the end of a node's name that may become its id.
+/// The range in which the number at the end of a node's name, as in `db-4`, may become its id.
 const NAME_SUFFIX_IDS: Range<NodeId> = 1..1_000;
 
 openraft::declare_raft_types!(
@@ -32,7 +49,8 @@ pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 
 impl ClusterMember {
-    /// Returns a permanent learner that is named after its address.
+    /// Returns a member that is named after its address. If it is added as a learner, the leader
+    /// does not promote it automatically.
     pub fn new(addr: impl Into<String>) -> Self {
         let addr = addr.into();
         Self { name: addr.clone(), addr, disk: 0, stays_learner: true, version: PROTOCOL_VERSION }
@@ -45,7 +63,8 @@ impl fmt::Display for ClusterMember {
     }
 }
 
-/// Returns the cluster version, which every member records, or 0 if there are no members.
+/// Returns the cluster version, or 0 if there are no members. This is the protocol version that all
+/// members have agreed to use, and each member's record has a copy of it.
 pub fn version_of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a ClusterMember)>) -> u16 {
     members.into_iter().map(|(_, member)| member.version).max().unwrap_or(0)
 }
@@ -59,9 +78,6 @@ pub type RemovedNodes = BTreeSet<NodeId>;
 ///   for two different nodes (protocol C12).
 /// - The cluster version never falls, because the log may already contain entries that need it
 ///   (protocol V2).
-///
-/// A change of the voters passes through joint consensus, in which the old and the new set of
-/// voters must both agree (section 6 of the Raft paper).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// openraft's membership, with the id of the log entry that contains it.

@@ -1,5 +1,19 @@
-//! Accounts for the memory that each lease and each credential uses (protocol M2). This is derived
-//! from the rest of the table, so snapshots do not store it.
+//! Tracks how much of the table's memory each credential uses (protocol M2).
+//!
+//! Tenants share one table, and one tenant that leaks entries must not fill it for all. So each
+//! live lease and its entries are *charged* to the credential that created the lease: their
+//! estimated bytes are added to its total. The leader reads these totals before it admits a
+//! command. Entries without a lease are charged to no credential.
+//!
+//! ```text
+//! web creates lease L          web pays for L
+//! job is registered with L     web pays for L and job
+//! job moves to a lease of db   web pays for L, and db pays for job
+//! L expires                    web pays nothing
+//! ```
+//!
+//! The totals are updated with each change. Snapshots do not store them, because they can be
+//! recomputed from the rest of the table.
 
 use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Page};
 
@@ -7,9 +21,9 @@ use super::Table;
 use super::packed::PackedMap;
 use crate::limits::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
 
-/// The approximate size of a row without its strings: for an entry, for its binding to a lease, for
-/// a lease, and for a group.
+/// The approximate size of each kind of row, without its strings.
 const ENTRY_ROW_BYTES: usize = 24;
+/// A binding is the record by which a lease lists one of its entries.
 const BINDING_ROW_BYTES: usize = 36;
 const LEASE_ROW_BYTES: usize = 36;
 const GROUP_ROW_BYTES: usize = 9;
@@ -25,17 +39,18 @@ pub(super) fn with_overhead(row_bytes: usize) -> usize {
     row_bytes + row_bytes / ROW_BYTES_PER_OVERHEAD_BYTE
 }
 
-/// The sizes of the live leases with their entries.
+/// The bytes that are charged for the live leases and their entries.
 ///
 /// Invariants between log commands:
-/// - The ledger charges each credential for exactly its live leases and their entries. An ending
-///   lease costs nothing, although its entries still have rows.
+/// - Each credential is charged for exactly its live leases and their entries. A lease that has
+///   ended costs nothing, even if some of its entries still await deletion.
 /// - The charges equal [`Table::recompute_charges`]. Otherwise a leader that was restored from a
 ///   snapshot would enforce other limits than one that has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Charges {
     /// The bytes of the entries, by the number of their lease. Leases without entries are absent.
     entry_bytes: PackedMap<u64, usize>,
+    /// The number of leases and the bytes of each credential.
     ledger: LeaseLedger,
 }
 
@@ -97,6 +112,7 @@ impl Table {
                 (previous.as_deref(), Some(entry))
             }
             Change::Joined { entry } => (None, Some(entry)),
+            // `Given` means that a client has deleted this one entry.
             Change::Ended { entry, reason: EndReason::Given }
             | Change::Left { entry, reason: EndReason::Given } => (Some(entry), None),
             // For any other reason, the entry's charge was removed together with its lease.
@@ -104,7 +120,7 @@ impl Table {
             Change::LeaseExpired { .. } | Change::Conflict { .. } => (None, None),
         };
 
-        // The two entries may have different leases, and so different credentials.
+        // The old and the new entry may have different leases, and so different credentials.
         if let Some(old) = old {
             self.adjust_lease_charge(old, |bytes| bytes - size_of_entry(old));
         }
@@ -166,6 +182,7 @@ impl SizedTable for Table {
         with_overhead(LEASE_ROW_BYTES + 2 * id_len + credential_len)
     }
 
+    /// Returns 0, because `entry_bytes` already includes the row of the group.
     fn new_group_bytes(&self, _: &Holder) -> usize {
         0
     }

@@ -1,4 +1,16 @@
-//! Joining and leaving groups.
+//! Joining and leaving groups, and the encoding of groups in a snapshot.
+//!
+//! A group is a set of members, such as the instances of a service. It needs no creation: it
+//! appears with its first member, and disappears with its last. Unlike a name, a membership has no
+//! owner to compete for. A second join of the same member updates its metadata and lease, and keeps
+//! its fencing token.
+//!
+//! In memory, all memberships are in one sorted map. A snapshot nests them by group:
+//!
+//! ```text
+//! memory:    (db, a) -> grant, (db, b) -> grant, (web, a) -> grant
+//! snapshot:  { db: { a: grant, b: grant }, web: { a: grant } }
+//! ```
 
 use std::fmt;
 
@@ -13,15 +25,12 @@ use super::leases::Key;
 use super::packed::{EntryReader, PackedBuilder, PackedMap, group_prefix};
 use super::{Events, Grant, NoSuchGrant, Table};
 
-/// Every group with its members.
-///
-/// `sizes` counts the rows of `members`, including those of ending leases, so that a list of groups
-/// need not read the members. A snapshot does not store the counts separately, so a decoded count
-/// is always right.
+/// Every group with its members, including the hidden members of ending leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Groups {
     members: PackedMap<(Group, Member), Grant>,
-    /// The number of members of each group. A group exists while it has members.
+    /// The number of members of each group, so that a list of groups need not read the members. It
+    /// is counted again when a snapshot is decoded.
     sizes: PackedMap<Group, u64>,
 }
 
@@ -44,6 +53,7 @@ impl Groups {
         self.members.page(&group_prefix(group), page).map(|((_, member), grant)| (member, grant))
     }
 
+    /// Returns the memberships of all groups.
     pub fn all(&self) -> impl Iterator<Item = (Group, Member, Grant)> {
         self.members.iter().map(|((group, member), grant)| (group, member, grant))
     }
@@ -115,7 +125,7 @@ impl Table {
         }
     }
 
-    /// Adds a member that clients do not see in the group.
+    /// Adds a member that is absent from the group, or is hidden because its lease is ending.
     fn add_member(
         &mut self,
         group: &Group,
@@ -246,7 +256,7 @@ impl<'de> Deserialize<'de> for Groups {
     }
 }
 
-/// A reader of groups, which counts the members of each.
+/// A serde visitor that decodes groups, and counts the members of each.
 struct GroupsVisitor;
 
 impl<'de> Visitor<'de> for GroupsVisitor {

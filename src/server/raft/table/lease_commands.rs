@@ -1,4 +1,21 @@
-//! Creating, revoking and expiring leases.
+//! Creating, revoking and expiring leases (protocol C5), and the views of leases that keep-alives
+//! and the leader's timers need.
+//!
+//! When a lease ends, its entries are *released*, which means deleted. Usually one log command does
+//! both. A *large* lease has more than [`EXPIRE_RELEASES_MAX`] entries, and releasing them in one
+//! step would hold up all other commands. So a lease with 25,000 entries is revoked like this:
+//!
+//! ```text
+//! log command   effect
+//! Revoke        the lease is *ending*: clients no longer see it or its entries
+//! Release       10,000 entries are released
+//! Release       10,000 entries are released
+//! Release       5,000 entries are released, and the lease is gone
+//! ```
+//!
+//! An expiry takes the same steps, except that its first `Release` also ends the lease. Other
+//! commands may run between the steps. They may take over a hidden name, or create a new lease with
+//! the same id, so `Release` identifies a lease by its *number*: the revision that created it.
 
 use quorate_api::{
     Change, CredentialName, DeleteOutcome, EndReason, KeepAliveReply, LeaseId, LeaseInfo, Outcome,
@@ -37,7 +54,7 @@ impl Table {
             None => self.unused_lease_id(),
         };
 
-        // A live lease with the same terms makes the command a retry, which must succeed.
+        // If a live lease has the same id, TTL and credential, this is a retry, which must succeed.
         if let Some(live) = self.leases.get(&lease) {
             if live.ttl_ms == ttl_ms && live.credential.as_ref() == credential {
                 return Outcome::LeaseHeld { lease, ttl_ms };
@@ -111,7 +128,9 @@ impl Table {
     fn end_lease_immediately(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
         let mut changes = self.remove_lease(number, reason, events);
 
-        // A large lease takes several revisions, so that the size of a change set stays bounded.
+        // The lease may be large even here, for example if it grew after the log command was
+        // proposed. It then takes several revisions, so that the size of a change set stays
+        // bounded.
         let all_keys = self.leases.release(number, usize::MAX);
         for (index, key) in all_keys.iter().enumerate() {
             if index > 0 && index.is_multiple_of(RELEASES_PER_EVENT_MAX) {
@@ -142,7 +161,8 @@ impl Table {
         }
     }
 
-    /// Ends a live lease whose entries are released by later log commands.
+    /// Turns a live lease into an ending one. Returns the first changes of the next revision, which
+    /// the caller must add.
     fn end_lease_gradually(
         &mut self,
         number: u64,
@@ -180,7 +200,7 @@ impl Table {
         }
     }
 
-    /// Releases this entry ahead of its turn if its lease is ending, to make room for a new grant.
+    /// Releases this entry now if its lease is ending, so that a new grant can take its key.
     pub(super) fn release_if_ending(&mut self, key: &Key) -> Option<Change> {
         let reason = self.leases.unbind_from_ending(key)?;
         self.end_entry(key, reason)
@@ -202,7 +222,8 @@ impl Table {
         &self.leases.ending
     }
 
-    /// Returns a live lease if this credential may renew it.
+    /// Returns the lease if it is live and was created by the credential `by`. With `None`, any
+    /// live lease is returned.
     pub fn renewable(
         &self,
         lease: &LeaseId,
@@ -215,7 +236,8 @@ impl Table {
         }
     }
 
-    /// Returns the response to a keep-alive of a live lease that asks about these fencing tokens.
+    /// Returns the response to a keep-alive of a live lease. `tokens` are the fencing tokens that
+    /// the client asks about, and the response lists those that the lease does not have.
     pub fn keep_alive_reply(&self, lease: &LeaseFacts, tokens: &[Token]) -> KeepAliveReply {
         let ended =
             tokens.iter().copied().filter(|token| !self.leases.has_token(lease.number, token));

@@ -1,10 +1,21 @@
-//! Leases, and the entries that are bound to them (protocol C5). A lease has *ended* once it has
-//! expired or was revoked.
+//! The leases of the table, and the indexes that lead from a lease to its entries. The commands
+//! that change them are in [`lease_commands`](super::lease_commands).
 //!
-//! The *number* of a lease is the revision that created it. A lease with very many entries ends
-//! over several log commands. The first log command hides the lease and its entries from clients,
-//! and later log commands release the entries. Such a lease is *ending* in between. Its id is free
-//! for a new lease, so only the number identifies a lease.
+//! A lease has an *id*, by which clients know it, and a *number*, which is the revision that
+//! created it. An id can be used again once its lease has ended, but a number cannot. A *binding*
+//! records that an entry belongs to the lease with some number.
+//!
+//! ```text
+//! live ----------------------------------> ended ---> forgotten
+//!   |                                        ^
+//!   +--> ending (only a large lease) --------+
+//! ```
+//!
+//! A lease is *live* until it expires or is revoked. Usually its entries are deleted, or
+//! *released*, in that same log command. A large lease is *ending* until later log commands have
+//! released all its entries, and clients already treat it as ended. The ids of recently ended
+//! leases are remembered, so that a client learns that its lease has expired, and not merely that
+//! it is unknown.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,11 +32,11 @@ use crate::raft::log_command::EXPIRE_RELEASES_MAX;
 
 /// How many ended leases the table remembers, to tell them from leases that never existed.
 pub const ENDED_KEPT_MAX: usize = 100_000;
-/// Maximum size of the ids and revisions of ended leases. Clients cannot free this memory, so it is
-/// not charged to any share.
+/// Maximum bytes of the ids and revisions of ended leases. Clients cannot free this memory, so it
+/// counts towards no credential's limit.
 const ENDED_BYTES_MAX: usize = 4 << 20;
 
-/// The leases, and the indexes that lead from a lease to its entries.
+/// All leases that are live, ending or recently ended.
 ///
 /// Invariants between log commands, which [`Leases::check`] verifies:
 /// - `ids` is the inverse of `live`. The leader expires leases by number, so that a late expiry
@@ -33,7 +44,7 @@ const ENDED_BYTES_MAX: usize = 4 << 20;
 /// - Each row of `bound` belongs to a lease that is either live or ending. Otherwise nothing would
 ///   ever release the entry.
 /// - `tokens` has one row for each row of `bound`, and a live lease has their count and digest. A
-///   keep-alive reports lost entries from these, without reading the entries.
+///   keep-alive uses the tokens and the digest to report lost entries, without reading any entry.
 /// - `ended_at` is the inverse of `ended`, and no live lease is in either. Every replica forgets
 ///   the same leases first, and so rejects a command for the same reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,15 +52,15 @@ pub(super) struct Leases {
     live: PackedMap<LeaseId, Lease>,
     /// The ids of the live leases, by number.
     ids: PackedMap<u64, LeaseId>,
-    /// The entries of all leases, by lease number. `None` is never stored. It sorts before all keys
-    /// of a lease, and so serves as the start of a range.
+    /// The bindings, as pairs of a lease number and an entry's key. A `None` key is never stored.
+    /// It sorts before all keys of a lease, and so serves as the start of a range.
     #[serde(with = "super::packed::keys")]
     bound: PackedMap<(u64, Option<Key>), ()>,
     /// The lease number of each bound entry, by the entry's fencing token.
     tokens: PackedMap<u64, u64>,
     /// Ended leases, with the revision at which each ended.
     ended: PackedMap<LeaseId, u64>,
-    /// The same leases, by that revision.
+    /// The ids of the ended leases by the revision at which each ended, and so oldest first.
     ended_at: PackedMap<u64, LeaseId>,
     pub ending: EndingLeases,
 }
@@ -76,7 +87,8 @@ impl Lease {
         LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
     }
 
-    /// Returns whether a credential may renew or revoke the lease. `None` may change any lease.
+    /// Returns whether a client may renew or revoke the lease. If `by` is a credential, it must be
+    /// the one that created the lease. `None` means that the client is not restricted.
     pub fn may_change(&self, by: Option<&CredentialName>) -> bool {
         by.is_none() || self.credential.as_ref() == by
     }
@@ -168,7 +180,7 @@ pub struct LeaseFacts {
 }
 
 impl LeaseFacts {
-    /// Returns whether the lease has more entries than one log command may release.
+    /// Returns whether the lease is large: it has more entries than one log command may release.
     pub fn is_long(&self) -> bool {
         self.entries > EXPIRE_RELEASES_MAX
     }
@@ -204,10 +216,12 @@ impl Leases {
         self.ids.get(&number)
     }
 
+    /// Returns the number of the live lease with this id.
     pub fn number(&self, lease: &LeaseId) -> Option<u64> {
         self.live.get(lease).map(|lease| lease.number)
     }
 
+    /// Returns whether a live lease has this number.
     pub fn has_number(&self, number: u64) -> bool {
         self.ids.contains_key(&number)
     }
@@ -223,7 +237,7 @@ impl Leases {
         id.as_ref() == Some(lease) && self.bound.contains_key(&(number, Some(key)))
     }
 
-    /// Returns whether a live lease has this entry.
+    /// Returns whether this entry is bound to the live lease with this id.
     pub fn binds(&self, lease: &LeaseId, key: Key) -> bool {
         self.number(lease).is_some_and(|number| self.bound.contains_key(&(number, Some(key))))
     }
@@ -282,7 +296,7 @@ impl Leases {
         let Some(id) = &grant.lease else { return };
         self.tokens.remove(&grant.token);
 
-        // A lease that ends is removed before its entries, and their bindings are already gone.
+        // If the grant is deleted because its lease has ended, the binding is already gone.
         let Some(mut lease) = self.live.get(id) else { return };
 
         // The live lease may be a newer one with the same id, which does not have this entry.
@@ -350,8 +364,8 @@ impl Leases {
         keys
     }
 
-    /// Returns whether a grant with this lease is visible to clients. If not, the lease has ended,
-    /// and a later log command will release the grant.
+    /// Returns whether clients may see an entry whose grant names this lease. They may not if the
+    /// lease is ending. `key` is a closure because the usual case does not need it.
     pub fn is_visible(&self, lease: Option<&LeaseId>, key: impl FnOnce() -> Key) -> bool {
         // Usually no lease is ending, and then the lease of every grant is live.
         if self.ending.is_empty() {
@@ -362,7 +376,7 @@ impl Leases {
         lease.is_none_or(|lease| self.binds(lease, key()))
     }
 
-    /// Unbinds this entry if it belongs to an ended lease, and returns why that lease ended.
+    /// Unbinds this entry if it belongs to an ending lease, and returns why that lease ended.
     pub fn unbind_from_ending(&mut self, key: &Key) -> Option<EndReason> {
         for (number, (_, reason)) in self.ending.0.iter() {
             if self.bound.remove(&(number, Some(key.clone()))).is_some() {

@@ -1,16 +1,28 @@
-//! The replicated table of `cp`. Every replica applies the same log commands in the same order, and
-//! computes the same outcomes.
+//! The table of `cp`: all names, groups and leases. It is Raft's state machine proper. Every
+//! replica applies the same log commands in the same order, and so computes the same outcomes.
 //!
-//! A clone is O(1) and shares memory: a snapshot is a clone, and readers never wait for a writer.
-//! Read in this order:
+//! An *entry* is a registered name or a membership in a group, and its stored form is a *grant*. An
+//! entry may be bound to a lease, and is then deleted when that lease expires or is revoked. The
+//! *revision* counts the changes. A grant's *fencing token* is the revision that created it, so a
+//! later owner of a name always has a greater token:
 //!
-//! - this file: log commands, grants, the changes that a log command reports, and the validation of
-//!   a received table
+//! ```text
+//! command                      outcome               revision
+//! create lease L               created               1
+//! register job for Alice, L    granted, token 2      2
+//! register job for Bob         rejected: name taken  2
+//! expire L                     Alice loses job       3
+//! register job for Bob         granted, token 4      4
+//! ```
+//!
+//! This file defines the table, dispatches log commands, and validates a table that was received.
+//! Then read:
+//!
 //! - [`names`], [`groups`]: registering and joining
-//! - [`leases`]: leases, and the entries that are bound to them
-//! - [`charges`]: the memory that each credential takes
+//! - [`lease_commands`], [`leases`]: creating and ending leases, and their indexes
+//! - [`charges`]: how much memory each credential uses
 //! - [`queries`]: read-only queries
-//! - [`packed`], [`rows`]: the maps that hold all this
+//! - [`packed`], [`rows`]: the maps that hold all this, and that make a clone of the table O(1)
 
 mod charges;
 mod groups;
@@ -48,26 +60,29 @@ const CHECKED_LEN_MAX: usize = 512;
 
 /// Names, groups and leases, and the revision that counts their changes.
 ///
-/// These invariants hold between log commands, and debug builds assert them:
-/// - Each revision has exactly one change set. Resuming a watch relies on that.
+/// A lease is *live* until it expires or is revoked, and has *ended* from then on. An ended lease
+/// is also *ending* while some of its entries still await deletion. Those entries are stored, but
+/// are not *visible* to clients.
+///
+/// These invariants hold between log commands. Debug builds assert them for small tables.
+/// - Each revision that a log command adds has exactly one change set. Resuming a watch relies on
+///   that.
 /// - For each grant, `token <= changed <= revision`. The next fencing token is therefore greater
 ///   than all earlier ones, which is what fences off a former owner.
 /// - A grant refers to a lease if and only if that lease, live or ending, lists the grant and its
 ///   fencing token. Otherwise a name would outlive its holder, or be deleted with another holder's
 ///   lease.
-/// - A live lease has the correct count and digest of its fencing tokens. A holder uses the digest
-///   to detect that it has lost an entry.
-/// - A lease is live or ended, never both. A group exists only while it has members.
-/// - The charges equal the result of recomputing them.
+/// - A group exists only while it has members.
+/// - The invariants of [`Leases`] and [`Charges`] hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredTable")]
 pub struct Table {
-    /// Incremented by every change. A grant's fencing token is the revision that created it, so
-    /// fencing tokens only increase.
+    /// The revision of the last change, or 0 before the first.
     revision: u64,
     names: PackedMap<Name, (Owner, Grant)>,
     groups: Groups,
     leases: Leases,
+    /// The memory use of each credential, which is derived from the other fields.
     #[serde(skip)]
     charges: Charges,
 }
@@ -88,15 +103,15 @@ impl From<StoredTable> for Table {
     }
 }
 
-/// One current grant of a name or membership.
+/// The stored form of an entry, without its key and its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Grant {
     meta: Meta,
     lease: Option<LeaseId>,
     /// The fencing token, which is the revision that created the grant.
     token: u64,
-    /// The fencing token of the grant that was handed over to this one. A retried handover still
-    /// presents that token.
+    /// If the previous owner handed the name over, that owner's fencing token. A retry of the
+    /// handover still presents it.
     superseded: Option<u64>,
     /// The revision of the last change.
     changed: u64,
@@ -122,7 +137,7 @@ impl Grant {
     }
 }
 
-/// The changes that log commands have made, in order.
+/// The output of applied log commands, in order, for watchers and for the lease timers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Events {
     /// One set for each revision, without gaps. A set is empty if no entry changed.
@@ -143,7 +158,8 @@ pub enum LeaseEvent {
     },
 }
 
-/// The error for a fencing token that was never issued.
+/// The error for a delete that can refer to no grant, current or past. Either its fencing token was
+/// never issued, or it has no token and the entry does not exist.
 struct NoSuchGrant;
 
 impl Table {
@@ -165,7 +181,8 @@ impl Table {
         with_overhead(self.names.bytes() + self.groups.bytes() + self.leases.bytes())
     }
 
-    /// Returns the visible entry of a holder's name or membership. A name may have another owner.
+    /// Returns the visible entry of a holder's name or membership. For a name, the holder's owner
+    /// is ignored, so the entry may belong to somebody else.
     pub fn entry_of(&self, holder: &Holder) -> Option<Entry> {
         match holder {
             Holder::Owner(name, _) => self.name(name),
@@ -173,14 +190,15 @@ impl Table {
         }
     }
 
-    /// Advances the revision, for a cluster that is restored from this table.
+    /// Advances the revision without reporting changes. A cluster that is restored from a backup
+    /// does this to get past the fencing tokens that were issued after the backup.
     pub fn skip_to(&mut self, revision: u64) {
         assert!(revision >= self.revision, "revisions never go back");
         self.revision = revision;
     }
 
-    /// Applies one log command, and returns the results of its commands in order. The leader's
-    /// internal log commands have no results.
+    /// Applies one log command, and returns the results of its client commands in order. `Expire`
+    /// and `Release` have no results.
     pub fn apply_log_command(
         &mut self,
         log_command: &LogCommand,
@@ -211,17 +229,19 @@ impl Table {
             | LogCommand::BatchBy { .. }
             | LogCommand::StrictBatch { .. } => self.apply_client_commands(log_command, events),
 
+            // Tests of upgrades use this variant. It behaves like `Command`.
             LogCommand::CommandOfNextVersion(..) => {
                 tracing::debug!("a step of the next version is applied");
                 self.apply_client_commands(log_command, events)
             }
 
+            // This variant is for large leases, whose entries are left to `Release` log commands.
             LogCommand::Revoke { lease, by } => {
                 let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, events);
                 vec![CommandResult { outcome, revision: self.revision }]
             }
 
-            // The leader proposes the last two by itself, so no client waits for a result.
+            // The leader itself proposes `Expire` and `Release`, so no client waits for a result.
             LogCommand::Expire { leases } => {
                 for number in leases {
                     self.expire(*number, events);
@@ -316,8 +336,8 @@ impl Table {
         }
     }
 
-    /// Decides whether a delete with this fencing token removes the current grant, or refers to a
-    /// grant that is already gone. Without a token, it refers to the current grant.
+    /// Decides whether a delete removes the current grant (`Now`), or refers to a grant that is
+    /// already gone (`Before`). A delete that presents no fencing token means the current grant.
     fn decide_delete(
         &self,
         current_token: Option<u64>,
@@ -338,8 +358,8 @@ impl Table {
         }
     }
 
-    /// Increments the revision, and reports these changes as its change set. Every change to the
-    /// table ends here, which keeps the charges and the watchers in step with the rows.
+    /// Increments the revision, and reports these changes as its change set. Every command that
+    /// changes an entry must call this, so that the charges and the watchers follow the change.
     fn add_revision(&mut self, changes: Vec<Change>, events: &mut Events) {
         for change in &changes {
             self.update_charges(change);
@@ -420,8 +440,8 @@ impl Table {
             return Err("two entries have the same fencing token");
         }
 
-        // Each leased grant has a binding of its own. If the numbers are equal, each binding has a
-        // grant too.
+        // The loop has shown that the leases list every leased grant. If the counts are equal, the
+        // leases list nothing else.
         if leased_len != self.leases.bound_len() {
             return Err("a lease refers to an entry that does not exist");
         }

@@ -1,4 +1,22 @@
 //! Registering and unregistering names.
+//!
+//! A name has at most one owner. What a registration does depends on who has the name now, and on
+//! the registration's [`Condition`]. *Own* means the same owner with the same lease.
+//!
+//! ```text
+//! condition      name is free   own name   somebody else's name
+//! Free           new grant      update     rejected
+//! Absent         new grant      rejected   rejected
+//! Present        rejected       update     new grant
+//! Takeover       new grant      new grant  new grant
+//! Token(t)       rejected       update*    new grant* (a handover)
+//! Unchanged(r)   rejected       update*    new grant*
+//!
+//! * only if the fencing token t or the revision r matches
+//! ```
+//!
+//! A new grant gets a new, greater fencing token. An update replaces the metadata and keeps the
+//! token, so a retry of a successful registration usually changes nothing.
 
 use quorate_api::{
     Change, Condition, DeleteOutcome, EndReason, Entry, Holder, Name, Outcome, Owner, Rejection,
@@ -22,8 +40,8 @@ impl Table {
         if is_visible { Some((owner, grant)) } else { None }
     }
 
-    /// Registers a name if the condition holds. A new owner or lease, or a takeover, gets the grant
-    /// `new` and its fencing token. The current owner keeps its grant.
+    /// Registers a name if the condition holds. `new` is the grant to store if the name gets a new
+    /// one. An update takes only its metadata and revision.
     pub(super) fn register(
         &mut self,
         name: &Name,
@@ -38,14 +56,15 @@ impl Table {
             return Outcome::Rejected(rejection);
         }
 
-        // This condition fails even if the name belongs to the same owner and lease.
+        // `Absent` fails even if the name belongs to the same owner and lease.
         let held = self.name_grant(name);
         if let (Condition::Absent, Some((current_owner, grant))) = (condition, &held) {
             let current = grant.entry(Holder::Owner(name.clone(), current_owner.clone()));
             return Outcome::Rejected(Rejection::NameExists { current });
         }
 
-        // For idempotence, a retry must find its own grant before other conditions are checked.
+        // The client already has the name, perhaps because this is a retry. It keeps its grant,
+        // unless it asks for a new fencing token with a takeover.
         if let Some((current_owner, grant)) = &held
             && current_owner == owner
             && grant.lease == new.lease
@@ -135,7 +154,7 @@ impl Table {
             }
             (Condition::Token(_), _) => Err(Rejection::TokenStale { current: self.name(name) }),
 
-            // A compare-and-swap needs an entry, whoever owns it.
+            // `Unchanged` and `Present` need an entry, whoever owns it.
             (Condition::Unchanged(revision), Some(grant))
                 if *revision == Revision::Cp(grant.changed) =>
             {

@@ -1,5 +1,19 @@
-//! An ordered map that stores its entries encoded, as a snapshot does. A million small entries use
-//! a tenth of the memory that decoded values would use, and cloning is cheap.
+//! A typed, ordered map on top of the byte map [`Rows`].
+//!
+//! Decoded entries are expensive: each string is an allocation of its own. [`PackedMap`] therefore
+//! keeps its entries encoded, and decodes them on every read. A million small entries then take a
+//! tenth of the memory.
+//!
+//! Values are encoded with postcard. Keys implement [`PackedKey`] instead, because their bytes must
+//! sort as the keys do:
+//!
+//! ```text
+//! name "job"                 j o b
+//! number 258                 0 0 0 0 0 0 1 2
+//! member "a" of group "db"   d b 0 a
+//! ```
+//!
+//! The file has the map, then its serde support for snapshots, and last the encodings of the keys.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -13,7 +27,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::rows::{Rows, RowsBuilder};
 
-/// The usual length of an encoded registration in bytes, which is reserved for encoding a value.
+/// The initial capacity of the buffer for an encoded value. It fits a usual registration.
 const VALUE_LEN_USUAL: usize = 128;
 
 /// A key of a [`PackedMap`].
@@ -82,8 +96,8 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
         self.rows.range(Bound::Excluded(&key.to_bytes())).map(decode_entry)
     }
 
-    /// Returns the entries whose keys begin with `scope` and the page's prefix, starting at its
-    /// cursor. `scope` selects one of several lists in the map, such as the members of one group.
+    /// Returns the entries whose keys begin with `scope` and then the page's prefix, starting after
+    /// the page's cursor. `scope` is empty for the whole map, or a [`group_prefix`] for one group.
     pub fn page(&self, scope: &[u8], page: &Page) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
         let prefix = [scope, page.prefix.as_bytes()].concat();
         let after = page.after.as_ref().map(|after| [scope, after.as_bytes()].concat());
@@ -108,6 +122,7 @@ fn encode(value: &impl Serialize, buffer: Vec<u8>) -> Vec<u8> {
     postcard::to_extend(value, buffer).expect("all values can be encoded")
 }
 
+/// Decodes a value without validating its strings again.
 fn decode<V: DeserializeOwned>(bytes: &[u8]) -> V {
     committed::decode(|| postcard::from_bytes(bytes)).expect("it was encoded here")
 }

@@ -1,8 +1,11 @@
-//! Read-only queries of the table.
+//! Read-only queries of the table: lookups of one entry, and lists that are read page by page.
 //!
-//! The entries of an ending lease still have rows, but clients must not see them. A list passes
-//! such a row to [`truncate_page`] as a key without an item. The row then counts towards the work
-//! that one page may take, and the cursor moves past it.
+//! A large lease is deleted over several log commands, and is called *ending* meanwhile. Its
+//! entries are still stored, but clients must not see them.
+//!
+//! A list could simply skip the rows that are hidden or filtered out, but one request might then
+//! scan the whole table. So it passes them to [`truncate_page`] as `(key, None)`. Such a row counts
+//! towards the number of keys that one page may scan, and the cursor moves past it.
 
 use quorate_api::{
     CredentialName, Entry, Group, GroupCount, Holder, LeaseId, LeaseStatus, NodeId, Page, Query,
@@ -13,8 +16,8 @@ use super::Table;
 use super::leases::Key;
 
 impl Table {
-    /// Evaluates a query. A lease's remaining time is reported as its full TTL, which is what a new
-    /// leader would give it.
+    /// Evaluates a query. The table has no clock, so it reports a lease's full TTL as the remaining
+    /// time.
     pub fn query(&self, query: &Query) -> QueryResult {
         match query {
             Query::Whereis { name, token } => lookup_result(self.name(name), *token),
@@ -112,8 +115,8 @@ impl Table {
 }
 
 impl Key {
-    /// Returns the key that a [`cursor`](lease::cursor) stands for, or `None` if the cursor is
-    /// malformed.
+    /// Parses a [`cursor`](lease::cursor), which is `name:NAME`, or `member:GROUP` and `MEMBER`
+    /// with the byte 0x1f between them. Returns `None` if the cursor is malformed.
     fn from_cursor(cursor: &str) -> Option<Self> {
         if let Some(name) = cursor.strip_prefix("name:") {
             return name.parse().ok().map(Key::Name);

@@ -1,7 +1,19 @@
-//! An ordered map of bytes for very many small entries: a B+ tree.
+//! An ordered map from bytes to bytes, for millions of small rows: a copy-on-write B+ tree.
 //!
-//! The leaves are blocks of rows in the order of their keys, so that a row takes little more memory
-//! than its bytes. Clones share all blocks and branches that were not changed since.
+//! The table is cloned after each batch of log entries, and must fit in memory. So a clone shares
+//! all nodes with the original, and a write copies only the path to its row. And the leaves, called
+//! *blocks*, pack their rows back to back, so that a row needs no allocation of its own:
+//!
+//! ```text
+//! branch:            [ a | k | t ]        one separator key for each child
+//!                     /    |    \
+//! blocks:     [a b f]   [k m]   [t x z]   about 4 KiB of rows each
+//!
+//! row:        value length (4 bytes) | key length (4 bytes) | key | value
+//! ```
+//!
+//! A node splits when it overflows, and is dropped when it is empty. Nodes are never merged.
+//! [`RowsBuilder`] builds a whole tree from sorted rows, for loading a snapshot.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -47,11 +59,11 @@ enum Node {
 #[derive(Clone, Debug)]
 struct Branch {
     /// One separator row for each child, without a value. A separator is less than or equal to all
-    /// keys of its child, and greater than all keys of earlier children. The first separator is
-    /// unused.
+    /// keys of its child, and greater than all keys of earlier children. The exception is the first
+    /// separator, which searches ignore.
     ///
-    /// Every write copies the branches above its row, but few writes change their keys. So the
-    /// keys are shared separately.
+    /// Every write may copy the branches above its row, but few writes change their separators. So
+    /// the separators are behind an `Arc` of their own.
     keys: Arc<[u8]>,
     children: Vec<Node>,
 }
@@ -323,7 +335,7 @@ impl<'a> Position<'a> {
 #[derive(Default)]
 pub struct RowsBuilder {
     blocks: Vec<Node>,
-    /// The rows of the next block.
+    /// The encoded rows of the block that is being filled.
     rows: Vec<u8>,
     last_key: Vec<u8>,
     len: usize,
@@ -369,7 +381,7 @@ impl RowsBuilder {
     }
 }
 
-/// The rows in a block.
+/// An iterator over the rows of a block. It holds the bytes that have not been read yet.
 #[derive(Clone, Debug)]
 struct RowIter<'a>(&'a [u8]);
 
@@ -389,10 +401,12 @@ impl<'a> Iterator for RowIter<'a> {
     }
 }
 
-/// The rows of a map, in order.
+/// An iterator over the rows of a map, in order.
 pub struct RangeIter<'a> {
+    /// The rest of the current block.
     rows: RowIter<'a>,
-    /// A stack of the nodes that remain to be visited after these rows.
+    /// For each branch above the current block, from the root down, the children that remain to be
+    /// visited.
     later: Vec<slice::Iter<'a, Node>>,
 }
 
