@@ -66,7 +66,7 @@ pub use crate::node::restore::{
     RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup, restore, verify_backup,
 };
 pub use crate::panics::end_process_on_panic;
-pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
+pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHeader};
 pub use crate::service::{AUDIT_WRITES, Rights, create_credential};
 
 /// Reads which node a data directory belongs to, without starting that node.
@@ -107,7 +107,7 @@ pub mod internals {
         pub use crate::net::shared::DialError;
         pub use crate::net::transport::PeerTransport;
         pub use crate::node::identity::{BootstrapProposal, ClusterRecord};
-        pub use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse, ask};
+        pub use crate::node::seeds::{EmptyNode, SeedRequest, SeedResponse, ask};
     }
 
     pub mod env {

@@ -353,7 +353,7 @@ fn deliberate_violations_are_detected() {
         ("server/http/names.rs", "use crate::{raft, net};"),
         ("server/http/names.rs", "#[cfg(feature = \"referee\")]"),
         ("server/http/names.rs", "use crate::registry::Registry;"),
-        ("server/service/requests.rs", "use crate::http::HttpState;"),
+        ("server/service/requests.rs", "use crate::http::HttpConfig;"),
         ("server/net/transport.rs", "use crate::cluster::Cluster;"),
         ("server/raft/state_machine.rs", "let at = UnixMillis(self.clock.wall_ms());"),
         ("server/attic/x.rs", ""),

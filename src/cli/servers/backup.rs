@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use quorate_api::{Holder, LeaseStatus, Mode};
 use quorate_client::{Cause, Client, Download, Error};
 use quorate_server::{
-    BackupCheck, BackupDefect, BackupError, BackupHead, RESTORED_REVISION_MAX, Restored, Source,
+    BackupCheck, BackupDefect, BackupError, BackupHeader, RESTORED_REVISION_MAX, Restored, Source,
     VerifiedBackup, node_name, number, peer_address, restore, verify_backup,
 };
 
@@ -156,7 +156,7 @@ async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
 }
 
 /// Writes a backup to a file, which appears only when the backup is complete and on disk.
-async fn save(download: Download, file: &Path) -> Result<(u64, BackupHead), SaveError> {
+async fn save(download: Download, file: &Path) -> Result<(u64, BackupHeader), SaveError> {
     let write_error = |source| SaveError::Write { to: file.display().to_string(), source };
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".part");
@@ -194,7 +194,7 @@ async fn copy(
     mut download: Download,
     to: &mut dyn Write,
     name: &str,
-) -> Result<(u64, BackupHead), SaveError> {
+) -> Result<(u64, BackupHeader), SaveError> {
     let write_error = |source| SaveError::Write { to: name.to_owned(), source };
     let mut check = BackupCheck::default();
     let mut len = 0;

@@ -284,8 +284,8 @@ impl TimerTable {
         self.threshold(incarnation).ttl_ms
     }
 
-    /// Moves the threshold of an incarnation towards a TTL, past at most [`TIMER_BATCH_LEN_MAX`] timers.
-    /// Raising the threshold hides these timers, and lowering it activates them.
+    /// Moves the threshold of an incarnation towards a TTL, past at most [`TIMER_BATCH_LEN_MAX`]
+    /// timers. Raising the threshold hides these timers, and lowering it activates them.
     pub fn move_threshold(&mut self, incarnation: Incarnation, ttl_ms: u64) -> TimerBatch {
         let former = self.threshold(incarnation);
         let wanted = TtlPosition::after_ttl(ttl_ms);

@@ -78,7 +78,7 @@ use crate::metrics::requests::RequestCounts;
 use crate::service::Service;
 
 /// The configuration of the API, and the service behind it. The API never changes these fields.
-pub struct HttpState {
+pub struct HttpConfig {
     /// This node.
     pub node: NodeId,
     /// The id of this node's cluster.
@@ -105,7 +105,7 @@ pub struct HttpState {
 
 /// The state that all routes share.
 struct ApiContext {
-    state: HttpState,
+    state: HttpConfig,
     /// The value of the `Quorate-Node` response header, encoded once.
     node: HeaderValue,
     cluster_id: ClusterIdHeader,
@@ -127,7 +127,7 @@ struct ApiContext {
 impl ApiContext {
     /// Builds the shared state. `paths` lists the paths of all routes, which label the request
     /// counters.
-    fn new(state: HttpState, paths: Vec<String>, description: Bytes) -> Self {
+    fn new(state: HttpConfig, paths: Vec<String>, description: Bytes) -> Self {
         Self {
             node: HeaderValue::from(state.node),
             cluster_id: ClusterIdHeader::new(&state.cluster_id),

@@ -19,7 +19,7 @@ use axum::http::{Response, StatusCode, Uri};
 use quorate_api::Code;
 use quorate_api::host::{is_allowed, is_same_name, without_port};
 
-use super::HttpState;
+use super::HttpConfig;
 use super::request_error::RequestError;
 
 /// The names of the loopback address.
@@ -35,7 +35,7 @@ const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorat
 ///
 /// An origin that merely equals the request's `Host` is not allowed, because of DNS rebinding.
 /// tower-http's CORS layer would not do: it executes foreign requests, and only hides responses.
-pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
+pub(super) fn is_known_origin(state: &HttpConfig, origin: &HeaderValue) -> bool {
     let Ok(origin) = origin.to_str() else { return false };
     state.allow_origins.iter().any(|allowed| is_same_origin(allowed, origin))
         || state.service.node_urls().any(|(_, url)| is_origin_of_node(&url, origin))
@@ -66,7 +66,7 @@ pub(super) fn foreign_origin_error() -> RequestError {
 /// Health checks and metrics are exempt, because they contain no entries and probes use arbitrary
 /// host names.
 pub(super) fn check_host(
-    state: &HttpState,
+    state: &HttpConfig,
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(), RequestError> {

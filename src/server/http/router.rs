@@ -31,14 +31,14 @@ use super::middleware::admit_and_count;
 use super::request_error::RequestError;
 use super::route::Route;
 use super::{
-    ApiContext, HttpState, batch, cluster, groups, health, leases, messages, names, nodes, openapi,
-    origins, page, relay, watch,
+    ApiContext, HttpConfig, batch, cluster, groups, health, leases, messages, names, nodes,
+    openapi, origins, page, relay, watch,
 };
 use crate::limits::{OpenConnections, Resource};
 use crate::service::Principal;
 
 /// Builds the API.
-pub fn router(state: HttpState) -> HttpApi {
+pub fn router(state: HttpConfig) -> HttpApi {
     let mode_routes = mode_routes();
     let mut node_routes = node_routes();
     let description = openapi::describe(&mode_routes, &node_routes);

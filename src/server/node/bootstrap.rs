@@ -34,9 +34,9 @@ use tokio::time::{Instant, sleep};
 use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord};
 use super::identity_store::IdentityStore;
-use super::poll::{InitialMember, Observation, Observations, Round};
+use super::poll::{InitialMember, Observation, Observations, PollRound};
 use super::seeds::{
-    EmptyNode, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
+    EmptyNode, RESTORE_ADVICE, SeedReply, SeedRequest, SeedResponse, SeedSurvey, ask, survey,
 };
 use crate::cluster::ClusterMember;
 use crate::env::Env;
@@ -125,7 +125,8 @@ impl Newcomer {
         {
             return Some(format!(
                 "server {peer} considers server {name} a member of a running cluster, but the disk \
-                 of server {name} is empty: add servers of that cluster to --seeds. {RESTORE}"
+                 of server {name} is empty: add servers of that cluster to --seeds. \
+                 {RESTORE_ADVICE}"
             ));
         }
 
@@ -176,8 +177,8 @@ impl Newcomer {
     }
 
     /// Returns a request that only asks for the recipient's state.
-    fn poll_request(&self) -> SeedQuestion {
-        SeedQuestion {
+    fn poll_request(&self) -> SeedRequest {
+        SeedRequest {
             disk: self.disk,
             cluster: self.config.cluster_id.clone(),
             replaces: self.config.replaces,
@@ -187,12 +188,12 @@ impl Newcomer {
     }
 
     /// Returns a request that asks the leader to add this node at `address`.
-    fn join_request(&self, address: String) -> SeedQuestion {
-        SeedQuestion { join_at: Some(address), ..self.poll_request() }
+    fn join_request(&self, address: String) -> SeedRequest {
+        SeedRequest { join_at: Some(address), ..self.poll_request() }
     }
 
     /// Runs one round of requests, and remembers the nodes that have responded.
-    async fn run_round(&self, observations: &mut Observations) -> Round {
+    async fn run_round(&self, observations: &mut Observations) -> PollRound {
         let mut round = self.poll_seeds().await;
 
         // A node of an earlier round may have dropped out of DNS, but still be running. Keep only
@@ -209,7 +210,7 @@ impl Newcomer {
     }
 
     /// Polls all seeds concurrently. A node without seeds is its own only seed.
-    async fn poll_seeds(&self) -> Round {
+    async fn poll_seeds(&self) -> PollRound {
         let seeds = if self.config.seeds.is_empty() {
             std::slice::from_ref(&self.address)
         } else {
@@ -217,7 +218,7 @@ impl Newcomer {
         };
         let surveys = join_all(seeds.iter().map(|seed| self.poll_seed(seed))).await;
 
-        let mut round = Round::default();
+        let mut round = PollRound::default();
         for (seed, survey) in seeds.iter().zip(surveys) {
             round.add_survey(seed, survey);
         }
@@ -241,7 +242,7 @@ impl Newcomer {
 
     /// Polls nodes of earlier rounds at their last addresses, and adds their responses to `round`.
     /// Removes from `missing` the nodes that were empty, and have stopped since.
-    async fn poll_missing(&self, round: &mut Round, missing: &mut Observations) {
+    async fn poll_missing(&self, round: &mut PollRound, missing: &mut Observations) {
         let request = self.poll_request();
         let requests = missing.keys().map(async |address: &String| {
             (address.clone(), ask(&self.transport, address, &request).await)
@@ -270,7 +271,7 @@ impl Newcomer {
     /// Joins or bootstraps a cluster, if the responses of a round allow it.
     async fn join_or_bootstrap(
         &self,
-        round: &Round,
+        round: &PollRound,
         observations: &Observations,
         started_at: Instant,
     ) -> Result<ClusterRecord, Delay> {
@@ -320,7 +321,7 @@ impl Newcomer {
 
     /// Returns the address under which this node joins. Without `--advertise-peer`, an address at
     /// which the seeds lead to this node is preferred, because that address is known to work.
-    fn join_address(&self, round: &Round) -> String {
+    fn join_address(&self, round: &PollRound) -> String {
         match round.address_of(self.transport.identity().incarnation) {
             Some(found) if self.config.advertise_peer.is_none() => found.to_owned(),
             _ => self.address.clone(),
@@ -369,7 +370,7 @@ impl Newcomer {
     /// Checks that exactly the expected number of empty nodes respond, and that their flags agree.
     fn check_initial_members(
         &self,
-        round: &Round,
+        round: &PollRound,
         initial_members: &[InitialMember],
     ) -> Result<(), Delay> {
         // A seed that does not respond may be in a cluster.
@@ -603,7 +604,7 @@ fn check_count(initial_members: &[InitialMember], expected: usize) -> Result<(),
 }
 
 /// Checks that there can be no cluster among the nodes that have stopped responding.
-fn check_unreachable(round: &Round, observations: &Observations) -> Result<(), Delay> {
+fn check_unreachable(round: &PollRound, observations: &Observations) -> Result<(), Delay> {
     let unreachable = observations
         .iter()
         .filter(|(_, observation)| !round.has_node(&observation.name))

@@ -47,7 +47,7 @@ const LEADER_GRACE: Duration = Duration::from_secs(10);
 ///   knows, so that no single peer can retire it (protocol T3).
 /// - The removal is written to the data directory before `removed` announces it. Otherwise the
 ///   process could exit first, and a supervisor would restart it as a member.
-pub struct Follower {
+pub struct MembershipTask {
     pub id: NodeId,
     /// The protocol versions that this node supports.
     pub speaks: Versions,
@@ -62,7 +62,7 @@ pub struct Follower {
     pub reported_removal: watch::Sender<Option<String>>,
 }
 
-impl Follower {
+impl MembershipTask {
     /// Runs until this node is removed, or the task is aborted.
     pub async fn run(self) {
         let Some(mut memberships) = self.cp.started().await.map(|cp| cp.membership()) else {

@@ -28,7 +28,9 @@ use tokio::time::{Instant, timeout};
 use super::cluster::NodeView;
 use super::flags::{node_name, peer_address};
 use super::identity::ClusterRecord;
-use super::seeds::{JOIN_TIMEOUT, RESPONSE_TIMEOUT, RESTORE, SeedQuestion, SeedResponse, ask};
+use super::seeds::{
+    JOIN_TIMEOUT, RESPONSE_TIMEOUT, RESTORE_ADVICE, SeedRequest, SeedResponse, ask,
+};
 use crate::cluster::{ClusterMember, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::metrics::AUDIT;
 use crate::net::connection::{Connection, from_payload, to_payload};
@@ -60,7 +62,7 @@ pub async fn respond_to_all<Respond, Responding>(
     mut accepted: mpsc::Receiver<Connection>,
     respond: Respond,
 ) where
-    Respond: Fn(Requester, SeedQuestion) -> Responding + Clone + Send + 'static,
+    Respond: Fn(Requester, SeedRequest) -> Responding + Clone + Send + 'static,
     Responding: Future<Output = SeedResponse> + Send + 'static,
 {
     // Each request gets its own task, because a join takes seconds and must not delay the polls of
@@ -78,7 +80,7 @@ pub async fn respond_to_all<Respond, Responding>(
 /// Serves the only request of a connection.
 async fn serve_connection<Responding: Future<Output = SeedResponse>>(
     mut connection: Connection,
-    respond: impl FnOnce(Requester, SeedQuestion) -> Responding,
+    respond: impl FnOnce(Requester, SeedRequest) -> Responding,
 ) -> io::Result<()> {
     let received = timeout(RESPONSE_TIMEOUT, connection.reader.recv()).await?;
     let question = from_payload(&received?)?;
@@ -107,7 +109,7 @@ pub struct Seed {
 
 impl Seed {
     /// Responds to a node's request.
-    pub async fn respond(self, requester: Requester, question: SeedQuestion) -> SeedResponse {
+    pub async fn respond(self, requester: Requester, question: SeedRequest) -> SeedResponse {
         self.decide(requester, question).await.unwrap_or_else(SeedResponse::Wait)
     }
 
@@ -115,10 +117,10 @@ impl Seed {
     async fn decide(
         &self,
         requester: Requester,
-        question: SeedQuestion,
+        question: SeedRequest,
     ) -> Result<SeedResponse, String> {
         let Requester { name, version, memory } = requester;
-        let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
+        let SeedRequest { disk, cluster, replaces, stays_learner, join_at } = question;
         let identity = self.view.identity.current();
         let name = node_name(&name)?;
 
@@ -156,7 +158,7 @@ impl Seed {
         let Some((&leader_id, leader)) = leader else {
             return Err(format!(
                 "server {name} has an empty disk, and its cluster has no leader to add it. \
-                 {RESTORE}"
+                 {RESTORE_ADVICE}"
             ));
         };
 
@@ -249,7 +251,7 @@ impl Seed {
     async fn dial_back(&self, member: &ClusterMember) -> Result<(), String> {
         let ClusterMember { name, addr, disk, .. } = member;
 
-        let error = match ask(&self.view.transport, addr, &SeedQuestion::default()).await {
+        let error = match ask(&self.view.transport, addr, &SeedRequest::default()).await {
             Ok(reply) => {
                 let found_disk = reply.response.empty_node().map(|node| node.disk);
                 if reply.name == *name && found_disk == Some(*disk) {
@@ -355,6 +357,6 @@ fn empty_disk_message(id: NodeId, name: &str) -> String {
     format!(
         "server {name} has come back with an empty disk and no longer knows what it has \
          acknowledged: start it with --replace, or remove the member with `quorate cluster remove \
-         {id}`. If it is another server, give it its own --name. {RESTORE}"
+         {id}`. If it is another server, give it its own --name. {RESTORE_ADVICE}"
     )
 }

@@ -1,8 +1,8 @@
 //! What a node with an empty disk learns by polling its seeds (protocol T4).
 //!
 //! A *seed* is a configured address, often a DNS name, behind which there may be several nodes. In
-//! each [`Round`], the node sends a request to every address of every seed. If the expected number
-//! of empty nodes respond, they bootstrap a cluster, and the first of them coordinates that.
+//! each [`PollRound`], the node sends a request to every address of every seed. If the expected
+//! number of empty nodes respond, they bootstrap a cluster, and the first of them coordinates that.
 //!
 //! All nodes must therefore put the responses in the same order: by seed, and then by name. For
 //! example, with the seeds `east` and `west`:
@@ -26,7 +26,7 @@ use crate::net::shared::DialError;
 /// Each process appears once, even if several seeds lead to it. A process is recognised by its
 /// *incarnation*, the random id that it draws at its start.
 #[derive(Default)]
-pub struct Round {
+pub struct PollRound {
     /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
     pub nodes: Vec<(String, SeedReply)>,
     /// The seeds at which no node responded.
@@ -35,7 +35,7 @@ pub struct Round {
     pub rejection: Option<String>,
 }
 
-impl Round {
+impl PollRound {
     /// Adds the responses from all addresses of one seed. Seeds must be added in their configured
     /// order.
     pub fn add_survey(&mut self, seed: &str, mut survey: SeedSurvey) {

@@ -35,7 +35,7 @@ use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{PROTOCOL_VERSION_MIN, Versions};
 use crate::raft::RaftStartError;
-use crate::raft::storage::backup::{self, BackupError, BackupHead, Survivor};
+use crate::raft::storage::backup::{self, BackupError, BackupHeader, Survivor};
 use crate::raft::storage::log::durable::DataOwner;
 use crate::raft::table::Table;
 
@@ -76,7 +76,7 @@ pub struct Restored {
 /// The header of a backup that this release can restore, and the numbers of items in its table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedBackup {
-    pub head: BackupHead,
+    pub head: BackupHeader,
     pub names: u64,
     pub members: u64,
     pub leases: u64,

@@ -29,7 +29,7 @@ use super::config::Config;
 use super::identity::StoredIdentity;
 use super::identity_store::IdentityStore;
 use super::seeds::{
-    RESPONSE_TIMEOUT, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
+    RESPONSE_TIMEOUT, SeedReply, SeedRequest, SeedResponse, SeedSurvey, ask, survey,
 };
 use crate::env::Env;
 use crate::net::advice::running_twice;
@@ -210,11 +210,11 @@ impl SeedCheck {
 
     /// Returns a request to which this cluster's members respond with `Member`, and those of other
     /// clusters with `OtherCluster`.
-    fn question(&self) -> SeedQuestion {
-        SeedQuestion {
+    fn question(&self) -> SeedRequest {
+        SeedRequest {
             disk: self.at_start.disk,
             cluster: Some(self.at_start.cluster.clone()),
-            ..SeedQuestion::default()
+            ..SeedRequest::default()
         }
     }
 

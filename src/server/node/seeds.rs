@@ -3,7 +3,7 @@
 //! A *seed* is a HOST:PORT from `--seeds`, at which a node looks for its cluster. It may stand for
 //! one machine (`db-1:7501`), or be a DNS name with the addresses of all machines (`db:7501`).
 //!
-//! Each exchange has a connection of its own, with one [`SeedQuestion`] and one [`SeedResponse`].
+//! Each exchange has a connection of its own, with one [`SeedRequest`] and one [`SeedResponse`].
 //! Neither node needs a node id or a cluster for that. [`ask`] performs one exchange, and returns
 //! a [`SeedReply`]: the response together with who sent it. [`survey`] resolves a seed, and asks
 //! all of its addresses.
@@ -32,14 +32,15 @@ pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Last-resort advice, appended to error messages.
-pub const RESTORE: &str = "If no majority of the servers is left, see `quorate restore --help`";
+pub const RESTORE_ADVICE: &str =
+    "If no majority of the servers is left, see `quorate restore --help`";
 
 /// A request to a seed. The requesting node's name comes from the handshake.
 ///
 /// A node with an empty disk sends it to find a cluster. A member sends it to learn which node runs
 /// at an address, and whether that node is in the same cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeedQuestion {
+pub struct SeedRequest {
     /// The node's *disk id*, a random number that was drawn when its data directory was created.
     pub disk: u64,
     /// The cluster that the node expects: a member's own, or a new node's `--cluster-id`.
@@ -52,7 +53,7 @@ pub struct SeedQuestion {
     pub join_at: Option<String>,
 }
 
-/// A seed's response to a [`SeedQuestion`].
+/// A seed's response to a [`SeedRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SeedResponse {
     /// No supported version sends this variant. It stays because variants are encoded by position.
@@ -113,7 +114,7 @@ pub struct SeedReply {
 pub async fn ask(
     transport: &PeerTransport,
     address: &str,
-    question: &SeedQuestion,
+    question: &SeedRequest,
 ) -> Result<SeedReply, DialError> {
     let exchange = async {
         let mut connection = transport.dial(NO_ID, address, Purpose::Bootstrap).await?;
@@ -182,7 +183,7 @@ pub async fn survey(
     transport: &PeerTransport,
     config: &Config,
     seed: &str,
-    question: &SeedQuestion,
+    question: &SeedRequest,
 ) -> SeedSurvey {
     let addresses = match resolve(transport, seed).await {
         Ok(addresses) => addresses,

@@ -34,7 +34,7 @@ use super::directory::DirectoryWatch;
 use super::flags::{default_name, host_name};
 use super::identity::{self, ClusterRecord, IdentityError, StoredIdentity};
 use super::identity_store::IdentityStore;
-use super::membership_task::Follower;
+use super::membership_task::MembershipTask;
 use super::monitor::Monitor;
 use super::newcomers::{self, Seed};
 use super::node::RunningNode;
@@ -48,7 +48,7 @@ use crate::delivery::MessageRouter;
 use crate::env::Env;
 use crate::env::network::BoundAddress;
 use crate::gossip::{self, GossipConfig};
-use crate::http::{self, ApiSlot, HttpState};
+use crate::http::{self, ApiSlot, HttpConfig};
 use crate::limits::{BUDGET_MIN, Budget, OpenConnections};
 use crate::metrics::{self, Meter};
 use crate::net::connection::Connection;
@@ -424,7 +424,7 @@ impl StartingNode {
         self.spawn(newcomers::respond_to_all(seed_requests, respond));
 
         let (removed, removed_receiver) = watch::channel(None);
-        let follower = Follower {
+        let follower = MembershipTask {
             id,
             speaks: self.config.versions,
             env: self.env.clone(),
@@ -482,7 +482,7 @@ impl StartingNode {
         self.spawn(rejected_clients.clone().summarise());
 
         let config = self.config.clone();
-        let api = http::router(HttpState {
+        let api = http::router(HttpConfig {
             service,
             node: identity.node,
             cluster_id: identity.cluster,

@@ -41,7 +41,7 @@ impl RaftNode {
     /// idle.
     pub fn resources_in_use(&self) -> Vec<(&'static str, usize)> {
         let mut resources = self.registry.resources_in_use();
-        let is_sending = self.snapshots.is_read();
+        let is_sending = self.snapshots.is_being_read();
 
         // Whoever writes a snapshot holds the only permit. If we get it, we drop it immediately.
         let is_writing = self.snapshots.try_reserve().is_none();

@@ -241,7 +241,7 @@ impl RaftNode {
                 name: member.name.clone(),
                 peer: member.addr.clone(),
                 role,
-                behind: is_leading.then(|| self.health.lag(*id)),
+                behind: is_leading.then(|| self.health.missing_entries(*id)),
                 disk_stall: self.health.disk_stall(*id),
                 replication_stall: self.stall_by_broken_link(*id),
                 is_joining: role == Role::Learner && !member.stays_learner,
@@ -407,7 +407,7 @@ impl RaftNode {
                 return Ok(snapshot.index());
             }
 
-            metrics.changed().await.map_err(internal)?;
+            metrics.changed().await.map_err(internal_failure)?;
         }
     }
 

@@ -373,7 +373,7 @@ fn spawn_maintenance(
         spawn(measure_links(raft.clone(), leadership.clone(), transport.clone())),
         spawn(Standby::new(handles, router.clone()).run()),
         spawn(changer.clone().finish_changes()),
-        spawn(changer.clone().note_addresses()),
+        spawn(changer.clone().update_addresses()),
         spawn(autopilot.run()),
     ]
 }

@@ -349,7 +349,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let is_being_sent = self.snapshots.is_read();
+        let is_being_sent = self.snapshots.is_being_read();
         let is_wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
         let is_up_to_date = self
             .snapshots

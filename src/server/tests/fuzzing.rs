@@ -9,7 +9,7 @@ use crate::delivery::RoutedMessage;
 use crate::net::connection::from_payload;
 use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::link_table::LinkReport;
-use crate::node::seeds::{SeedQuestion, SeedResponse};
+use crate::node::seeds::{SeedRequest, SeedResponse};
 use crate::raft::log_command::LogCommand;
 use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{decode_request, decode_response};
@@ -26,7 +26,7 @@ pub fn peer(bytes: &[u8]) {
     // Decoding may fail, but must not panic.
     let _ = from_payload::<Hello>(bytes);
     let _ = from_payload::<HelloReply>(bytes);
-    let _ = from_payload::<SeedQuestion>(bytes);
+    let _ = from_payload::<SeedRequest>(bytes);
     let _ = from_payload::<SeedResponse>(bytes);
     let _ = from_payload::<LinkReport>(bytes);
     let _ = from_payload::<RoutedMessage>(bytes);

@@ -10,10 +10,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::support::{Server, Silent, reference, state};
-use crate::http::{HttpState, ServeOptions, router, serve_with};
+use crate::http::{HttpConfig, ServeOptions, router, serve_with};
 
 /// Returns the state of a server whose registries never respond.
-fn silent() -> HttpState {
+fn silent() -> HttpConfig {
     state(Arc::new(Silent(Mode::Cp)), Arc::new(Silent(Mode::Ap)))
 }
 
@@ -150,7 +150,7 @@ async fn a_dead_pooled_connection_is_detected_before_anything_is_sent() {
 
 #[tokio::test]
 async fn requests_beyond_the_limit_are_rejected_except_health_checks_and_heals() {
-    let server = Server::start(HttpState { max_in_flight: 2, ..silent() }).await;
+    let server = Server::start(HttpConfig { max_in_flight: 2, ..silent() }).await;
     let caller = ServerClient::new(&server.url()).unwrap();
     let options = CallOptions { timeout: Duration::from_millis(500), ..CallOptions::default() };
 

@@ -8,7 +8,7 @@ use serde_json::json;
 use test_support::raw;
 
 use super::support::{Scripted, Server, reference, state};
-use crate::http::{HttpState, ServeOptions, router};
+use crate::http::{HttpConfig, ServeOptions, router};
 use crate::tests::memory_registry::Reference;
 
 const PATH: &str = "/v1/cp/groups/web/http_sd";
@@ -63,7 +63,7 @@ async fn an_incomplete_list_is_an_error() {
 
     // A second server shares the members, but has too little memory for the whole response.
     let api =
-        router(HttpState { max_body_bytes: 100_000, ..state(table, Scripted::new(Mode::Ap)) });
+        router(HttpConfig { max_body_bytes: 100_000, ..state(table, Scripted::new(Mode::Ap)) });
     let server = Server::start_with(ServeOptions::default(), api).await;
     let response = raw::send(server.addr, "GET", PATH, &[], b"").await;
     assert_eq!((response.status, response.code().as_str()), (429, "overloaded"));

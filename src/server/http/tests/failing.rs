@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::support::{Scripted, Server, backends, reference, state, state_of, valid_body};
 use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
-use crate::http::HttpState;
+use crate::http::HttpConfig;
 use crate::messages::{InboxReader, Messaging};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
@@ -226,7 +226,7 @@ impl Cluster for Broken {
 }
 
 /// Returns the state of a server whose backends all fail for this reason, or hang if it is `None`.
-fn broken(reason: Option<FailureReason>) -> HttpState {
+fn broken(reason: Option<FailureReason>) -> HttpConfig {
     let backend = |mode| Arc::new(Broken { mode, reason: reason.clone() });
     state_of(Backends {
         messages: backend(Mode::Cp),

@@ -14,7 +14,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::support::{Scripted, Server, reference, state, with_credentials};
-use crate::http::{HttpState, ServeOptions, router};
+use crate::http::{HttpConfig, ServeOptions, router};
 use crate::limits::ConnectionLimits;
 use crate::service::Credentials;
 use crate::trust::Trusted;
@@ -136,7 +136,7 @@ async fn long_requests_beyond_the_memory_of_connections_get_429_and_evict_nothin
 async fn only_received_body_bytes_count_against_the_limit() {
     let server = Server::start_with(
         ServeOptions::default(),
-        router(HttpState { max_body_bytes: 1 << 20, ..reference() }),
+        router(HttpConfig { max_body_bytes: 1 << 20, ..reference() }),
     )
     .await;
     let put = async || raw::send(server.addr, "PUT", "/v1/cp/names/b", &[], OWNER).await;
@@ -247,7 +247,7 @@ async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
 
     // The limit has room for one long response, but not for two.
     let max_body_bytes = LONG + LONG / 20;
-    let api = router(HttpState { max_body_bytes, ..state(cp.clone(), Scripted::new(Mode::Ap)) });
+    let api = router(HttpConfig { max_body_bytes, ..state(cp.clone(), Scripted::new(Mode::Ap)) });
     let server = Server::start_with(ServeOptions::default(), api).await;
 
     let list = async || raw::send(server.addr, "GET", "/v1/cp/names", &[], b"").await;
@@ -284,7 +284,7 @@ async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
 async fn a_command_gets_its_response_even_over_the_response_limit() {
     let cp = long_list();
     *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Held { entry: entry(0) }));
-    let state = HttpState { max_body_bytes: 10_000, ..state(cp, Scripted::new(Mode::Ap)) };
+    let state = HttpConfig { max_body_bytes: 10_000, ..state(cp, Scripted::new(Mode::Ap)) };
     let server = Server::start(state).await;
 
     // A query can be rejected after it has run, because it has changed nothing.

@@ -9,7 +9,7 @@ use test_support::stream::Stream;
 
 use super::subjects::{Direct, Subject, TestCluster};
 use super::support::{Server, reference, reference_backends, state_of};
-use crate::http::HttpState;
+use crate::http::HttpConfig;
 use crate::tests::clusters::register;
 
 async fn send(server: &Server, path: &str, body: &str) -> raw::HttpResponse {
@@ -92,7 +92,7 @@ async fn a_message_without_a_recipient_or_with_a_malformed_body_is_rejected() {
 async fn an_inbox_counts_against_the_stream_limit() {
     let backends = reference_backends();
     let messages = Arc::clone(&backends.messages);
-    let server = Server::start(HttpState { max_streams: 1, ..state_of(backends) }).await;
+    let server = Server::start(HttpConfig { max_streams: 1, ..state_of(backends) }).await;
 
     let first = Stream::open(server.addr, "/v1/cp/inbox/a", &[]).await;
     assert_eq!(first.status(), 200);

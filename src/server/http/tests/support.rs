@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
-use crate::http::{HttpApi, HttpState, ServeOptions, router, serve_with};
+use crate::http::{HttpApi, HttpConfig, ServeOptions, router, serve_with};
 use crate::limits::Budget;
 use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::metrics::Meter;
@@ -446,7 +446,7 @@ impl Server {
         format!("http://{}", self.addr)
     }
 
-    pub async fn start(state: HttpState) -> Self {
+    pub async fn start(state: HttpConfig) -> Self {
         Self::start_with(ServeOptions::default(), router(state)).await
     }
 
@@ -475,8 +475,8 @@ pub fn reference_backends() -> Backends {
 }
 
 /// Returns a server state with default settings.
-pub fn state_of(backends: Backends) -> HttpState {
-    HttpState {
+pub fn state_of(backends: Backends) -> HttpConfig {
+    HttpConfig {
         cluster_id: "still".to_owned(),
         node: 1,
         service: Service::new(backends),
@@ -491,18 +491,18 @@ pub fn state_of(backends: Backends) -> HttpState {
 }
 
 /// Returns the state of a server with these registries and default settings.
-pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpState {
+pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpConfig {
     state_of(backends(cp, ap))
 }
 
 /// Returns the state of a server with an in-memory `cp`, and an `ap` that is still starting.
-pub fn reference() -> HttpState {
+pub fn reference() -> HttpConfig {
     state_of(reference_backends())
 }
 
 /// Returns the state of a server that requires one of these credentials.
-pub fn with_credentials(state: HttpState, credentials: Arc<Trusted<Credentials>>) -> HttpState {
-    HttpState { service: state.service.with_credentials(credentials), ..state }
+pub fn with_credentials(state: HttpConfig, credentials: Arc<Trusted<Credentials>>) -> HttpConfig {
+    HttpConfig { service: state.service.with_credentials(credentials), ..state }
 }
 
 /// Returns a valid body for a route, by its path in `/openapi.json`.

@@ -6,7 +6,7 @@ use axum::extract::Request;
 use axum::http::header::AUTHORIZATION;
 
 use super::support::with_credentials;
-use crate::http::{HttpApi, HttpState, router};
+use crate::http::{HttpApi, HttpConfig, router};
 use crate::service::Credentials;
 use crate::trust::Trusted;
 use crate::{Rights, create_credential};
@@ -22,7 +22,7 @@ pub struct TwoTenants {
 }
 
 impl TwoTenants {
-    pub fn new(state: HttpState) -> Self {
+    pub fn new(state: HttpConfig) -> Self {
         let admin = |name: &str| Rights { admin: true, ..Rights::none(name.parse().unwrap()) };
         let created = TENANTS.map(|name| create_credential(&admin(name)));
         let lines = created.each_ref().map(|created| created.line.as_str()).join("\n");

@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use super::support::{Asked, Scripted, Server, Silent, state};
-use crate::http::{HttpState, ServeOptions, router, serve_with};
+use crate::http::{HttpConfig, ServeOptions, router, serve_with};
 use crate::registry::WatchFailure;
 
 /// Returns an entry with line breaks in its owner and metadata, which must not split an event.
@@ -287,7 +287,7 @@ async fn streams_have_permits_of_their_own() {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..4).map(|_| mpsc::channel(64)).unzip();
     cp.watches.lock().unwrap().extend(receivers.into_iter().map(Ok));
     let server =
-        Server::start(HttpState { max_streams: 2, max_in_flight: 1, ..state(cp, ap) }).await;
+        Server::start(HttpConfig { max_streams: 2, max_in_flight: 1, ..state(cp, ap) }).await;
 
     let _first = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     let second = Stream::open(server.addr, "/v1/cp/watch", &[]).await;

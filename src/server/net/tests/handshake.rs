@@ -12,7 +12,7 @@ use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::identity::{NodeIdentity, NodeInfo, PROTOCOL_VERSION, Purpose};
 use crate::net::link_table::{LinkReport, Measurement};
 use crate::node::identity::{BootstrapProposal, ClusterRecord};
-use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse};
+use crate::node::seeds::{EmptyNode, SeedRequest, SeedResponse};
 
 #[test]
 fn the_handshake_has_its_golden_bytes() {
@@ -60,8 +60,8 @@ fn the_handshake_has_its_golden_bytes() {
     let cluster = Some("blue".into());
     let join_at = Some("h:2".into());
     golden.parts(vec![(
-        "SeedQuestion",
-        SeedQuestion { disk: 400, cluster, replaces: true, stays_learner: false, join_at },
+        "SeedRequest",
+        SeedRequest { disk: 400, cluster, replaces: true, stays_learner: false, join_at },
     )]);
 
     let member = ClusterMember {

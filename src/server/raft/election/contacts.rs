@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::raft::replication::message::LeaderReport;
-use crate::raft::replication::staleness::Freshness;
+use crate::raft::replication::staleness::StalenessTracker;
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::types::{LogId, Vote};
 
@@ -73,7 +73,7 @@ struct ContactState {
     /// keeps the report that it sends here, and a follower the last one that it has received.
     report: LeaderReport,
     /// The leader's recent commit indexes, which show how out of date this node's state may be.
-    freshness: Freshness,
+    staleness: StalenessTracker,
     /// How often this node has yielded, by granting a pre-vote to a candidate with higher priority.
     yield_count: u64,
 }
@@ -154,14 +154,14 @@ impl Contacts {
 
         // The age is `Duration::MAX` until a majority has responded to the leader.
         let Some(at) = Instant::now().checked_sub(age) else { return };
-        self.state().freshness.note(committed.index(), at);
+        self.state().staleness.record_commit_index(committed.index(), at);
     }
 
     /// Returns the last time at which this node is known to have lacked no committed entry, given
     /// that it has applied all entries before `next_index`. Discards the recorded commit indexes
     /// that are applied by now.
     pub(super) fn last_current_at(&self, next_index: u64) -> Option<Instant> {
-        self.state().freshness.fresh_at(next_index)
+        self.state().staleness.advance_to(next_index)
     }
 
     /// Records that a peer has acknowledged this node as its leader, with a vote or a response.

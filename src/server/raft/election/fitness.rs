@@ -127,7 +127,7 @@ impl MemberHealth {
 
     /// Returns how many entries a node lacks, as far as this leader knows. This is unrelated to the
     /// lag of its disk, which is a time.
-    pub fn lag(&self, node: NodeId) -> u64 {
+    pub fn missing_entries(&self, node: NodeId) -> u64 {
         let last = self.raft.metrics().borrow_watched().last_log_index;
         last.map_or(0, |last| last + 1).saturating_sub(self.stored_end(node))
     }
@@ -139,7 +139,7 @@ impl MemberHealth {
             return false;
         }
 
-        self.lag(node) <= LAG_ENTRIES_MAX
+        self.missing_entries(node) <= LAG_ENTRIES_MAX
             && self
                 .log
                 .bytes_from(self.stored_end(node))
@@ -231,7 +231,7 @@ impl MemberHealth {
             proven_peers,
             possible_peers,
             is_caught_up: id == self.node || self.is_caught_up(id),
-            missing_entries: self.lag(id),
+            missing_entries: self.missing_entries(id),
         }
     }
 

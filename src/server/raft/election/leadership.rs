@@ -448,7 +448,7 @@ impl Leadership {
     ///
     /// Thousands of requests may wait here, just when an election needs the CPU. Only one of them
     /// polls for changes, and it wakes the others.
-    pub async fn wait(&self, tried: KnownLeader, until: Instant) {
+    pub async fn wait_before_retry(&self, tried: KnownLeader, until: Instant) {
         // Subscribe before the first check, so that no change is missed.
         let changed = self.changed.notified();
         let had_quorum = self.has_quorum();

@@ -223,7 +223,7 @@ impl LeaseRenewer {
     /// Has a quorum confirm this leader, and waits until the read index is applied, so that the
     /// table reflects every expiry that was committed before. Returns the confirmed term.
     async fn apply_read_index(&self) -> Result<u64, FailureReason> {
-        let read = self.reads.leaders_index().await?;
+        let read = self.reads.confirm_read_index().await?;
         self.view.wait_for(read.index).await?;
         Ok(read.term)
     }
@@ -277,7 +277,7 @@ impl LeaseRenewer {
     /// Returns how much time a lease has left, according to the timers of a confirmed leader. The
     /// reply has no time if the lease does not exist.
     async fn time_left(&self, id: &LeaseId) -> ForwardResult {
-        let read = self.reads.leaders_index().await.map_err(CommandFailure::NotApplied)?;
+        let read = self.reads.confirm_read_index().await.map_err(CommandFailure::NotApplied)?;
 
         let mut clock_changed = self.clock.subscribe();
         loop {

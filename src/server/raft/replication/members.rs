@@ -183,7 +183,7 @@ impl MembershipChanger {
         // If a quorum confirms this leader, its log has every committed membership. Nothing is left
         // to wait for if the last of them is already applied.
         let is_confirmed_leader =
-            matches!(timeout_at(deadline, self.reads.leaders_index()).await, Ok(Ok(_)));
+            matches!(timeout_at(deadline, self.reads.confirm_read_index()).await, Ok(Ok(_)));
         let last = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
         if is_confirmed_leader && *self.view.membership().borrow().stored.log_id() == last {
             return Ok(());
@@ -319,7 +319,7 @@ impl MembershipChanger {
             if Instant::now() + POLL_PERIOD >= deadline {
                 return Err(CommandFailure::Unknown(FailureReason::Timeout));
             }
-            self.leadership.wait(known, deadline - POLL_PERIOD).await;
+            self.leadership.wait_before_retry(known, deadline - POLL_PERIOD).await;
         }
     }
 
@@ -370,7 +370,7 @@ impl MembershipChanger {
     }
 
     /// Keeps the members' addresses in the log up to date (protocol T8). Runs until the node stops.
-    pub async fn note_addresses(self: Arc<Self>) {
+    pub async fn update_addresses(self: Arc<Self>) {
         loop {
             tokio::time::sleep(ADDRESS_CHECK_PERIOD).await;
             if self.leadership.leader() != KnownLeader::ThisNode {

@@ -380,7 +380,7 @@ impl<'c> Pipeline<'c> {
                     self.window.complete(round_trip, self.last_response);
                     return self.client.handle_response(&oldest, response?).map(Some);
                 }
-                () = self.client.slow_followers.give_up_on(oldest.previous) => {
+                () = self.client.slow_followers.wait_until_too_far_behind(oldest.previous) => {
                     return Err(too_far_behind(self.client.connection.peer));
                 }
                 Some(request) = next_request => self.send(request).await?,
@@ -403,7 +403,7 @@ impl<'c> Pipeline<'c> {
         tokio::select! {
             biased;
             result = self.client.connection.send(&encoded, REPLICATION_TIMEOUT) => result?,
-            () = self.client.slow_followers.give_up_on(oldest.previous) => {
+            () = self.client.slow_followers.wait_until_too_far_behind(oldest.previous) => {
                 return Err(too_far_behind(self.client.connection.peer));
             }
         }

@@ -102,7 +102,7 @@ pub(super) fn plan_promotion(
 
     // Any quorum that needs the new voter would have to wait until it has caught up.
     if !health.is_caught_up(node) {
-        return Err(MembershipRejection::Behind { node, entries: health.lag(node) });
+        return Err(MembershipRejection::Behind { node, entries: health.missing_entries(node) });
     }
     check_quorum(voters.iter().copied().chain([node]), health)?;
 

@@ -25,7 +25,7 @@ const UNAPPLIED_MAX: usize = 64;
 /// The last time at which this node's state included every committed entry, and the reports that
 /// will advance that time.
 #[derive(Debug, Default)]
-pub struct Freshness {
+pub struct StalenessTracker {
     /// The reports whose commit index was not applied at the last check. The indexes rise strictly,
     /// so they are applied from the front.
     unapplied: VecDeque<CommitReport>,
@@ -40,9 +40,9 @@ struct CommitReport {
     at: Instant,
 }
 
-impl Freshness {
+impl StalenessTracker {
     /// Records that the leader's commit index was `committed` at the time `at`.
-    pub fn note(&mut self, committed: u64, at: Instant) {
+    pub fn record_commit_index(&mut self, committed: u64, at: Instant) {
         if let Some(last) = self.unapplied.back() {
             // Heartbeats and entries use separate connections, so an older index can arrive late.
             if committed < last.committed {
@@ -69,7 +69,7 @@ impl Freshness {
     /// Discards the reports of indexes below `next_to_apply`, and returns the last time at which
     /// the state is known to have been current. Returns `None` if the node has not caught up since
     /// it started.
-    pub fn fresh_at(&mut self, next_to_apply: u64) -> Option<Instant> {
+    pub fn advance_to(&mut self, next_to_apply: u64) -> Option<Instant> {
         while let Some(applied) =
             self.unapplied.pop_front_if(|report| report.committed < next_to_apply)
         {
@@ -89,12 +89,12 @@ mod tests {
     fn a_state_is_as_old_as_the_last_commit_index_that_it_has_applied() {
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
-        let mut freshness = Freshness::default();
-        assert_eq!(freshness.fresh_at(100), None);
-        (1..=1_000).for_each(|second| freshness.note(10 * second, at(second)));
-        assert_eq!(freshness.fresh_at(10), None);
-        assert_eq!(freshness.fresh_at(35), Some(at(3)));
-        assert_eq!(freshness.fresh_at(10_000), Some(at(UNAPPLIED_MAX as u64 - 1)));
-        assert_eq!(freshness.fresh_at(10_001), Some(at(1_000)));
+        let mut staleness = StalenessTracker::default();
+        assert_eq!(staleness.advance_to(100), None);
+        (1..=1_000).for_each(|second| staleness.record_commit_index(10 * second, at(second)));
+        assert_eq!(staleness.advance_to(10), None);
+        assert_eq!(staleness.advance_to(35), Some(at(3)));
+        assert_eq!(staleness.advance_to(10_000), Some(at(UNAPPLIED_MAX as u64 - 1)));
+        assert_eq!(staleness.advance_to(10_001), Some(at(1_000)));
     }
 }

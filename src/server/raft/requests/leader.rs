@@ -91,7 +91,7 @@ impl LeaderService {
 
             // These two requests change nothing, so even a timeout is "not applied".
             ForwardRequest::ReadIndex => {
-                let read = timeout_at(deadline, self.reads.leaders_index()).await;
+                let read = timeout_at(deadline, self.reads.confirm_read_index()).await;
                 let read = read.unwrap_or(Err(FailureReason::Timeout));
                 read.map(|read| ForwardReply::Index(read.index)).map_err(CommandFailure::NotApplied)
             }

@@ -117,7 +117,7 @@ impl Reads {
 
     /// Returns the read index, which covers every write that was committed before this call. Fails
     /// unless this node is the leader.
-    pub async fn leaders_index(&self) -> Result<ReadIndex, FailureReason> {
+    pub async fn confirm_read_index(&self) -> Result<ReadIndex, FailureReason> {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return Err(FailureReason::NotLeader { leader: None });
         }

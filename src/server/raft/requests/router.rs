@@ -117,7 +117,7 @@ impl Router {
             if let Err(reason) = self.check_worth_waiting(retry_until) {
                 break reason;
             }
-            Box::pin(self.leadership.wait(target, wait_until)).await;
+            Box::pin(self.leadership.wait_before_retry(target, wait_until)).await;
         };
 
         Err(if may_be_applied { Unknown(reason) } else { NotApplied(reason) })
@@ -197,7 +197,7 @@ impl Router {
                 continue;
             }
             self.check_worth_waiting(retry_until)?;
-            Box::pin(self.leadership.wait(target, retry_until)).await;
+            Box::pin(self.leadership.wait_before_retry(target, retry_until)).await;
         }
     }
 

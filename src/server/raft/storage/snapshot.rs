@@ -218,7 +218,7 @@ impl SnapshotStore {
     }
 
     /// Returns whether a snapshot is being read, for example to send it to a peer.
-    pub fn is_read(&self) -> bool {
+    pub fn is_being_read(&self) -> bool {
         let is_current_read = self.lock_current().as_ref().is_some_and(has_readers);
         is_current_read || self.lock_garbage().iter().any(has_readers)
     }

@@ -266,7 +266,7 @@ impl SlowFollowers {
     /// Waits until a follower whose log ends at `last` is too far behind to be sent entries. The
     /// caller then cancels its request, which would otherwise block the purge, and with it all
     /// writes, for as long as the follower's disk hangs.
-    pub async fn give_up_on(&self, last: Option<LogId>) {
+    pub async fn wait_until_too_far_behind(&self, last: Option<LogId>) {
         let mut changes = self.send_from.subscribe();
         while changes.changed().await.is_ok() {
             if self.includes(last) {

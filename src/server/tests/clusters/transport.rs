@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::Env;
 use crate::internals::net::{
     Direction, EmptyNode, FaultTable, InjectedFault, NodeIdentity, NodeInfo, PeerTransport,
-    Purpose, SeedQuestion, SeedResponse, ask, to_payload,
+    Purpose, SeedRequest, SeedResponse, ask, to_payload,
 };
 
 /// Binds the transport of one incarnation of a node, and waits if the port is still in use.
@@ -69,7 +69,7 @@ pub async fn join_as_learner(transport: &PeerTransport, seeds: &[String]) {
 
     // Ask the seeds in turn, until one of them reports that this node is a member.
     let question =
-        SeedQuestion { disk, stays_learner: true, join_at: Some(peer), ..SeedQuestion::default() };
+        SeedRequest { disk, stays_learner: true, join_at: Some(peer), ..SeedRequest::default() };
     let asking = async {
         for seed in seeds.iter().cycle() {
             match ask(transport, seed, &question).await.map(|reply| reply.response) {

@@ -4,8 +4,8 @@
 //! "QRTBKUP1" | header length (4) | header checksum (4) | header | table
 //! ```
 //!
-//! The header is a [`BackupHead`] in the postcard format. It says where the table is from, and has
-//! the table's length and checksum. The table is encoded like a [snapshot](snapshot_format).
+//! The header is a [`BackupHeader`] in the postcard format. It says where the table is from, and
+//! has the table's length and checksum. The table is encoded like a [snapshot](snapshot_format).
 //!
 //! A backup passes through three steps:
 //!
@@ -38,7 +38,7 @@ const HEADER_LEN_MAX: usize = 4 * 1024;
 
 /// The header of a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupHead {
+pub struct BackupHeader {
     /// The [`SNAPSHOT_VERSION`] in which the table is encoded.
     layout: u8,
     /// The release that wrote the backup.
@@ -88,7 +88,7 @@ impl BackupDraft {
             Ok(())
         })?;
 
-        let header = BackupHead {
+        let header = BackupHeader {
             layout: SNAPSHOT_VERSION,
             release: release.to_owned(),
             cluster: cluster.to_owned(),
@@ -115,7 +115,7 @@ impl BackupDraft {
 }
 
 /// Reads a backup, and verifies that it is complete and intact.
-pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
+pub fn read(path: &Path) -> Result<(BackupHeader, Table), BackupError> {
     let file = || path.display().to_string();
     let bytes = offline_env()
         .disk
@@ -134,14 +134,14 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
 }
 
 /// Verifies the lengths and checksums of a whole file, and returns its header.
-fn verify(bytes: &[u8]) -> Result<BackupHead, BackupDefect> {
+fn verify(bytes: &[u8]) -> Result<BackupHeader, BackupDefect> {
     let mut check = BackupCheck::default();
     check.push(bytes)?;
     check.end()
 }
 
 /// Decodes the table that follows this header.
-fn decode_table(header: &BackupHead, content: &[u8]) -> Result<Table, BackupDefect> {
+fn decode_table(header: &BackupHeader, content: &[u8]) -> Result<Table, BackupDefect> {
     let SnapshotContent { table, .. } =
         committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
             .map_err(|_| BackupDefect::Content)?;
@@ -160,7 +160,7 @@ fn decode_table(header: &BackupHead, content: &[u8]) -> Result<Table, BackupDefe
 pub struct BackupCheck {
     /// The bytes received so far. It is emptied once the header is complete.
     buffered: Vec<u8>,
-    header: Option<BackupHead>,
+    header: Option<BackupHeader>,
     /// The length of the table so far.
     table_len: u64,
     /// The checksum of the table so far.
@@ -198,7 +198,7 @@ impl BackupCheck {
 
     /// Finishes the check after the last byte, and returns the header if the backup is complete and
     /// intact.
-    pub fn end(self) -> Result<BackupHead, BackupDefect> {
+    pub fn end(self) -> Result<BackupHeader, BackupDefect> {
         let header = match self.header {
             Some(header) => header,
             None if self.buffered.starts_with(MAGIC) => return Err(BackupDefect::Short),
@@ -217,7 +217,7 @@ impl BackupCheck {
 
 /// Decodes the start of a file. Returns the header and the bytes after it, or `None` if more bytes
 /// are needed.
-fn read_header(file_start: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> {
+fn read_header(file_start: &[u8]) -> Result<Option<(BackupHeader, &[u8])>, BackupDefect> {
     // Another kind of file is rejected at its first wrong byte, even within the magic number.
     let (magic, rest) = file_start.split_at(file_start.len().min(MAGIC.len()));
     if !MAGIC.starts_with(magic) {

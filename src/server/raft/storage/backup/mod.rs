@@ -6,5 +6,5 @@
 mod format;
 mod offline;
 
-pub use self::format::{BackupCheck, BackupDefect, BackupDraft, BackupError, BackupHead, read};
+pub use self::format::{BackupCheck, BackupDefect, BackupDraft, BackupError, BackupHeader, read};
 pub use self::offline::{Survivor, read_survivor, restore};

@@ -6,7 +6,7 @@ use clap::{Args, FromArgMatches};
 use quorate_api::NodeId;
 use quorate_server::ServeArgs;
 use quorate_server::internals::net::{
-    BootstrapProposal, ClusterRecord, EmptyNode, SeedQuestion, SeedResponse, ask,
+    BootstrapProposal, ClusterRecord, EmptyNode, SeedRequest, SeedResponse, ask,
 };
 use quorate_server::internals::raft::ClusterMember;
 use tokio::time::sleep;
@@ -49,7 +49,7 @@ impl ThreeSeeds {
     async fn state(&self) -> Option<EmptyNode> {
         sleep(SEVERAL_ROUNDS).await;
         let address = self.nodes.nodes[&1].peer_address().to_string();
-        let reply = ask(&self.scripted[0].transport, &address, &SeedQuestion::default()).await;
+        let reply = ask(&self.scripted[0].transport, &address, &SeedRequest::default()).await;
         reply.unwrap().response.empty_node()
     }
 

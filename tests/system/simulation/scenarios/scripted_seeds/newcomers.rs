@@ -1,6 +1,6 @@
 //! The checks that a leader makes before it adds a node that has asked to join.
 
-use quorate_server::internals::net::{SeedQuestion, SeedResponse, ask};
+use quorate_server::internals::net::{SeedRequest, SeedResponse, ask};
 
 use super::{ScriptedSeed, empty_node};
 use crate::scenarios::nodes::Nodes;
@@ -11,7 +11,7 @@ const DISK: u64 = 7;
 /// Asks node 1 to add a node with the name of `asker`, at this address.
 async fn ask_to_join(nodes: &Nodes, asker: &ScriptedSeed, address: &str) -> SeedResponse {
     let question =
-        SeedQuestion { disk: DISK, join_at: Some(address.to_owned()), ..SeedQuestion::default() };
+        SeedRequest { disk: DISK, join_at: Some(address.to_owned()), ..SeedRequest::default() };
     let leader = nodes.nodes[&1].peer_address().to_string();
     ask(&asker.transport, &leader, &question).await.unwrap().response
 }
