@@ -202,6 +202,15 @@ impl Newcomer {
         self.poll_missing(&mut round, observations).await;
 
         for (address, reply) in &round.nodes {
+            // Another node may have taken over the address of a missing member. The member's
+            // cluster still exists, so the member has to stay on record.
+            let hides_member = observations
+                .get(address)
+                .is_some_and(|earlier| earlier.has_cluster && !round.has_node(&earlier.name));
+            if hides_member {
+                continue;
+            }
+
             let has_cluster = reply.response.empty_node().is_none();
             let observation = Observation { name: reply.name.clone(), has_cluster };
             observations.insert(address.clone(), observation);

@@ -205,21 +205,44 @@ fn by_dns(simulation: &Simulation, test: &Process) -> Nodes {
     Nodes::unstarted(simulation, test, 3, |config| config.seeds = vec!["registry:7501".into()])
 }
 
+/// Starts three empty nodes whose DNS name also leads to a member of a cluster, and returns both.
+async fn beside_a_member(simulation: &Simulation, test: &Process) -> (Nodes, ScriptedSeed) {
+    let nodes = by_dns(simulation, test);
+    let member = ScriptedSeed::start(test, 7501).await;
+    member.respond("old", SeedResponse::Wait("the cluster has no leader".into()));
+
+    let ips = (1..=3).map(|id| nodes.machine(id).ip()).chain([test.machine().ip()]);
+    let ips = Vec::from_iter(ips);
+    for id in 1..=3 {
+        nodes.machine(id).set_dns(ips.clone());
+        nodes.start(id);
+    }
+    sleep(SEVERAL_ROUNDS).await;
+    (nodes, member)
+}
+
 #[test]
 fn t4_empty_nodes_that_have_seen_a_member_do_not_bootstrap_when_it_disappears() {
     simulated(async |simulation, test| {
-        let nodes = by_dns(&simulation, &test);
-        let member = ScriptedSeed::start(&test, 7501).await;
-        member.respond("old", SeedResponse::Wait("the cluster has no leader".into()));
-        let ips = (1..=3).map(|id| nodes.machine(id).ip()).chain([test.machine().ip()]);
-        let ips = Vec::from_iter(ips);
-        for id in 1..=3 {
-            nodes.machine(id).set_dns(ips.clone());
-            nodes.start(id);
-        }
-        sleep(SEVERAL_ROUNDS).await;
+        let (nodes, member) = beside_a_member(&simulation, &test).await;
 
         member.transport.close();
+        nodes.set_dns(1..=3);
+        sleep(SEVERAL_ROUNDS).await;
+        for id in 1..=3 {
+            assert!(nodes.reports_unready(id, "there may be a cluster already").await);
+        }
+    });
+}
+
+#[test]
+fn t4_a_member_is_not_forgotten_when_an_empty_node_takes_over_its_address() {
+    simulated(async |simulation, test| {
+        let (nodes, seed) = beside_a_member(&simulation, &test).await;
+        seed.respond("new", SeedResponse::Bootstrapping(empty_node(9, &["registry:7501".into()])));
+        sleep(SEVERAL_ROUNDS).await;
+
+        seed.transport.close();
         nodes.set_dns(1..=3);
         sleep(SEVERAL_ROUNDS).await;
         for id in 1..=3 {
