@@ -70,7 +70,10 @@ unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
         return 0;
     }
 
-    let synced = File::open(from.with_file_name(".")).and_then(|directory| directory.sync_all());
+    // A name is durable once its directory is synced. `parent()` would be empty for a bare file
+    // name, and an empty path cannot be opened.
+    let directory = from.with_file_name(".");
+    let synced = File::open(directory).and_then(|directory| directory.sync_all());
     if let Err(error) = synced {
         set_errno(&error);
         return -1;

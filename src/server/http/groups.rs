@@ -11,7 +11,8 @@
 use axum::http::Method;
 use quorate_api::{
     Action, Code, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, Mode, NodeId,
-    PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, QueryResult, Reply,
+    PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Provenance, Query, QueryResult,
+    Reply, Revision,
 };
 use utoipa::openapi::schema::Array;
 
@@ -203,13 +204,17 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
     }
     let group = request.path_param::<Group>(&GROUP)?;
 
-    // A long list has to queue as bulk work. `list` is used only to find out whether this group is
-    // small enough to skip that queue.
-    let list = Query::Members { group: group.clone(), page: Page::default(), node: None };
-    let reading = read_all_targets(&request, group, &options);
-    let permitted = request.run_list_query(&list, options.deadline, reading).await?;
-    let result = permitted?;
+    // A long list has to queue as bulk work. `size_probe` only finds out whether this group is
+    // small enough to skip that queue, and its result is not part of the response.
+    let size_probe = Query::Members { group: group.clone(), page: Page::default(), node: None };
+    let read_targets = read_all_targets(&request, group, &options);
+    let result = match request.run_list_query(&size_probe, options.deadline, read_targets).await? {
+        Ok(result) => result,
+        Err(forbidden) => return Err(forbidden.into()),
+    };
 
+    // The `unsure` error is built in place of the list, and not returned early, so that it gets
+    // the same headers about the revision and the reachable peers.
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
     Ok(request.query_response_with(result, |targets, _| {
         if is_unsure && !allow_unsure {
@@ -232,8 +237,10 @@ async fn read_all_targets(
 ) -> Result<Result<Reply<PrometheusTargets>, QueryFailure>, Forbidden> {
     let permit = Permit::new(&request.context().limits, request.caller().usage());
     let mut targets = PrometheusTargets::new(group.clone());
-    let mut earlier_pages = None;
     let mut after = None;
+
+    // The first page's revision, and the combined provenance of the pages that have been read.
+    let mut list_so_far: Option<(Revision, Provenance)> = None;
 
     loop {
         let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
@@ -259,12 +266,12 @@ async fn read_all_targets(
         }
 
         // Keep the first page's revision, and become unsure if this page is.
-        let (revision, earlier) = earlier_pages.unwrap_or((revision, provenance));
+        let (revision, earlier) = list_so_far.unwrap_or((revision, provenance));
         let provenance = earlier.followed_by(provenance);
         if next.is_none() {
             return Ok(Ok(Reply { value: targets, revision, provenance }));
         }
-        earlier_pages = Some((revision, provenance));
+        list_so_far = Some((revision, provenance));
         after = next;
 
         // A local read never waits, so without this yield a large group would hold the CPU for all

@@ -297,7 +297,10 @@ async fn limit_keep_alive(
 
     // Admission control exempts keep-alives when their tenant is congested, so a flood of large
     // ones has to be rejected here (protocol M6).
-    if request.turns().is_some_and(|turns| turns.has_backlog(WorkClass::Request, BACKLOG_AGE_MAX)) {
+    if request
+        .turns()
+        .is_some_and(|turns| turns.is_congested_for(WorkClass::Request, BACKLOG_AGE_MAX))
+    {
         return Err(RequestError::congested());
     }
     request.reserve_in_window(WindowKind::KeepAliveIds, id_count, options.deadline).await

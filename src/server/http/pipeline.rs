@@ -41,30 +41,30 @@ impl HttpRequest {
     /// Reads a command, and charges its path and its body to the tenant's window. The path counts
     /// because it contains the name, or the group and the member.
     pub fn read_command(&self) -> impl Future<Output = Result<WriteInput<'_>, RequestError>> {
-        self.read_write(Some(COMMAND_OVERHEAD_BYTES + self.head.uri.path().len()))
+        self.read_options_and_body(Some(COMMAND_OVERHEAD_BYTES + self.head.uri.path().len()))
     }
 
     /// Reads a request that deletes a page of entries or leases. The request is short, but it is
     /// charged for the commands that it will cause.
     pub async fn read_page_command(&self) -> Result<WriteInput<'_>, RequestError> {
-        self.read_write(Some(PAGE_COMMAND_BYTES)).await
+        self.read_options_and_body(Some(PAGE_COMMAND_BYTES)).await
     }
 
     /// Reads a keep-alive or a message. Neither enters the log, so this charges nothing.
     pub async fn read_unlogged_write(&self) -> Result<WriteInput<'_>, RequestError> {
-        self.read_write(None).await
+        self.read_options_and_body(None).await
     }
 
     /// Reads the options and the body of a write. `logged_bytes` is what the request adds to the
     /// log besides its body, and is `None` if the request is not charged for that (protocol M7).
-    async fn read_write(
+    async fn read_options_and_body(
         &self,
         logged_bytes: Option<usize>,
     ) -> Result<WriteInput<'_>, RequestError> {
         let mut params = self.params()?;
         let options = params.write_options()?;
 
-        self.check_key_permission()?;
+        self.check_write_permission()?;
         let body = self.read_body(options.deadline).await?;
 
         // All tenants share the leader's queues, so one tenant's excess has to wait here, where it
@@ -78,16 +78,16 @@ impl HttpRequest {
 
     /// Checks the write permission for the name or group in the path, before the body uses any
     /// memory. The service checks it again.
-    fn check_key_permission(&self) -> Result<(), RequestError> {
+    fn check_write_permission(&self) -> Result<(), RequestError> {
         if self.caller().is_admin() {
             return Ok(());
         }
 
-        let quoted = self.raw_path_param(&NAME).or_else(|| self.raw_path_param(&GROUP));
-        let Some(quoted) = quoted else { return Ok(()) };
+        let percent_encoded = self.raw_path_param(&NAME).or_else(|| self.raw_path_param(&GROUP));
+        let Some(percent_encoded) = percent_encoded else { return Ok(()) };
 
         // The handler rejects a malformed path.
-        let Ok(key) = unquote(quoted) else { return Ok(()) };
+        let Ok(key) = unquote(percent_encoded) else { return Ok(()) };
         Ok(self.caller().check_write(&key)?)
     }
 

@@ -82,61 +82,6 @@ pub(super) fn is_command(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
 
-/// Returns a response with a JSON body.
-pub(super) fn json(status: u16, body: impl Into<Vec<u8>>) -> Response<Body> {
-    typed_response(status, "application/json", with_newline(body.into()))
-}
-
-/// Returns a 200 response with a value as its JSON body.
-pub(super) fn ok_json(value: &impl Serialize) -> Response<Body> {
-    json(200, write::bytes(JSON_CAPACITY, value))
-}
-
-/// Appends a newline, so that a shell prompt after `curl` starts on a new line.
-fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
-    body.push(b'\n');
-    body
-}
-
-/// Returns an error response in the format of RFC 9457.
-fn problem_response(problem: &Problem) -> Response<Body> {
-    let mut response = typed_response(
-        problem.status,
-        "application/problem+json",
-        with_newline(write::problem(problem)),
-    );
-
-    // The metrics count responses by code.
-    response.extensions_mut().insert(problem.code);
-
-    if matches!(problem.status, 429 | 503) {
-        // In seconds: about the time that an election takes.
-        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
-    }
-    response
-}
-
-/// Returns a response with a content type. Panics if `status` is not an HTTP status.
-pub(super) fn typed_response(
-    status: u16,
-    content_type: &'static str,
-    body: impl Into<Body>,
-) -> Response<Body> {
-    let mut response = Response::new(body.into());
-    *response.status_mut() = StatusCode::from_u16(status).expect("the table holds HTTP statuses");
-
-    // Later steps add several headers, which then need no further allocation.
-    let headers = response.headers_mut();
-    headers.reserve(10);
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
-}
-
-/// Closes the connection after this response.
-pub(super) fn close_after(response: &mut Response<Body>) {
-    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-}
-
 impl HttpRequest {
     /// Returns the response to a single command, such as a registration.
     pub fn command_response(
@@ -153,7 +98,9 @@ impl HttpRequest {
                 Outcome::Held { entry } => entry_response(status, entry, write::entry(entry, None)),
                 Outcome::Ended(ended) => json(status, write::ended(*ended)),
                 Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
-                    json(status, lease::created(lease, *ttl_ms, *ttl_ms))
+                    // The response reports the whole TTL as the time that is left.
+                    let expires_in_ms = *ttl_ms;
+                    json(status, lease::created(lease, *ttl_ms, expires_in_ms))
                 }
                 Outcome::Rejected(rejection) => {
                     self.rejection_response(rejection, Some(FailureOutcome::NotApplied))
@@ -170,7 +117,7 @@ impl HttpRequest {
         build: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
         let (reason, outcome) = match result {
-            Ok(reply) => return self.success_response(&reply, build),
+            Ok(reply) => return self.reply_response(&reply, build),
             Err(CommandFailure::NotApplied(reason)) => (reason, FailureOutcome::NotApplied),
             Err(CommandFailure::Unknown(reason)) => (reason, FailureOutcome::Unknown),
         };
@@ -230,13 +177,13 @@ impl HttpRequest {
         build: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
         match result {
-            Ok(reply) => self.success_response(&reply, build),
+            Ok(reply) => self.reply_response(&reply, build),
             Err(QueryFailure(reason)) => self.failure_response(&reason, None, Retry::Safe),
         }
     }
 
     /// Makes the response with `build`, and adds the reply's revision and provenance as headers.
-    fn success_response<T>(
+    fn reply_response<T>(
         &self,
         reply: &Reply<T>,
         build: impl FnOnce(&T, &Revision) -> Response<Body>,
@@ -331,6 +278,17 @@ impl HttpRequest {
     }
 }
 
+/// Returns the response to a failed query about a node as a whole.
+pub(super) fn node_failure_response(reason: &FailureReason) -> Response<Body> {
+    let code = reason_code(reason);
+    problem_response(&Problem {
+        status: code.query_status(),
+        detail: reason_detail(reason),
+        retryable: true,
+        ..Problem::of(code, None)
+    })
+}
+
 /// Returns an entry with its revision as the ETag.
 fn entry_response(status: u16, entry: &Entry, body: Vec<u8>) -> Response<Body> {
     let mut response = json(status, body);
@@ -341,6 +299,62 @@ fn entry_response(status: u16, entry: &Entry, body: Vec<u8>) -> Response<Body> {
     };
     response.headers_mut().insert(ETAG, ascii_value(tag));
     response
+}
+
+/// Returns a response with a JSON body.
+pub(super) fn json(status: u16, body: impl Into<Vec<u8>>) -> Response<Body> {
+    typed_response(status, "application/json", with_newline(body.into()))
+}
+
+/// Returns a 200 response with a value as its JSON body.
+pub(super) fn ok_json(value: &impl Serialize) -> Response<Body> {
+    json(200, write::bytes(JSON_CAPACITY, value))
+}
+
+/// Appends a newline, so that a shell prompt after `curl` starts on a new line.
+fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
+    body.push(b'\n');
+    body
+}
+
+/// Returns an error response in the format of RFC 9457.
+fn problem_response(problem: &Problem) -> Response<Body> {
+    let mut response = typed_response(
+        problem.status,
+        "application/problem+json",
+        with_newline(write::problem(problem)),
+    );
+
+    // The metrics count responses by code.
+    response.extensions_mut().insert(problem.code);
+
+    if matches!(problem.status, 429 | 503) {
+        // In seconds: about the time that an election takes.
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    response
+}
+
+/// Returns a response with a content type. Panics if `status` is not an HTTP status.
+pub(super) fn typed_response(
+    status: u16,
+    content_type: &'static str,
+    body: impl Into<Body>,
+) -> Response<Body> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() =
+        StatusCode::from_u16(status).expect("callers pass valid HTTP statuses");
+
+    // Later steps add several headers, which then need no further allocation.
+    let headers = response.headers_mut();
+    headers.reserve(10);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Closes the connection after this response.
+pub(super) fn close_after(response: &mut Response<Body>) {
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
 }
 
 /// Returns the code for a reason. The client turns it back into the reason.
@@ -355,6 +369,18 @@ fn reason_code(reason: &FailureReason) -> Code {
         FailureReason::Timeout => Code::Timeout,
         FailureReason::NotLeader { .. } => Code::NotLeader,
         FailureReason::Internal(_) => Code::Internal,
+    }
+}
+
+/// Returns an explanation for the reasons whose code alone does not say enough.
+fn reason_detail(reason: &FailureReason) -> Option<&str> {
+    match reason {
+        FailureReason::Internal(message) => Some(message),
+        FailureReason::Full => Some(
+            "the request is larger than the room that is left, or the disks of other servers are \
+             short of space: `quorate cluster` shows which",
+        ),
+        _ => None,
     }
 }
 
@@ -386,27 +412,4 @@ fn number_value(number: u64) -> HeaderValue {
 
 fn ascii_value(text: String) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(text)).expect("the text is visible ASCII")
-}
-
-/// Returns the response to a failed query about a node as a whole.
-pub(super) fn node_failure_response(reason: &FailureReason) -> Response<Body> {
-    let code = reason_code(reason);
-    problem_response(&Problem {
-        status: code.query_status(),
-        detail: reason_detail(reason),
-        retryable: true,
-        ..Problem::of(code, None)
-    })
-}
-
-/// Returns an explanation for the reasons whose code alone does not say enough.
-fn reason_detail(reason: &FailureReason) -> Option<&str> {
-    match reason {
-        FailureReason::Internal(message) => Some(message),
-        FailureReason::Full => Some(
-            "the request is larger than the room that is left, or the disks of other servers are \
-             short of space: `quorate cluster` shows which",
-        ),
-        _ => None,
-    }
 }

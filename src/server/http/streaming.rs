@@ -202,13 +202,15 @@ fn coalesce(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
         // A single event is passed on without a copy, so `joined` stays empty until there is a
         // second one.
         let mut joined = Vec::new();
-        while first.len().max(joined.len()) < COALESCED_LEN_MAX
+        let mut chunk_len = first.len();
+        while chunk_len < COALESCED_LEN_MAX
             && let Poll::Ready(Some(next)) = events.poll_next_unpin(context)
         {
             if joined.is_empty() {
                 joined.extend_from_slice(&first);
             }
             joined.extend_from_slice(&next);
+            chunk_len = joined.len();
         }
 
         Poll::Ready(Some(if joined.is_empty() { first } else { joined.into() }))

@@ -18,6 +18,7 @@
 //! *turn* from the CPU scheduler (protocol M6).
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
@@ -34,7 +35,7 @@ use super::request_error::RequestError;
 use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
 use super::streams::StreamKind;
 use super::wakeups::poll_when_woken;
-use crate::limits::{CpuJob, WorkClass};
+use crate::limits::{ConnectionTurns, CpuJob, WorkClass};
 use crate::registry::WatchItem;
 use crate::service::{Forbidden, VisibleWatch};
 
@@ -128,28 +129,21 @@ fn watch_route() -> Route {
 async fn watch(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
-    let wanted = read_watch(&request, &mut params)?;
-    if let WatchFrom::After(position) = &wanted.from {
+    let watch_request = read_watch(&request, &mut params)?;
+    if let WatchFrom::After(position) = &watch_request.from {
         request.check_revision(&AFTER, &position.revision)?;
     }
 
     let permit = request.context().streams.acquire(StreamKind::Watch, request.caller())?;
-    let wants_state = wanted.initial;
-    let opened = request.service().watch(request.caller(), request.mode, wanted, deadline).await?;
-    let messages = match opened {
+    let wants_state = watch_request.initial;
+    let result =
+        request.service().watch(request.caller(), request.mode, watch_request, deadline).await?;
+    let messages = match result {
         Ok(messages) => messages,
         Err(failure) => return Ok(request.watch_failure_response(&failure)),
     };
 
-    // Encoding a state is expensive, so each page queues for a turn.
-    let state_jobs = match request.turns() {
-        Some(turns) if wants_state => Some(StateJobs {
-            beginning: turns.job(WorkClass::Stream),
-            rest: turns.job(WorkClass::State),
-            encoded_len: 0,
-        }),
-        Some(_) | None => None,
-    };
+    let state_jobs = if wants_state { request.turns().map(StateJobs::new) } else { None };
     let backlog = messages.backlog();
     let lag = messages.lag();
     let events = encode_events(messages, wants_state, state_jobs);
@@ -242,7 +236,7 @@ fn encode_events(
     // Boxed, because the state of the stream is moved for each event.
     let writer = Box::new(WatchWriter {
         messages,
-        wants_state,
+        owes_state_event: wants_state,
         state_jobs,
         has_ended: false,
         len_since_yield: 0,
@@ -264,7 +258,7 @@ fn encode_events(
 struct WatchWriter {
     messages: VisibleWatch,
     /// True until the first `state` event, if the client has asked for the state.
-    wants_state: bool,
+    owes_state_event: bool,
     /// Present until the whole state has been encoded.
     state_jobs: Option<StateJobs>,
     /// True once `overflow` has been sent.
@@ -282,6 +276,16 @@ struct StateJobs {
     rest: CpuJob,
     /// The bytes of the state that have been encoded.
     encoded_len: usize,
+}
+
+impl StateJobs {
+    fn new(turns: &Arc<ConnectionTurns>) -> Self {
+        Self {
+            beginning: turns.job(WorkClass::Stream),
+            rest: turns.job(WorkClass::State),
+            encoded_len: 0,
+        }
+    }
 }
 
 impl WatchWriter {
@@ -322,15 +326,15 @@ impl WatchWriter {
         let mut bytes = event::message(message);
 
         match message.event {
-            WatchEvent::State(_) => self.wants_state = false,
+            WatchEvent::State(_) => self.owes_state_event = false,
             WatchEvent::Synced => {
                 // The state was empty, but some clients wait for a `state` event.
-                if self.wants_state {
+                if self.owes_state_event {
                     let empty =
                         WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
                     bytes = [event::message(&empty), bytes].concat();
                 }
-                self.wants_state = false;
+                self.owes_state_event = false;
                 self.state_jobs = None;
             }
             WatchEvent::Overflow => self.has_ended = true,

@@ -18,10 +18,10 @@ use crate::metrics::descriptor_limit;
 const DESCRIPTORS_RESERVED: usize = 1_024;
 /// One in this many reserved descriptors is for a spare connection: one on which a health probe or
 /// a client that has not authenticated yet can get through.
-const SPARE_ONE_IN: usize = 4;
+const RESERVED_DESCRIPTORS_PER_SPARE: usize = 4;
 /// One in this many connections is kept free of streams, so that clients can still make requests
 /// when the limit of streams is reached.
-const STREAM_FREE_ONE_IN: usize = 8;
+const CONNECTIONS_PER_STREAM_FREE: usize = 8;
 const MIB: usize = 1 << 20;
 
 /// The limits for the clients of one node.
@@ -48,7 +48,7 @@ impl Config {
         // stream, and one more for every seven streams, which stays free for requests.
         let budgeted = Budget::new(self.memory).connections();
         let needed_for_streams = match self.max_streams {
-            Some(streams) => streams + streams / (STREAM_FREE_ONE_IN - 1),
+            Some(streams) => streams + streams / (CONNECTIONS_PER_STREAM_FREE - 1),
             None => 0,
         };
         let default = budgeted.admitted.max(needed_for_streams);
@@ -77,8 +77,12 @@ impl Config {
             ));
         }
 
-        let streams = self.max_streams.unwrap_or(admitted - admitted / STREAM_FREE_ONE_IN);
-        let spare = (reserved / SPARE_ONE_IN).max(1);
+        // An explicit --max-streams is not checked against `admitted`. If --max-connections or the
+        // limit of open files is too low for it, streams can occupy every connection.
+        let stream_free = admitted / CONNECTIONS_PER_STREAM_FREE;
+        let streams = self.max_streams.unwrap_or(admitted - stream_free);
+
+        let spare = (reserved / RESERVED_DESCRIPTORS_PER_SPARE).max(1);
         let connections = ConnectionLimits { admitted, spare, bytes };
         ClientLimits { connections, streams, warnings }
     }

@@ -99,7 +99,7 @@ impl PrefixScan<'_> {
                 // In `ap`, a group has a fixed overhead of its own. In `cp`, that overhead is
                 // included in the size of each member (protocol M2).
                 if self.registry.mode() == Mode::Ap {
-                    self.totals_mut(group.as_str()).bytes += GROUP_BYTES as u64;
+                    self.track_prefix(group.as_str()).bytes += GROUP_BYTES as u64;
                 }
             }
 
@@ -148,12 +148,12 @@ impl PrefixScan<'_> {
 
         match holder {
             Holder::Owner(name, _) => {
-                let used = self.totals_mut(name.as_str());
+                let used = self.track_prefix(name.as_str());
                 used.names += 1;
                 used.bytes += bytes as u64;
             }
             Holder::Member(group, _) => {
-                let used = self.totals_mut(group.as_str());
+                let used = self.track_prefix(group.as_str());
                 used.members += 1;
                 used.bytes += bytes as u64;
             }
@@ -162,7 +162,7 @@ impl PrefixScan<'_> {
 
     /// Returns the totals for a key's prefix, which ends with the first slash. Keys without a slash
     /// share the empty prefix.
-    fn totals_mut(&mut self, key: &str) -> &mut PrefixUsage {
+    fn track_prefix(&mut self, key: &str) -> &mut PrefixUsage {
         let prefix = key.find('/').map_or("", |slash| &key[..=slash]);
         let count = self.prefixes.len();
         debug_assert!(count <= PREFIXES_MAX, "the scan keeps {count} prefixes");

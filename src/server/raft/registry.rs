@@ -102,31 +102,27 @@ impl Registry for RaftRegistry {
     async fn execute(
         &self,
         action: Action,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         let revoked = match &action {
             Action::RevokeLease { lease, .. } => Some(lease.clone()),
             _ => None,
         };
-        let log_command = self.build_log_command(action, call);
+        let log_command = self.build_log_command(action, options);
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the command is too long for the log"));
         };
 
-        let result = self.execute_proposal(proposal, call).await?.pop();
+        let result = self.execute_proposal(proposal, options).await?.pop();
         let Some(CommandResult { outcome, mut revision }) = result else {
             return Err(unknown_outcome("a command had no outcome"));
         };
 
-        // A large lease is deleted over several log entries, and its revocation gets a response
-        // only after the last one (protocol C5). A retry finds that the lease has already ended,
-        // but must wait too, because the deletion may still be in progress.
-        let is_large = matches!(log_command, LogCommand::Revoke { .. });
-        let had_ended = outcome == Outcome::Ended(DeleteOutcome::Before);
+        // A revocation gets its response only when all of the lease's entries are gone.
         if let Some(lease) = revoked
-            && (is_large || had_ended)
+            && may_still_be_deleting(&log_command, &outcome)
         {
-            revision = Box::pin(self.wait_until_released(&lease, revision, call)).await?;
+            revision = Box::pin(self.wait_until_released(&lease, revision, options)).await?;
         }
 
         Ok(reply_at(revision, outcome))
@@ -135,20 +131,20 @@ impl Registry for RaftRegistry {
     async fn query(
         &self,
         query: Query,
-        call: &QueryOptions,
+        options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         // Lease deadlines are not replicated, so only the leader knows how much time is left.
         let lease_left_ms = match &query {
-            Query::Lease { lease, .. } if call.consistency != Consistency::Stale => {
-                Box::pin(self.lease_time_left(lease, call)).await?
+            Query::Lease { lease, .. } if options.consistency != Consistency::Stale => {
+                Box::pin(self.lease_time_left(lease, options)).await?
             }
             _ => None,
         };
 
         // This node's table must be as new as the client requires (protocol C8).
         let mut provenance = Provenance::default();
-        match call.consistency {
-            Consistency::Linearizable => self.catch_up(call).await.map_err(QueryFailure)?,
+        match options.consistency {
+            Consistency::Linearizable => self.catch_up(options).await.map_err(QueryFailure)?,
             Consistency::Stale => {
                 // Measure before reading the state, so that the staleness is never underestimated.
                 provenance.staleness_ms = Some(self.staleness_ms().map_err(QueryFailure)?);
@@ -159,8 +155,10 @@ impl Registry for RaftRegistry {
                 )));
             }
         }
-        if let Some(position) = &call.min_revision {
-            Box::pin(self.history.wait_for(position, call.deadline)).await.map_err(QueryFailure)?;
+        if let Some(position) = &options.min_revision {
+            Box::pin(self.history.wait_for(position, options.deadline))
+                .await
+                .map_err(QueryFailure)?;
         }
 
         let state = self.view.now();
@@ -175,7 +173,7 @@ impl Registry for RaftRegistry {
     async fn batch(
         &self,
         actions: Vec<Action>,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         check_batch(&actions)?;
         let count = actions.len();
@@ -184,12 +182,12 @@ impl Registry for RaftRegistry {
         let at = UnixMillis(self.env.clock.wall_ms());
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
-        let log_command = LogCommand::for_batch(commands, call.by.as_ref());
+        let log_command = LogCommand::for_batch(commands, options.by.as_ref());
         let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
 
-        let results = self.execute_proposal(proposal, call).await?;
+        let results = self.execute_proposal(proposal, options).await?;
         let revision = match results.last() {
             Some(last) if results.len() == count => last.revision,
             _ => return Err(unknown_outcome("a batch returned the wrong number of outcomes")),
@@ -202,12 +200,12 @@ impl Registry for RaftRegistry {
     async fn keep_alive(
         &self,
         mut request: KeepAlive,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         // `seen` refers to conflict records, which only `ap` has, so it need not be forwarded.
         request.seen.clear();
 
-        match self.execute_at_leader(ForwardRequest::KeepAlive(request), call).await? {
+        match self.execute_at_leader(ForwardRequest::KeepAlive(request), options).await? {
             ForwardReply::KeptAlive { leases, revision } => Ok(reply_at(revision, leases)),
             _ => Err(unexpected_reply()),
         }
@@ -254,7 +252,7 @@ impl Registry for RaftRegistry {
 /// The steps of a write, at the node that received it.
 impl RaftRegistry {
     /// Turns a client's action into the command for the log.
-    fn build_log_command(&self, action: Action, call: &CommandOptions) -> LogCommand {
+    fn build_log_command(&self, action: Action, options: &CommandOptions) -> LogCommand {
         let action = match action {
             // Choose the id before proposing, so that every replica stores the same id.
             Action::CreateLease { lease: None, ttl_ms, credential } => {
@@ -267,7 +265,7 @@ impl RaftRegistry {
         };
 
         let cluster_version = || self.view.membership().borrow().version();
-        LogCommand::for_command(self.command(action), call.by.as_ref(), cluster_version)
+        LogCommand::for_command(self.command(action), options.by.as_ref(), cluster_version)
     }
 
     /// Turns an action into a command by adding this node's id and wall-clock time.
@@ -285,9 +283,9 @@ impl RaftRegistry {
     async fn execute_proposal(
         &self,
         proposal: Proposal,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Vec<CommandResult>, CommandFailure> {
-        match self.execute_at_leader(ForwardRequest::Command { proposal }, call).await? {
+        match self.execute_at_leader(ForwardRequest::Command { proposal }, options).await? {
             ForwardReply::Applied(results) => Ok(results),
             _ => Err(unexpected_reply()),
         }
@@ -297,10 +295,10 @@ impl RaftRegistry {
     fn execute_at_leader(
         &self,
         request: ForwardRequest,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> impl Future<Output = ForwardResult> + Send {
         self.router
-            .at_leader(request, call, |request, deadline| self.leader.respond(request, deadline))
+            .at_leader(request, options, |request, deadline| self.leader.respond(request, deadline))
     }
 
     /// Waits until this node has applied `revision`, by which the lease had ended, and has deleted
@@ -309,13 +307,15 @@ impl RaftRegistry {
         &self,
         lease: &LeaseId,
         revision: u64,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<u64, CommandFailure> {
         let is_released = |state: &PublishedState| {
             state.table.revision() >= revision && !state.table.ending().contains(lease)
         };
-        let released = timeout_at(call.deadline, self.view.wait_until(is_released)).await;
-        released.unwrap_or(Err(FailureReason::Timeout)).map_err(CommandFailure::Unknown)?;
+        match timeout_at(options.deadline, self.view.wait_until(is_released)).await {
+            Ok(released) => released.map_err(CommandFailure::Unknown)?,
+            Err(_) => return Err(CommandFailure::Unknown(FailureReason::Timeout)),
+        };
 
         Ok(self.view.now().table.revision())
     }
@@ -326,9 +326,9 @@ impl RaftRegistry {
     /// Waits until this node has applied every write that was committed before this call.
     pub(super) fn catch_up(
         &self,
-        call: &QueryOptions,
+        options: &QueryOptions,
     ) -> impl Future<Output = Result<(), FailureReason>> {
-        self.router.catch_up(call)
+        self.router.catch_up(options)
     }
 
     /// Returns this node's staleness: the age of the last commit index that it has received and
@@ -359,19 +359,21 @@ impl RaftRegistry {
     async fn lease_time_left(
         &self,
         lease: &LeaseId,
-        call: &QueryOptions,
+        options: &QueryOptions,
     ) -> Result<Option<u64>, QueryFailure> {
-        let options =
-            CommandOptions { forward: call.forward, ..CommandOptions::new(call.deadline) };
+        let command_options =
+            CommandOptions { forward: options.forward, ..CommandOptions::new(options.deadline) };
         let request = ForwardRequest::Lease(lease.clone());
-        let (index, left_ms) = match self.execute_at_leader(request, &options).await {
+        let (index, left_ms) = match self.execute_at_leader(request, &command_options).await {
             Ok(ForwardReply::Lease { index, left_ms }) => (index, left_ms),
             Ok(_) => return Err(QueryFailure(unexpected_reply().into())),
             Err(failure) => return Err(QueryFailure(failure.into())),
         };
 
-        let applied = timeout_at(call.deadline, self.view.wait_for(index)).await;
-        applied.unwrap_or(Err(FailureReason::Timeout)).map_err(QueryFailure)?;
+        match timeout_at(options.deadline, self.view.wait_for(index)).await {
+            Ok(applied) => applied.map_err(QueryFailure)?,
+            Err(_) => return Err(QueryFailure(FailureReason::Timeout)),
+        };
         Ok(left_ms)
     }
 }
@@ -383,12 +385,12 @@ impl RaftRegistry {
     pub async fn change(
         &self,
         change: MembershipChange,
-        call: &CommandOptions,
+        options: &CommandOptions,
     ) -> Result<Decision, CommandFailure> {
         let MembershipChange::Lead { node: to } = change else {
-            return self.changer.make_change(change, call.deadline).await;
+            return self.changer.make_change(change, options.deadline).await;
         };
-        match self.execute_at_leader(ForwardRequest::TransferLead { to }, call).await? {
+        match self.execute_at_leader(ForwardRequest::TransferLead { to }, options).await? {
             ForwardReply::LeadDecided(decision) => Ok(decision),
             _ => Err(unexpected_reply()),
         }
@@ -439,6 +441,16 @@ impl RaftRegistry {
         resources.push(("requests and permits of the forwarder", self.router.queued()));
         resources
     }
+}
+
+/// Returns whether a lease may still have entries after its revocation has been applied.
+///
+/// A large lease is deleted over several log entries (protocol C5). A retry finds that the lease
+/// has already ended, but the deletion that the first attempt began may still be in progress.
+fn may_still_be_deleting(revocation: &LogCommand, outcome: &Outcome) -> bool {
+    let is_large = matches!(revocation, LogCommand::Revoke { .. });
+    let had_ended = *outcome == Outcome::Ended(DeleteOutcome::Before);
+    is_large || had_ended
 }
 
 /// Rejects a batch that is too long, or that creates or revokes a lease.

@@ -42,10 +42,15 @@ pub struct Flow {
     pub tenant: Tenant,
 }
 
-/// The order within a flow: when a piece of work first had to wait, and a number to break ties.
-/// Work that needs many turns keeps its time, so that the oldest finishes first. Otherwise all
-/// would advance together, and all would finish late.
-pub type Seniority = (Instant, u64);
+/// The order of the waiters within a flow. Work that needs many turns keeps its `first_wait`, so
+/// that the oldest finishes first. Otherwise all would advance together, and all would finish late.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Seniority {
+    /// When the work first had to wait.
+    pub first_wait: Instant,
+    /// A unique number that breaks ties.
+    pub sequence: u64,
+}
 
 /// The waiters of all flows.
 ///
@@ -236,10 +241,14 @@ mod tests {
         Flow { class, tenant: Tenant::Credential(name.parse().unwrap()) }
     }
 
+    fn seniority(sequence: u64) -> Seniority {
+        Seniority { first_wait: Instant::now(), sequence }
+    }
+
     /// Adds 100 waiters whose turns each take this many milliseconds.
     fn flood(queue: &mut FairQueue<(Flow, u64)>, flow: &Flow, cost_ms: u64) {
         for number in 0..100 {
-            queue.push(flow, (Instant::now(), number), (flow.clone(), cost_ms));
+            queue.push(flow, seniority(number), (flow.clone(), cost_ms));
         }
     }
 
@@ -285,7 +294,7 @@ mod tests {
         let mut turns = 0;
         for number in 0..100 {
             let newcomer = flow(WorkClass::Opening, &format!("new-{number}"));
-            queue.push(&newcomer, (Instant::now(), 0), (newcomer.clone(), 1));
+            queue.push(&newcomer, seniority(0), (newcomer.clone(), 1));
             turns += turns_of(&mut queue, &regular, 1);
         }
         assert!(turns > 3, "{turns}");
@@ -295,7 +304,7 @@ mod tests {
     fn a_tenant_whose_waiters_have_left_is_forgotten() {
         let mut queue = FairQueue::new();
         let flow = flow(WorkClass::Bulk, "a");
-        let seniority = (Instant::now(), 0);
+        let seniority = seniority(0);
         queue.push(&flow, seniority, ());
         assert_eq!(queue.remove(&flow, seniority), Some(()));
         assert_eq!(queue.pop(), None);

@@ -185,7 +185,7 @@ impl CpuScheduler {
         let waiter = TurnWaiter { wakers, since: Instant::now() };
 
         let mut state = self.state();
-        let seniority = (first_wait, state.next_sequence);
+        let seniority = Seniority { first_wait, sequence: state.next_sequence };
         state.next_sequence += 1;
         state.queue.push(&flow, seniority, waiter);
 

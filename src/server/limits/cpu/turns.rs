@@ -42,7 +42,7 @@ pub struct ConnectionTurns {
 ///
 /// - A ticket whose turn is granted is given up by the next poll of the connection, or by
 ///   [`TicketGuard`]. Only a few turns exist, so a forgotten ticket would slow down the server.
-/// - One turn lets only one step of a job run, because that step clears `granted_class`.
+/// - One turn lets only one step of a job run, because that step clears `offered_class`.
 struct TurnState {
     /// The flow to which the connection's own turns are charged.
     flow: Flow,
@@ -54,7 +54,7 @@ struct TurnState {
     job_ticket: Option<TurnTicket>,
     poll_started_at: Instant,
     /// The class for which the current poll was granted, until a job has used that turn.
-    granted_class: Option<WorkClass>,
+    offered_class: Option<WorkClass>,
 }
 
 impl ConnectionTurns {
@@ -67,7 +67,7 @@ impl ConnectionTurns {
             own_ticket: None,
             job_ticket: None,
             poll_started_at: Instant::now(),
-            granted_class: None,
+            offered_class: None,
         };
         Arc::new(Self { scheduler, state: Mutex::new(state) })
     }
@@ -100,14 +100,14 @@ impl ConnectionTurns {
 
         // One poll does everything for which the connection has been woken, so the connection
         // gives up any place that it still has in the queue.
-        state.own_ticket = None;
+        state.cancel_own_ticket();
         state.waker.clone_from(cx.waker());
         state.poll_started_at = now;
-        state.granted_class = turn.as_ref().map(|turn| turn.flow.class);
+        state.offer_to_job(turn.as_ref());
 
         // Handlers and jobs take the lock during the poll.
         drop(state);
-        let served = connection.poll(cx);
+        let poll = connection.poll(cx);
 
         // Every poll counts against the round, but only a turn is charged to a tenant.
         let time = now.elapsed();
@@ -115,7 +115,7 @@ impl ConnectionTurns {
         if let Some(turn) = turn {
             turn.finish(time);
         }
-        served
+        poll
     }
 
     /// Charges all further turns to the client of the latest request.
@@ -124,7 +124,7 @@ impl ConnectionTurns {
         if state.flow.class != WorkClass::Request || state.flow.tenant != *tenant {
             state.flow = Flow { class: WorkClass::Request, tenant: tenant.clone() };
             // The request must not run in a turn that another flow has waited for.
-            state.granted_class = None;
+            state.revoke_offer();
         }
     }
 
@@ -140,12 +140,12 @@ impl ConnectionTurns {
 
     /// Returns whether this connection's tenant has more work of this class than it gets time for.
     pub fn is_congested(&self, class: WorkClass) -> bool {
-        self.has_backlog(class, CONGESTED_WAIT)
+        self.is_congested_for(class, CONGESTED_WAIT)
     }
 
     /// Returns whether many waiters of this class and of this connection's tenant have waited for
     /// at least `age`.
-    pub fn has_backlog(&self, class: WorkClass, age: Duration) -> bool {
+    pub fn is_congested_for(&self, class: WorkClass, age: Duration) -> bool {
         self.scheduler.is_busy() && self.scheduler.backlog_age(&self.state().flow_in(class)) >= age
     }
 
@@ -171,6 +171,35 @@ impl TurnState {
         }
     }
 
+    /// Drops the connection's ticket, which gives up its place in the queue, or its unused turn.
+    fn cancel_own_ticket(&mut self) {
+        self.own_ticket = None;
+    }
+
+    /// Drops the job's ticket, which gives up its place in the queue, or its unused turn.
+    fn cancel_job_ticket(&mut self) {
+        self.job_ticket = None;
+    }
+
+    /// Offers the turn of the poll that is about to begin, if it has one, to a job of its class.
+    fn offer_to_job(&mut self, turn: Option<&TurnTicket>) {
+        self.offered_class = turn.map(|turn| turn.flow.class);
+    }
+
+    /// Takes the offered turn if it is of this class, and returns whether it was.
+    fn claim_offer(&mut self, class: WorkClass) -> bool {
+        if self.offered_class != Some(class) {
+            return false;
+        }
+        self.offered_class = None;
+        true
+    }
+
+    /// Keeps any job from claiming the turn of the current poll.
+    fn revoke_offer(&mut self) {
+        self.offered_class = None;
+    }
+
     /// Returns the flow of this connection's tenant in a class.
     fn flow_in(&self, class: WorkClass) -> Flow {
         Flow { class, tenant: self.flow.tenant.clone() }
@@ -184,8 +213,8 @@ struct TicketGuard<'a>(&'a ConnectionTurns);
 impl Drop for TicketGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state();
-        state.own_ticket = None;
-        state.job_ticket = None;
+        state.cancel_own_ticket();
+        state.cancel_job_ticket();
     }
 }
 
@@ -208,16 +237,11 @@ impl CpuJob {
         let scheduler = &self.turns.scheduler;
         let mut state = self.turns.state();
 
-        // The job runs if this poll was granted for its class, which uses up the grant.
-        let is_granted = state.granted_class == Some(self.class);
-        if is_granted {
-            state.granted_class = None;
-        }
-
-        // It also runs at a server that is not busy, unless this poll has lasted too long: one poll
-        // can cover many pages, or many pipelined requests.
-        if is_granted || (!scheduler.is_busy() && state.poll_started_at.elapsed() < ROUND_BUDGET) {
-            state.job_ticket = None;
+        // The job needs no turn at a server that is not busy, unless this poll has already lasted
+        // too long. One poll can cover many pages, or many pipelined requests.
+        let has_turn = state.claim_offer(self.class);
+        if has_turn || (!scheduler.is_busy() && state.poll_started_at.elapsed() < ROUND_BUDGET) {
+            state.cancel_job_ticket();
             return Poll::Ready(());
         }
 
@@ -240,7 +264,7 @@ impl Drop for CpuJob {
     fn drop(&mut self) {
         // A job that has never waited has no ticket to give up.
         if self.first_wait.is_some() {
-            self.turns.state().job_ticket = None;
+            self.turns.state().cancel_job_ticket();
         }
     }
 }

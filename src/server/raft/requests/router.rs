@@ -67,7 +67,7 @@ impl Router {
     ) -> ForwardResult {
         use CommandFailure::{NotApplied, Unknown};
 
-        let retry_until = halfway_to(options.deadline);
+        let give_up_at = halfway_to(options.deadline);
         let mut not_leader_responses = 0;
         let mut may_be_applied = false;
 
@@ -79,45 +79,42 @@ impl Router {
                 break FailureReason::NotLeader { leader: Some(leader) };
             }
 
-            let mut wait_until = retry_until;
-            match self.send_once(target, term, &request, options, respond_locally).await {
-                // The peer no longer leads, or does not lead yet. It executed nothing.
-                Ok(Err(NotApplied(FailureReason::NotLeader { .. })))
-                    if target != KnownLeader::ThisNode =>
-                {
+            let mut next_attempt_by = give_up_at;
+            let response = self.send_once(target, term, &request, options, respond_locally).await;
+            match Attempt::classify(response, target) {
+                Attempt::Finished(result) => return result,
+                Attempt::Failed(reason) => break reason,
+                Attempt::NoLeaderReached => {}
+
+                Attempt::PeerIsNotLeader => {
                     not_leader_responses += 1;
                     if not_leader_responses == NOT_LEADER_RESPONSES_MAX {
                         break FailureReason::NoLeader;
                     }
-                    wait_until =
-                        retry_until.min(Instant::now() + RETRY_PAUSE * not_leader_responses);
+                    let pause = RETRY_PAUSE * not_leader_responses;
+                    next_attempt_by = give_up_at.min(Instant::now() + pause);
                 }
 
-                // This node cannot act as the leader, or the request never left this node.
-                Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) | Err(RpcError::NotSent) => {}
-
-                // Any other response ends the request, and so does a full queue to the leader.
-                Ok(Err(NotApplied(reason))) => break reason,
-                Ok(result) => return result,
-                Err(RpcError::Overloaded) => break FailureReason::Overloaded,
-
-                // The request timed out, the connection broke, or the leader was replaced. The
-                // leader may have executed the request, so only an idempotent one is sent again.
-                Err(RpcError::Lost) if Instant::now() >= options.deadline => {
-                    return Err(Unknown(FailureReason::Timeout));
+                // The leader may have executed the request, so only an idempotent one is retried.
+                Attempt::ResponseLost => {
+                    if Instant::now() >= options.deadline {
+                        return Err(Unknown(FailureReason::Timeout));
+                    }
+                    if !request.is_idempotent() {
+                        return Err(Unknown(FailureReason::NoLeader));
+                    }
+                    may_be_applied = true;
                 }
-                Err(RpcError::Lost) if request.is_idempotent() => may_be_applied = true,
-                Err(RpcError::Lost) => return Err(Unknown(FailureReason::NoLeader)),
             }
 
             // A newer leader is tried immediately. Otherwise, wait for something to change.
             if self.knows_leader_after(term) && Instant::now() < options.deadline {
                 continue;
             }
-            if let Err(reason) = self.check_worth_waiting(retry_until) {
+            if let Err(reason) = self.check_worth_waiting(give_up_at) {
                 break reason;
             }
-            Box::pin(self.leadership.wait_before_retry(target, wait_until)).await;
+            Box::pin(self.leadership.wait_before_retry(target, next_attempt_by)).await;
         };
 
         Err(if may_be_applied { Unknown(reason) } else { NotApplied(reason) })
@@ -176,7 +173,7 @@ impl Router {
 
     /// Waits until this node has applied every write that was committed before this call.
     pub async fn catch_up(&self, options: &QueryOptions) -> Result<(), FailureReason> {
-        let retry_until = halfway_to(options.deadline);
+        let give_up_at = halfway_to(options.deadline);
 
         loop {
             let (target, term) = self.leadership.current();
@@ -196,8 +193,8 @@ impl Router {
             if self.knows_leader_after(term) {
                 continue;
             }
-            self.check_worth_waiting(retry_until)?;
-            Box::pin(self.leadership.wait_before_retry(target, retry_until)).await;
+            self.check_worth_waiting(give_up_at)?;
+            Box::pin(self.leadership.wait_before_retry(target, give_up_at)).await;
         }
     }
 
@@ -208,7 +205,7 @@ impl Router {
     }
 
     /// Fails if a request should not wait for a leader any longer.
-    fn check_worth_waiting(&self, retry_until: Instant) -> Result<(), FailureReason> {
+    fn check_worth_waiting(&self, give_up_at: Instant) -> Result<(), FailureReason> {
         if !self.leadership.has_quorum() {
             // If this node has stopped because of its own failure, that is the real cause.
             return match self.view.failure() {
@@ -217,7 +214,7 @@ impl Router {
             };
         }
 
-        if Instant::now() >= retry_until {
+        if Instant::now() >= give_up_at {
             return Err(FailureReason::NoLeader);
         }
         Ok(())
@@ -232,6 +229,39 @@ impl Router {
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn queued(&self) -> usize {
         self.forwarder.queued()
+    }
+}
+
+/// The result of sending a request once, as far as it matters for a retry.
+enum Attempt {
+    /// The leader executed the request, or reported that its outcome is unknown.
+    Finished(ForwardResult),
+    /// Nothing was executed, for a reason that is passed on to the client without a retry.
+    Failed(FailureReason),
+    /// The request never left this node, and this node cannot act as the leader.
+    NoLeaderReached,
+    /// The peer no longer leads, or does not lead yet. It executed nothing.
+    PeerIsNotLeader,
+    /// The request timed out, the connection broke, or the leader was replaced.
+    ResponseLost,
+}
+
+impl Attempt {
+    /// Classifies what [`Router::send_once`] has returned for `target`.
+    fn classify(response: Result<ForwardResult, RpcError>, target: KnownLeader) -> Self {
+        let result = match response {
+            Ok(result) => result,
+            Err(RpcError::NotSent) => return Self::NoLeaderReached,
+            Err(RpcError::Overloaded) => return Self::Failed(FailureReason::Overloaded),
+            Err(RpcError::Lost) => return Self::ResponseLost,
+        };
+        let Err(CommandFailure::NotApplied(reason)) = result else { return Self::Finished(result) };
+
+        match (reason, target) {
+            (FailureReason::NotLeader { .. }, KnownLeader::ThisNode) => Self::NoLeaderReached,
+            (FailureReason::NotLeader { .. }, _) => Self::PeerIsNotLeader,
+            (reason, _) => Self::Failed(reason),
+        }
     }
 }
 
