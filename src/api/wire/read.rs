@@ -29,7 +29,8 @@ pub struct ReceivedProblem<'a> {
     pub code: Code,
     /// The reason why this request failed, if the server gave one.
     pub detail: Option<String>,
-    /// The outcome that the server claims for a command. `None` for queries.
+    /// The outcome that the server claims for a command. `None` for queries, and for a value that
+    /// this client does not recognize, which [`Code::outcome`] treats as unknown.
     pub outcome: Option<FailureOutcome>,
     /// The leader, if the server named one.
     pub leader: Option<NodeId>,

@@ -24,7 +24,8 @@ use crate::model::outcome::{DeleteOutcome, HiddenOwner, Rejection};
 use crate::model::query::GroupCount;
 use crate::model::token::Revision;
 
-/// Writes an entry as the response to a registration, join or lookup.
+/// Writes an entry as the response to a registration, join or lookup. In `ap`, `hides` is a grant
+/// from the other side of a partition, which this entry's grant hides.
 pub fn entry(entry: &Entry, hides: Option<&HiddenOwner>) -> Vec<u8> {
     bytes(256 + entry.meta.size(), &EntryBody::granted(entry, hides))
 }
@@ -109,7 +110,8 @@ pub struct Problem<'a> {
 }
 
 impl<'a> Problem<'a> {
-    /// Returns a problem that has only a code, with the status for "not applied".
+    /// Returns a problem with a code and an outcome, which is not retryable and has no details. Its
+    /// status is the one for "not applied", whatever `outcome` is.
     pub fn of(code: Code, outcome: Option<FailureOutcome>) -> Self {
         Self {
             code,

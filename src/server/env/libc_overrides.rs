@@ -2,23 +2,24 @@
 //! the database that stores the Raft log. sled's data file consists of *segments*, and its *index*
 //! is a separate file that says where each page is.
 //!
-//! `sync_file_range` and `rename` make sled's files durable where sled assumes that they are
-//! (protocol S2). sled 0.34 overwrites old segments as soon as it believes that their replacement
-//! is durable. On Linux that belief is wrong in two places, and a power failure can then destroy
-//! data that was synced long before. Both places are within a call to sled, so a sync by its caller
-//! is too late.
+//! sled 0.34 overwrites old segments as soon as it believes that their replacement is durable. On
+//! Linux that belief is wrong in two places, and a power failure can then destroy data that was
+//! synced long before (protocol S2). Both places are within a call to sled, so a sync by its caller
+//! is too late. The first two functions fix them.
 //!
-//! - After a write, sled calls `sync_file_range`, which writes no metadata and does not flush the
-//!   cache of the device. The new segments at the end of the file can be lost.
-//! - During recovery, sled writes a new index, gives it its name with `rename`, and erases the
-//!   segments that the index does not need. If the name is lost, the next recovery may need one of
-//!   those segments, and then silently begins an empty database.
+//! **`sync_file_range`** becomes `fdatasync`. sled calls it after a write, but the original writes
+//! no metadata and does not flush the cache of the device. The new segments at the end of the file
+//! could be lost.
 //!
-//! The third, `pwrite64`, makes sled wait for free space on a full disk (protocol S5). Another
-//! program can fill the disk between any check and sled's next write. After a failed write, sled
-//! rejects every further call, and a flush that is waiting for that write may never return. But a
-//! write that fails for lack of space has changed nothing, so it can be retried safely, unlike a
-//! failed sync. To the node, a full disk then looks like a hanging disk.
+//! **`rename`** also syncs the directory of an index. During recovery, sled writes a new index,
+//! renames it, and erases the segments that the index does not need. If the new name were lost, the
+//! next recovery could need one of those segments, and would silently begin an empty database.
+//!
+//! **`pwrite64`** waits for free space on a full disk (protocol S5), and is replaced only on 64-bit
+//! glibc. Another program can fill the disk between any check and sled's next write. After a failed
+//! write, sled rejects every further call, and a flush that is waiting for that write may never
+//! return. But a write that fails for lack of space has changed nothing, so it can be retried
+//! safely, unlike a failed sync. To the node, a full disk then looks like a hanging disk.
 //!
 //! The linker prefers a definition in the program to the one in the C library, in a dynamic and in
 //! a static build. `tests/system/server/power/` checks that for both.
@@ -39,6 +40,7 @@ use super::sled::is_unfinished_index;
 /// Returns 0, or -1 with an `errno`.
 #[unsafe(no_mangle)]
 extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_uint) -> c_int {
+    // An injected bug restores the original call, to show that the tests notice the lost data.
     #[cfg(any(test, feature = "injected-bugs"))]
     if super::sled::KEEPS_RANGE_SYNCS.load(std::sync::atomic::Ordering::Relaxed) {
         // SAFETY: the call takes no pointer.
@@ -58,7 +60,7 @@ extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_ui
 /// Both paths must be C strings.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
-    // SAFETY: the caller guarantees what this function requires.
+    // SAFETY: the caller guarantees that `from` and `to` are C strings.
     if unsafe { libc::renameat(libc::AT_FDCWD, from, libc::AT_FDCWD, to) } < 0 {
         return -1;
     }
@@ -122,7 +124,7 @@ mod glibc {
         offset: i64,
     ) -> isize {
         loop {
-            // SAFETY: the caller guarantees what this system call requires.
+            // SAFETY: the caller guarantees that `bytes` points to `len` readable bytes.
             let written = unsafe { libc::syscall(libc::SYS_pwrite64, file, bytes, len, offset) };
             if written >= 0 {
                 return written as isize;

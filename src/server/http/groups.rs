@@ -265,7 +265,7 @@ async fn read_all_targets(
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }
 
-        // Keep the first page's revision, and become unsure if this page is.
+        // The first page has nothing before it, so it is combined with itself.
         let (revision, earlier) = list_so_far.unwrap_or((revision, provenance));
         let provenance = earlier.followed_by(provenance);
         if next.is_none() {

@@ -1,12 +1,15 @@
 //! Routes for names. A name, such as `billing`, has one owner at a time, so it can serve as a lock
 //! or as the address of a service.
 //!
-//! Each registration gets a *fencing token*, which changes when the name passes to another owner. A
-//! plain `PUT /names/billing` fails if another owner holds the name. One condition may change that:
+//! A registration has a *fencing token*: a value with which a resource can reject a former owner.
+//! The name gets a new token when its owner or its lease changes, and on every takeover.
+//!
+//! A plain `PUT /names/billing` succeeds if the name is free, or already has the same owner and
+//! lease. A request may replace that rule with one of these conditions:
 //!
 //! | condition | the registration succeeds |
 //! |---|---|
-//! | `?takeover=true` | whoever holds the name |
+//! | `?takeover=true` | whether or not somebody holds the name |
 //! | `?token=7` | if 7 is the current fencing token |
 //! | `If-Match: "12"` | if the entry is still at revision 12 |
 //! | `If-Match: *` | if the name is registered |

@@ -4,8 +4,14 @@
 //! client may have chosen, so a Content-Security-Policy limits the damage of an injection: the
 //! browser runs only the script with the expected hash, and loads nothing else.
 //!
-//! The policy also lists the addresses that the script may call. The cluster's nodes can change, so
-//! their addresses are appended for each response: `connect-src 'self' http://10.0.0.2:7401`.
+//! The policy also says which addresses the script may call. For an admin, these are the cluster's
+//! nodes, which can change, and so are appended for each response. Other clients must not learn
+//! those addresses, so their policy allows all:
+//!
+//! ```text
+//! admin    connect-src 'self' http://10.0.0.2:7401
+//! others   connect-src 'self' http: https:
+//! ```
 
 use std::net::SocketAddr;
 

@@ -40,6 +40,9 @@ type WriteInput<'a> = (WriteOptions, Params<'a>, Bytes);
 impl HttpRequest {
     /// Reads a command, and charges its path and its body to the tenant's window. The path counts
     /// because it contains the name, or the group and the member.
+    ///
+    /// This is not an `async fn`, which would wrap the inner future in a second one on the path of
+    /// every write.
     pub fn read_command(&self) -> impl Future<Output = Result<WriteInput<'_>, RequestError>> {
         self.read_options_and_body(Some(COMMAND_OVERHEAD_BYTES + self.head.uri.path().len()))
     }
@@ -76,8 +79,8 @@ impl HttpRequest {
         Ok((options, params, body))
     }
 
-    /// Checks the write permission for the name or group in the path, before the body uses any
-    /// memory. The service checks it again.
+    /// Checks the write permission for the name or group in the path, if there is one, so that a
+    /// forbidden request is rejected before its body uses any memory. The service checks it again.
     fn check_write_permission(&self) -> Result<(), RequestError> {
         if self.caller().is_admin() {
             return Ok(());

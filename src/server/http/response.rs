@@ -1,15 +1,16 @@
 //! Turns the results of the service into HTTP responses.
 //!
-//! A request to a registry ends in one of three ways:
+//! A request to a registry gets either a reply or a failure:
 //!
-//! - A *success* has a JSON body. Its headers give the revision and the *provenance*: how current
-//!   and how widely replicated the result is.
-//! - A *rejection* is the registry's decision against the request, for example "the name is taken".
-//! - A *failure* means that the registry could not decide, for example without a leader. A failed
-//!   command has an *outcome*: it was certainly not applied, or that is unknown.
+//! - A *reply* is the registry's decision. For a command, that is an [`Outcome`]: a success such as
+//!   "granted", or a *rejection* such as "the name is taken". The headers of either give the
+//!   revision and the *provenance*: how current and how widely replicated the result is.
+//! - A *failure* means that the registry could not decide, for example without a leader.
 //!
-//! Rejections and failures are sent as *problems* (RFC 9457). A problem has a [`Code`], which
-//! together with the outcome determines the status, and says whether the client may retry.
+//! A success has a JSON body. Rejections and failures are sent as *problems* (RFC 9457). The
+//! problem of a command has a field that is also called `outcome`, but is a [`FailureOutcome`]: the
+//! command was certainly not applied, or that is unknown. That field and the problem's [`Code`]
+//! determine the status, and whether the client may retry.
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{
@@ -53,8 +54,8 @@ impl Retry {
 }
 
 impl RequestError {
-    /// Returns the problem for this error. Only the problem of a command states an outcome, so the
-    /// method is needed.
+    /// Returns the problem for this error. The method is needed because only the problem of a
+    /// command has a [`FailureOutcome`].
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let outcome = is_command(method).then_some(FailureOutcome::NotApplied);
 
@@ -77,7 +78,7 @@ impl RequestError {
     }
 }
 
-/// Returns whether a method may change something, so that its errors have an outcome.
+/// Returns whether a method may change something, so that its errors have a [`FailureOutcome`].
 pub(super) fn is_command(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
@@ -182,7 +183,8 @@ impl HttpRequest {
         }
     }
 
-    /// Makes the response with `build`, and adds the reply's revision and provenance as headers.
+    /// Makes the response to a success or a rejection with `build`, and adds the reply's revision
+    /// and provenance as headers.
     fn reply_response<T>(
         &self,
         reply: &Reply<T>,

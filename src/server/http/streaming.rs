@@ -43,10 +43,12 @@ const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering")
 /// Events are coalesced into one write until it reaches this size.
 const COALESCED_LEN_MAX: usize = 16 * 1024;
 
-/// The number of copies that a watch keeps of each name or prefix in its filter.
+/// An estimate of how often each name or prefix of a filter is stored. The watch, its reader of the
+/// change feed and the feed's index of readers each keep their own copy.
 const FILTER_COPIES: usize = 4;
 
-/// The memory of each item of a filter, in addition to its text.
+/// An estimate of the memory that each item of a filter needs besides its text, such as the
+/// allocations of its copies and its list in the feed's index of readers.
 const FILTER_ITEM_BYTES: usize = 400;
 
 /// The silence after which a comment is sent, so that the client and the server each notice when
@@ -76,11 +78,13 @@ pub(super) struct StreamHandle {
     pub probe: Arc<Notify>,
     /// Notified when the stream is evicted in favour of another client's stream.
     pub evicted: Arc<Notify>,
-    /// The length of the longest chunk since the socket was last seen unblocked.
+    /// The length of the longest chunk that may still be unsent. The stream raises it, and the
+    /// connection resets it to zero when the socket has caught up (see `buffers.rs`).
     pub longest_chunk: Arc<AtomicUsize>,
     /// The estimated memory of a watch's filter: the names, groups and prefixes that it selects.
     pub filter_bytes: usize,
-    /// Measures the bytes that the stream retains for its reader.
+    /// Measures the bytes that the stream retains for its reader. `None` if the stream has no
+    /// backlog to report, as for a backup.
     pub backlog: Option<StreamBacklog>,
 }
 
@@ -176,8 +180,10 @@ impl ChunkSource {
             () = self.permit.server_stopped() => None,
 
             event = timeout(self.silence_max, self.events.next()) => match event {
+                // `None` means that the events have ended, which ends the stream.
                 Ok(event) => event,
                 Err(_) => {
+                    // Back off after a probe. At all other times, this is already the maximum.
                     self.silence_max = COMMENT_INTERVAL.min(self.silence_max * 2);
                     Some(Bytes::from_static(COMMENT))
                 }

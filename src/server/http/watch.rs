@@ -143,6 +143,7 @@ async fn watch(request: HttpRequest) -> HandlerResult {
         Err(failure) => return Ok(request.watch_failure_response(&failure)),
     };
 
+    // Encoding a state is expensive, so each of its pages queues for a turn.
     let state_jobs = if wants_state { request.turns().map(StateJobs::new) } else { None };
     let backlog = messages.backlog();
     let lag = messages.lag();
@@ -257,9 +258,10 @@ fn encode_events(
 ///   other requests for long.
 struct WatchWriter {
     messages: VisibleWatch,
-    /// True until the first `state` event, if the client has asked for the state.
+    /// True if the client has asked for the state, and no `state` event has been sent yet.
     owes_state_event: bool,
-    /// Present until the whole state has been encoded.
+    /// The jobs that queue for the pages of the state. `None` once the state has been encoded, if
+    /// none was requested, or if the request has no CPU scheduler.
     state_jobs: Option<StateJobs>,
     /// True once `overflow` has been sent.
     has_ended: bool,
@@ -295,14 +297,17 @@ impl WatchWriter {
             return None;
         }
 
-        // A watch with a backlog always has its next event ready, so it has to yield by itself.
+        // A watch with a backlog always has its next event ready, so it has to yield by itself. A
+        // bare `yield_now` ends at its next poll, and hyper may poll the stream again before any
+        // other task has run. `poll_when_woken` holds that poll back.
         if self.len_since_yield >= YIELD_LEN {
             self.len_since_yield = 0;
             poll_when_woken(tokio::task::yield_now()).await;
         }
         self.wait_for_turn().await;
 
-        // Events of the history are encoded once for all watchers (protocol M4).
+        // A change from the history is `Shared`: it was encoded once for all watchers (protocol
+        // M4). Any other message, such as a page of the state, is this watcher's `Own`.
         let bytes = match self.messages.next().await? {
             WatchItem::Shared(shared) => shared.bytes.clone(),
             WatchItem::Own(message) => self.encode(&message),

@@ -6,8 +6,10 @@
 //! connections as fit into its memory budget. The flags can override that number, but the limit of
 //! open files (`ulimit -n`) always caps it.
 //!
-//! For example, with a limit of 1,024 open files, 512 descriptors are reserved. That leaves at most
-//! 512 authenticated connections, of which 448 may carry streams.
+//! A connection is *admitted* once its client has authenticated. The node reserves 1,024
+//! descriptors for other uses, but never more than half of the limit. For example, a limit of 1,024
+//! open files reserves 512. That leaves at most 512 admitted connections, of which 448 may carry
+//! streams by default.
 
 use super::config::Config;
 use crate::limits::{Budget, ConnectionLimits, bytes_for_connections};
@@ -19,8 +21,8 @@ const DESCRIPTORS_RESERVED: usize = 1_024;
 /// One in this many reserved descriptors is for a spare connection: one on which a health probe or
 /// a client that has not authenticated yet can get through.
 const RESERVED_DESCRIPTORS_PER_SPARE: usize = 4;
-/// One in this many connections is kept free of streams, so that clients can still make requests
-/// when the limit of streams is reached.
+/// By default, one in this many connections is kept free of streams, so that clients can still make
+/// requests when the limit of streams is reached.
 const CONNECTIONS_PER_STREAM_FREE: usize = 8;
 const MIB: usize = 1 << 20;
 
@@ -29,8 +31,8 @@ pub(super) struct ClientLimits {
     pub connections: ConnectionLimits,
     /// Maximum number of open watches and inboxes.
     pub streams: usize,
-    /// One message for the operator for each conflict between the flags, the memory budget and the
-    /// limit of open files.
+    /// The messages for the operator if the connections do not fit the limit of open files, or the
+    /// memory budget.
     warnings: Vec<String>,
 }
 

@@ -59,6 +59,8 @@ pub async fn registry_usage(
     let options = QueryOptions::new(deadline, consistency);
     let scan = PrefixScan { registry, options, prefixes: BTreeMap::new() };
 
+    // *Garbage* is data that awaits collection, such as expired leases. It does not count against
+    // `shared`, the limit for all clients together.
     Ok(RegistryUsage {
         used_bytes: (usage.bytes - usage.garbage) as u64,
         limit_bytes: limits.shared as u64,
@@ -161,7 +163,7 @@ impl PrefixScan<'_> {
     }
 
     /// Returns the totals for a key's prefix, which ends with the first slash. Keys without a slash
-    /// share the empty prefix.
+    /// share the empty prefix. Adding a new prefix may evict the totals of others.
     fn track_prefix(&mut self, key: &str) -> &mut PrefixUsage {
         let prefix = key.find('/').map_or("", |slash| &key[..=slash]);
         let count = self.prefixes.len();
@@ -196,8 +198,8 @@ fn first_page() -> Page {
 /// Names the largest user of a registry, for a log line: either a credential or a prefix. Both
 /// lists in `usage` are ordered by size, the largest first.
 pub fn largest_user(usage: &RegistryUsage) -> Option<String> {
-    // Prefer the largest credential, unless a prefix and the entries without a lease are both
-    // larger than its leases.
+    // A credential names a client, so it is the better hint. But entries without a lease belong to
+    // no credential, and if they fill the table, only a prefix can point to them.
     let prefix_bytes = usage.prefixes.first().map_or(0, |largest| largest.bytes);
     if let Some(CredentialUsage { credential, leases, bytes }) = usage.credentials.first()
         && *bytes >= prefix_bytes.min(usage.unleased_bytes)

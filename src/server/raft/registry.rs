@@ -47,7 +47,8 @@ use crate::registry::{
     WatchFailure, WatchStream,
 };
 
-/// The staleness that a node reports if it has not caught up since it started: about 25 days.
+/// The staleness that a node reports if it has not caught up since it started: about 25 days. The
+/// HTTP reference documents this value, the largest that fits a signed 32-bit integer.
 const STALENESS_UNKNOWN_MS: u64 = i32::MAX as u64;
 
 /// The `cp` registry as one node offers it to clients.
@@ -228,6 +229,7 @@ impl Registry for RaftRegistry {
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {
+        // A fencing token of `ap` cannot belong to any grant in this table.
         let Token::Cp(issued) = token else { return true };
         let state = self.view.now();
 
@@ -264,6 +266,7 @@ impl RaftRegistry {
             action => action,
         };
 
+        // A closure, because only test builds read the version.
         let cluster_version = || self.view.membership().borrow().version();
         LogCommand::for_command(self.command(action), options.by.as_ref(), cluster_version)
     }
@@ -274,6 +277,9 @@ impl RaftRegistry {
     }
 
     /// Returns whether a lease has too many entries to be deleted by one log entry.
+    ///
+    /// This reads the local table, which may be stale. A lagging follower can take a large lease
+    /// for a small one, and the whole lease is then deleted by one log entry.
     fn is_large_lease(&self, lease: &LeaseId) -> bool {
         let any_credential = None;
         self.view.now().table.renewable(lease, any_credential).is_ok_and(|facts| facts.is_long())

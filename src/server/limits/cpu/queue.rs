@@ -1,9 +1,9 @@
 //! Decides who gets the next *turn*, which is one poll of a connection at a busy server.
 //!
-//! In order of arrival, a tenant with 1,000 waiting requests would get 1,000 times the CPU of a
-//! tenant with one. The queue instead adds up the time that each tenant's turns have taken, and
-//! serves the tenant that has used the least. If A's turns take 9 ms and B's take 1 ms, B gets nine
-//! turns for each of A's.
+//! A *tenant* is a credential or, for clients without one, an address. In order of arrival, a
+//! tenant with 1,000 waiting requests would get 1,000 times the CPU of a tenant with one. The queue
+//! instead adds up the time that each tenant's turns have taken, and serves the tenant that has
+//! used the least. If A's turns take 9 ms and B's take 1 ms, B gets nine turns for each of A's.
 //!
 //! A tenant must not save up time while it is idle, so it resumes no lower than the *virtual time*,
 //! which follows the usage of those that are being served. This is start-time fair queueing (Goyal,
@@ -207,9 +207,11 @@ impl<Competitor: Clone + Ord> FairShares<Competitor> {
         if was_ready {
             self.ready.insert((*used, competitor.clone()));
         } else {
-            // Choosing a newcomer does not advance the virtual time, because a newcomer starts
-            // there. An endless series of newcomers with one turn each would then starve everybody
-            // else, so advance it by this turn's time, averaged over all competitors.
+            // The competitor has no waiter left, so it may never be chosen at its new usage, and
+            // `choose` would not advance the virtual time for this turn. An endless series of
+            // newcomers with one turn each would all start at the same virtual time, and starve
+            // everybody who is ahead of it. So advance it here, by what each known competitor would
+            // have used if all had shared this turn equally.
             self.virtual_time += time / self.used.len() as u32;
         }
     }

@@ -1,16 +1,29 @@
 //! Makes a connection, and the handler or stream within it, wait for the CPU at a busy server.
 //!
-//! A *turn* is the scheduler's permission to poll a connection once. Whoever queues for one holds a
-//! *ticket*, and names the [`Flow`] (a tenant and a class of work) that is charged for the time.
-//! There are two ways to queue:
+//! The scheduler adds up the time for which connections are polled during a *round*, which ends
+//! when the server's other tasks have had a chance to run. The server is *busy* once a round has
+//! used 20 ms for each worker thread, and for as long as anybody is queued. A connection then needs
+//! a *turn*: the permission to be polled once.
+//!
+//! Whoever queues for a turn holds a *ticket*, which names the [`Flow`] (a tenant and a class of
+//! work) that is charged for the time. There are two ways to queue:
 //!
 //! - [`ConnectionTurns::run`] wraps the whole connection, and queues it whenever it is woken.
 //! - A handler with expensive work creates a [`CpuJob`], and awaits [`CpuJob::turn`] before each
 //!   step, such as a page of a long list.
 //!
-//! For example, a request for a long list first waits in the class `Request`, where it is parsed.
-//! Its handler then waits in the class `Bulk`. When that turn is granted, the connection is polled
-//! again, the job runs one step, and the time of the poll is charged to the tenant in `Bulk`.
+//! A job runs inside its connection's poll, so it cannot use a turn by itself. The connection takes
+//! the turn, and *offers* it for the duration of the poll. The job *claims* the offer when the poll
+//! reaches it. For example, a request for a long list at a busy server:
+//!
+//! ```text
+//! event                   the connection                        the job
+//! the request arrives     queues in the class Request
+//! Request turn granted    is polled, and calls the handler      queues in the class Bulk
+//!                         ends the turn, charged to Request
+//! Bulk turn granted       offers the turn, and is polled        claims it, and runs one step
+//!                         ends the turn, charged to Bulk
+//! ```
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -24,14 +37,18 @@ use super::queue::{Flow, WorkClass};
 use super::scheduler::{CpuScheduler, ROUND_BUDGET, TurnTicket};
 use crate::limits::Tenant;
 
-/// A tenant's new requests are rejected once many of its earlier ones have waited this long.
+/// The default wait for congestion (see [`ConnectionTurns::is_congested_for`]).
 const CONGESTED_WAIT: Duration = Duration::from_millis(250);
 
 /// The turns of a connection.
 ///
 /// The connection and its [`CpuJob`] queue separately, so that timeouts and heartbeats work while
-/// the job waits in a long queue. The connection ends the job's turn as well as its own, because
-/// hyper does not poll a stream whose reader is slow, and that stream would keep the turn.
+/// the job waits in a long queue.
+///
+/// The connection ends every turn, even one that the job has queued for. Suppose that a watch
+/// queues for its next page, and its client then stops reading. The socket fills up, so hyper stops
+/// polling the stream. When the turn is granted, the connection is polled, but the job is not. If
+/// the job had to end the turn, a few such clients would hold all the turns of the server.
 pub struct ConnectionTurns {
     scheduler: Arc<CpuScheduler>,
     /// Only the connection's task takes this lock.
@@ -42,7 +59,7 @@ pub struct ConnectionTurns {
 ///
 /// - A ticket whose turn is granted is given up by the next poll of the connection, or by
 ///   [`TicketGuard`]. Only a few turns exist, so a forgotten ticket would slow down the server.
-/// - One turn lets only one step of a job run, because that step clears `offered_class`.
+/// - One turn lets only one step of a job run, because an offer can be claimed only once.
 struct TurnState {
     /// The flow to which the connection's own turns are charged.
     flow: Flow,
@@ -52,8 +69,10 @@ struct TurnState {
     own_ticket: Option<TurnTicket>,
     /// The ticket of the connection's [`CpuJob`], if the job is waiting.
     job_ticket: Option<TurnTicket>,
+    /// When the current or latest poll of the connection began.
     poll_started_at: Instant,
-    /// The class for which the current poll was granted, until a job has used that turn.
+    /// The class of the turn that a job may claim in the current poll. `None` if the poll has no
+    /// turn, or if the offer has been claimed or revoked.
     offered_class: Option<WorkClass>,
 }
 
@@ -133,18 +152,20 @@ impl ConnectionTurns {
         self.state().flow.class = WorkClass::Stream;
     }
 
-    /// Returns whether any work of this class and of this connection's tenant is waiting.
+    /// Returns whether this connection's tenant has at least one ticket queued in this class.
     pub fn has_waiters(&self, class: WorkClass) -> bool {
         self.scheduler.is_busy() && self.scheduler.has_waiters_of(&self.state().flow_in(class))
     }
 
-    /// Returns whether this connection's tenant has more work of this class than it gets time for.
+    /// Returns whether this connection's tenant has more work of this class than it gets time for,
+    /// so that its new requests should be rejected.
     pub fn is_congested(&self, class: WorkClass) -> bool {
         self.is_congested_for(class, CONGESTED_WAIT)
     }
 
-    /// Returns whether many waiters of this class and of this connection's tenant have waited for
-    /// at least `age`.
+    /// Returns whether the 16th queued ticket of this connection's tenant in this class has waited
+    /// for at least `age`. Fewer long waits prove nothing, because a pause of the process causes
+    /// them too.
     pub fn is_congested_for(&self, class: WorkClass, age: Duration) -> bool {
         self.scheduler.is_busy() && self.scheduler.backlog_age(&self.state().flow_in(class)) >= age
     }
@@ -222,12 +243,14 @@ impl Drop for TicketGuard<'_> {
 pub struct CpuJob {
     turns: Arc<ConnectionTurns>,
     class: WorkClass,
-    /// When the job first had to wait. All its later turns queue with this seniority.
+    /// When the job first had to wait. All its tickets are ordered by this time, so an old job goes
+    /// before the younger ones of its flow.
     first_wait: Option<Instant>,
 }
 
 impl CpuJob {
-    /// Waits for a turn, which lasts until the job next has to wait for anything.
+    /// Waits until the job may run its next step. The step shares the connection's current poll, so
+    /// it ends when the job next has to wait for anything.
     pub async fn turn(&mut self) {
         poll_fn(|cx| self.poll_turn(cx)).await;
     }

@@ -41,6 +41,8 @@ pub(in crate::net) async fn accept_all(
     shared: Arc<Shared>,
     streams: Arc<Mutex<dyn StreamListener>>,
 ) {
+    // Clones of a `BoundAddress` share its listener, and only one may accept. This task therefore
+    // holds the lock until it is aborted.
     let mut streams = streams.lock().await;
 
     // A flood on the peer port must leave file descriptors for clients and for the disk.
@@ -50,6 +52,7 @@ pub(in crate::net) async fn accept_all(
 
     let mut handshakes = JoinSet::new();
     loop {
+        // A `JoinSet` keeps each finished task until it is joined, so discard those.
         while handshakes.try_join_next().is_some() {}
 
         let stream = match streams.accept().await {
@@ -62,6 +65,8 @@ pub(in crate::net) async fn accept_all(
             }
         };
 
+        // If all slots are taken, this waits until a connection authenticates, closes, or is old
+        // enough to be evicted. New streams meanwhile wait in the kernel's queue.
         let slot = unauthenticated.add(stream.from.ip()).await;
         let handshake = accept_with_timeout(shared.clone(), stream, slot, permits.clone());
         handshakes.spawn(contained(handshake));

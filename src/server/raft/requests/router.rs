@@ -59,6 +59,9 @@ impl Router {
 
     /// Executes a request at the leader. If this node leads, `respond_locally` executes it. If the
     /// client has disallowed forwarding, the failure names the leader instead.
+    ///
+    /// `respond_locally` is a closure because each attempt needs a new future, and the router
+    /// itself does not know the leader's service.
     pub async fn at_leader<F: Future<Output = ForwardResult>>(
         &self,
         request: ForwardRequest,
@@ -79,6 +82,8 @@ impl Router {
                 break FailureReason::NotLeader { leader: Some(leader) };
             }
 
+            // `give_up_at` ends the waiting for a leader altogether. `next_attempt_by` ends only
+            // the pause after this attempt.
             let mut next_attempt_by = give_up_at;
             let response = self.send_once(target, term, &request, options, respond_locally).await;
             match Attempt::classify(response, target) {
@@ -114,6 +119,8 @@ impl Router {
             if let Err(reason) = self.check_worth_waiting(give_up_at) {
                 break reason;
             }
+
+            // Boxed, so that this rare wait does not enlarge the future of every request.
             Box::pin(self.leadership.wait_before_retry(target, next_attempt_by)).await;
         };
 
@@ -160,7 +167,9 @@ impl Router {
         }
 
         // After a leadership transfer, the old leader still reports the outcome. A request that
-        // cannot be sent again waits briefly for that report.
+        // cannot be sent again waits for that report, or else it would fail as `Unknown`. The wait
+        // of a command is short, because the old leader may instead be dead. The other requests are
+        // idempotent, and go to the new leader immediately.
         let grace_period = match request {
             ForwardRequest::Command { .. } => self.timing.election_min / 2,
             ForwardRequest::TransferLead { .. } => self.timing.election_max,
@@ -225,7 +234,8 @@ impl Router {
         self.forwarder.open(peer);
     }
 
-    /// Returns the number of queued requests, plus the weight of the outstanding batch results.
+    /// Returns a count of what forwarded requests still hold in the forwarder. Tests check that it
+    /// is zero when no request is in progress.
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn queued(&self) -> usize {
         self.forwarder.queued()

@@ -17,6 +17,9 @@
 //!
 //! A new grant gets a new, greater fencing token. An update replaces the metadata and keeps the
 //! token, so a retry of a successful registration usually changes nothing.
+//!
+//! A lease that has expired or was revoked is *ending* until all its entries have been deleted,
+//! which can take several log entries. Its names count as free in the meantime.
 
 use quorate_api::{
     Change, Condition, DeleteOutcome, EndReason, Entry, Holder, Name, Outcome, Owner, Rejection,
@@ -33,9 +36,10 @@ impl Table {
         Some(grant.entry(Holder::Owner(name.clone(), owner)))
     }
 
-    /// Returns the grant of a name, unless its lease has expired or was revoked.
+    /// Returns the grant of a name, unless its lease is ending.
     fn name_grant(&self, name: &Name) -> Option<(Owner, Grant)> {
         let (owner, grant) = self.names.get(name)?;
+        // The key is built lazily, because it is needed only while some lease is ending.
         let is_visible = self.leases.is_visible(grant.lease.as_ref(), || Key::Name(name.clone()));
         if is_visible { Some((owner, grant)) } else { None }
     }
@@ -76,7 +80,7 @@ impl Table {
             };
         }
 
-        // The name is free, or is to change hands.
+        // The name is free, is to change hands, or is taken over by its own owner.
         let current = held.as_ref().map(|(_, grant)| grant);
         match self.check_new_grant(name, current, condition) {
             Ok(superseded) => self.grant_name(name, owner, Grant { superseded, ..new }, events),
@@ -103,6 +107,7 @@ impl Table {
             Condition::Unchanged(revision) if *revision == Revision::Cp(grant.changed) => Ok(()),
             Condition::Unchanged(_) => Err(Rejection::RevisionStale { current: self.name(name) }),
 
+            // `Absent` and `Takeover` do not get here, because `register` has handled them.
             Condition::Free | Condition::Present | Condition::Absent | Condition::Takeover => {
                 Ok(())
             }
@@ -139,8 +144,11 @@ impl Table {
         Outcome::Held { entry }
     }
 
-    /// Checks the condition of a registration by a new owner or lease. Returns the fencing token of
-    /// the grant that is handed over, if any.
+    /// Checks the condition of a registration that would create a new grant: the name is free or
+    /// somebody else's, or this is a takeover.
+    ///
+    /// For a handover, returns the fencing token of the previous grant, which the new grant keeps
+    /// in order to recognize a retry. Any other permitted registration returns `Ok(None)`.
     fn check_new_grant(
         &self,
         name: &Name,
@@ -165,6 +173,8 @@ impl Table {
                 Err(Rejection::RevisionStale { current: self.name(name) })
             }
 
+            // `Absent` gets here only for a free name, because `register` has rejected it
+            // otherwise.
             (Condition::Takeover, _) | (Condition::Free | Condition::Absent, None) => Ok(None),
             (Condition::Free | Condition::Absent, Some(_)) => {
                 Err(Rejection::NameTaken { current: self.name(name).expect("it is held") })
