@@ -12,7 +12,7 @@
 //!    arrive, withdrawing Bob's grant would leave the name without an owner.
 //! 2. Is it this node's job? Normally the loser's *home*, the node that created the grant, does it.
 //!
-//! If the node cannot act, it keeps the name in [`UndecidedNames`] and retries on later ticks.
+//! If the node cannot act, it keeps the name in [`ConflictResolver`] and retries on later ticks.
 //! [`RecordRetention`] forgets the conflict records again.
 
 use std::collections::BTreeSet;
@@ -28,11 +28,11 @@ use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::replica::Replica;
 
 /// How long a record is kept after it was acknowledged.
-const KEPT_ACKNOWLEDGED_MS: u64 = 3_600_000;
+const RETENTION_AFTER_ACK_MS: u64 = 3_600_000;
 /// Maximum number of names examined in one batch.
-const SCAN_LEN_MAX: usize = 500;
+const NAMES_PER_BATCH_MAX: usize = 500;
 /// Maximum number of records that one step drops to free memory.
-const FORGET_LEN_MAX: usize = 2_000;
+const EVICTIONS_PER_TICK_MAX: usize = 2_000;
 
 /// Names with several owners whose conflict this node could not resolve yet, either because the
 /// winner may have been deleted, or because other nodes are responsible for removing the losers.
@@ -41,16 +41,16 @@ const FORGET_LEN_MAX: usize = 2_000;
 /// itself. Without this list, a name would be examined only when its grants change, and a loser
 /// might never be notified.
 #[derive(Debug, Default)]
-pub struct UndecidedNames {
-    pub(super) names: BTreeSet<Name>,
+pub struct ConflictResolver {
+    pub(super) undecided: BTreeSet<Name>,
     /// The last name examined, after which the next batch starts.
     last_retried: Option<Name>,
 }
 
-impl UndecidedNames {
+impl ConflictResolver {
     /// Resolves one batch of the names that have several owners and whose grants have changed.
     pub fn resolve_changed(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
-        let names = replica.map.grants.take_contested(SCAN_LEN_MAX);
+        let names = replica.map.grants.take_contested(NAMES_PER_BATCH_MAX);
         self.resolve(names, replica, contacts, now);
     }
 
@@ -59,9 +59,9 @@ impl UndecidedNames {
     pub fn retry_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         let start = self.last_retried.as_ref().map_or(Unbounded, Excluded);
         let names = self
-            .names
+            .undecided
             .range::<Name, _>((start, Unbounded))
-            .take(SCAN_LEN_MAX)
+            .take(NAMES_PER_BATCH_MAX)
             .cloned()
             .collect::<Vec<_>>();
 
@@ -70,7 +70,7 @@ impl UndecidedNames {
 
         // `resolve` puts back the names that are still undecided.
         for name in &names {
-            self.names.remove(name);
+            self.undecided.remove(name);
         }
         self.resolve(names, replica, contacts, now);
     }
@@ -85,9 +85,9 @@ impl UndecidedNames {
         now: Now,
     ) {
         for name in names {
-            let decision = ConflictResolver { replica, contacts }.decide(&name, now);
+            let decision = ConflictView { replica, contacts }.decide(&name, now);
             if !decision.is_resolved {
-                self.names.insert(name);
+                self.undecided.insert(name);
             }
             for defeat in decision.defeats {
                 withdraw(defeat, replica, now);
@@ -108,48 +108,6 @@ fn withdraw(defeat: Defeat, replica: &mut Replica, now: Now) {
     replica.commit(Operation::Remove { stamp, grants, reason });
 }
 
-/// The schedule by which this node forgets conflict records: an hour after they were acknowledged,
-/// or oldest first when they exceed their share of the memory (protocol M1).
-#[derive(Debug)]
-pub struct RecordRetention {
-    bytes_max: usize,
-    /// The acknowledged records in the order in which they are forgotten, as (due time in
-    /// milliseconds, id of the losing grant).
-    due: BTreeSet<(u64, OpId)>,
-}
-
-impl RecordRetention {
-    pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, due: BTreeSet::new() }
-    }
-
-    /// Forgets the records that are due, and a batch of those beyond the memory limit. Returns true
-    /// if the batch was full, so that the records may still exceed the limit.
-    pub fn forget_some(&mut self, records: &mut LossRecords, now: Now) -> bool {
-        for loser in records.take_new_acks() {
-            self.due.insert((now.ms + KEPT_ACKNOWLEDGED_MS, loser));
-        }
-
-        // Also pop records that were already dropped to free memory, although they are not due.
-        // Otherwise the queue could keep growing for an hour.
-        while let Some((due_ms, loser)) = self.due.first().copied()
-            && (due_ms <= now.ms || records.get(loser).is_none())
-        {
-            self.due.pop_first();
-            records.remove(loser);
-        }
-
-        // Clients may never acknowledge their records, so the memory limit applies to all records.
-        for _ in 0..FORGET_LEN_MAX {
-            if records.bytes() <= self.bytes_max {
-                return false;
-            }
-            records.remove_oldest();
-        }
-        true
-    }
-}
-
 /// What this node does about the grants of one name.
 struct Decision {
     /// The losers that this node withdraws.
@@ -165,25 +123,27 @@ impl Decision {
 
 /// A read-only view from which conflicts are decided: this node's state, and the peers that it can
 /// reach.
-struct ConflictResolver<'a> {
+struct ConflictView<'a> {
     replica: &'a Replica,
     contacts: &'a PeerContacts,
 }
 
-impl ConflictResolver<'_> {
+impl ConflictView<'_> {
     /// Picks the losers of a name. The best-ranked active grant is never one of them.
     fn decide(&self, name: &Name, now: Now) -> Decision {
         let grants = &self.replica.map.grants;
-        let Some(slot) = grants.names().get(name) else { return Decision::NO_CONFLICT };
-        let Some(shown) = slot.shown(&grants.visibility) else { return Decision::NO_CONFLICT };
-        let winner = &shown.grant;
+        let Some(competitors) = grants.names().get(name) else { return Decision::NO_CONFLICT };
+        let Some(best) = competitors.shown(&grants.visibility) else {
+            return Decision::NO_CONFLICT;
+        };
+        let winner = &best.grant;
 
         // Grants to the same owner never conflict (protocol A7). A grant whose lease is not live is
         // inactive, and cannot lose.
-        let losers = slot
+        let losers = competitors
             .all()
             .iter()
-            .map(|held| &held.grant)
+            .map(|competitor| &competitor.grant)
             .filter(|grant| grant.holder != winner.holder && grants.visibility.is_active(grant))
             .collect::<Vec<_>>();
         if losers.is_empty() {
@@ -222,7 +182,7 @@ impl ConflictResolver<'_> {
         }
 
         // If only silent processes have timers for the lease, it may have ended there unnoticed.
-        winner.lease.is_some() && self.timer_processes(winner).is_empty()
+        winner.lease.is_some() && self.alive_with_timer(winner).is_empty()
     }
 
     /// Returns whether this node is responsible for removing the loser. Normally the loser's home
@@ -235,16 +195,16 @@ impl ConflictResolver<'_> {
             return home == me.node;
         }
 
-        let timer_processes = self.timer_processes(loser);
-        if timer_processes.is_empty() {
+        let alive_with_timer = self.alive_with_timer(loser);
+        if alive_with_timer.is_empty() {
             return self.contacts.is_lowest_in_reach();
         }
-        timer_processes.contains(&me)
+        alive_with_timer.contains(&me)
     }
 
     /// Returns the processes that are alive and run a timer for the grant's lease, which a process
     /// does after it has received a keep-alive.
-    fn timer_processes(&self, grant: &Grant) -> Vec<Incarnation> {
+    fn alive_with_timer(&self, grant: &Grant) -> Vec<Incarnation> {
         let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of_lease(lease));
         timers
             .map(|timer| timer.id.incarnation)
@@ -257,4 +217,46 @@ impl ConflictResolver<'_> {
 fn owner_and_token(grant: &Grant) -> (Owner, ApToken) {
     let Holder::Owner(_, owner) = &grant.holder else { unreachable!("only names are contested") };
     (owner.clone(), grant.token())
+}
+
+/// The schedule by which this node forgets conflict records: an hour after they were acknowledged,
+/// or oldest first when they exceed their share of the memory (protocol M1).
+#[derive(Debug)]
+pub struct RecordRetention {
+    bytes_max: usize,
+    /// The acknowledged records in the order in which they are forgotten, as (due time in
+    /// milliseconds, id of the losing grant).
+    due: BTreeSet<(u64, OpId)>,
+}
+
+impl RecordRetention {
+    pub fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, due: BTreeSet::new() }
+    }
+
+    /// Forgets the records that are due, and a batch of those beyond the memory limit. Returns true
+    /// if the batch was full, so that the records may still exceed the limit.
+    pub fn forget_some(&mut self, records: &mut LossRecords, now: Now) -> bool {
+        for loser in records.take_new_acks() {
+            self.due.insert((now.ms + RETENTION_AFTER_ACK_MS, loser));
+        }
+
+        // Also pop records that were already dropped to free memory, although they are not due.
+        // Otherwise the queue could keep growing for an hour.
+        while let Some((due_ms, loser)) = self.due.first().copied()
+            && (due_ms <= now.ms || records.get(loser).is_none())
+        {
+            self.due.pop_first();
+            records.remove(loser);
+        }
+
+        // Clients may never acknowledge their records, so the memory limit applies to all records.
+        for _ in 0..EVICTIONS_PER_TICK_MAX {
+            if records.bytes() <= self.bytes_max {
+                return false;
+            }
+            records.remove_oldest();
+        }
+        true
+    }
 }

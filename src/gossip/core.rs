@@ -28,7 +28,7 @@ use quorate_api::{
 use crate::clock::{HybridClock, Now};
 use crate::commands::{self, CommandHandler};
 use crate::config::CoreConfig;
-use crate::conflicts::{RecordRetention, UndecidedNames};
+use crate::conflicts::{ConflictResolver, RecordRetention};
 use crate::contacts::PeerContacts;
 use crate::crdt::lease_timers::TIMER_BATCH_LEN_MAX;
 use crate::crdt::map::ReplicatedMap;
@@ -72,12 +72,11 @@ pub struct Core {
     /// The progress of fetching missing operations or state from peers.
     exchange: Exchange,
     /// The deadlines of the lease timers that this process runs.
-    leases: OwnDeadlines,
+    own_deadlines: OwnDeadlines,
     /// This node's requests to reserve free names before it grants them.
     claims: Claims,
     garbage: GarbageCollector,
-    /// The names with a conflict that has to be retried.
-    undecided: UndecidedNames,
+    conflicts: ConflictResolver,
     /// The schedule for forgetting conflict records.
     retention: RecordRetention,
     startup: Startup,
@@ -110,10 +109,10 @@ impl Core {
             replica: Replica::new(incarnation, visibility, log, clock),
             contacts: PeerContacts::new(incarnation, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
-            leases: OwnDeadlines::default(),
+            own_deadlines: OwnDeadlines::default(),
             claims: Claims::default(),
             garbage: GarbageCollector::default(),
-            undecided: UndecidedNames::default(),
+            conflicts: ConflictResolver::default(),
             retention: RecordRetention::new(config.kept_bytes),
             startup,
             is_open_to_clients: config.is_open_to_clients,
@@ -172,7 +171,7 @@ impl Core {
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
-            self.undecided.resolve_changed(&mut self.replica, &self.contacts, now);
+            self.conflicts.resolve_changed(&mut self.replica, &self.contacts, now);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
 
@@ -233,17 +232,14 @@ impl Core {
         // Each of these tasks does a limited amount of work, and continues in a later tick.
         self.end_leases(now);
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
-        self.undecided.retry_some(&mut self.replica, &self.contacts, now);
+        self.conflicts.retry_some(&mut self.replica, &self.contacts, now);
         self.replica.map.grants.recount_some();
         observe!(self.replica, Ticked { is_unfinished: self.is_unfinished });
 
         self.forget_incarnations(now);
         self.peer_handler(now).replicate(effects);
-        self.replica.log.expire(now.ms);
-        self.replica.reservations.expire(&self.replica.map, now);
-
-        self.startup.ask_all(&self.contacts, now, effects);
-        self.startup.update(&self.contacts, &self.replica, now.ms);
+        self.drop_expired(now);
+        self.continue_startup(now, effects);
     }
 
     /// Ends a batch of the lease timers that have expired or whose process is gone, and continues
@@ -266,26 +262,58 @@ impl Core {
         let timers = &mut self.replica.map.timers;
         let heartbeats = &mut self.contacts.heartbeats;
 
+        // The silence of a process decides when its timers end, so keep its heartbeat until then.
         heartbeats.forget(|incarnation| timers.has_incarnation(incarnation), now);
-        timers.forget_idle(|incarnation| {
-            incarnation == me || heartbeats.silence_ms(incarnation, now).is_some()
-        });
+
+        // The timers keep some state for each process, which goes once its heartbeat is forgotten.
+        let is_heard_of =
+            |incarnation| incarnation == me || heartbeats.silence_ms(incarnation, now).is_some();
+        timers.forget_idle(is_heard_of);
     }
 
+    /// Drops old operations from the log, and the reservations that this node no longer has to keep
+    /// as an arbiter.
+    fn drop_expired(&mut self, now: Now) {
+        self.replica.log.expire(now.ms);
+        self.replica.reservations.expire(&self.replica.map, now);
+    }
+
+    /// Asks the peers whether they have state to send, and begins to serve once there is none left
+    /// to wait for. Does nothing after the startup.
+    fn continue_startup(&mut self, now: Now, effects: &mut Effects) {
+        self.startup.ask_all(&self.contacts, now, effects);
+        self.startup.update(&self.contacts, &self.replica, now.ms);
+    }
+
+    /// Borrows the parts of the core that handle messages and replication.
     fn peer_handler(&mut self, now: Now) -> PeerHandler<'_> {
-        let Self { replica, contacts, exchange, leases, claims, startup, is_unfinished, .. } = self;
-        PeerHandler { replica, contacts, exchange, leases, claims, startup, is_unfinished, now }
+        PeerHandler {
+            replica: &mut self.replica,
+            contacts: &mut self.contacts,
+            exchange: &mut self.exchange,
+            leases: &mut self.own_deadlines,
+            claims: &mut self.claims,
+            startup: &mut self.startup,
+            is_unfinished: &mut self.is_unfinished,
+            now,
+        }
     }
 
     fn push_sender(&mut self, now: Now) -> PushSender<'_> {
         PushSender { replica: &self.replica, contacts: &mut self.contacts, now }
     }
 
+    /// Returns the read-only counterpart of [`Core::lease_handler`].
+    pub(crate) fn lease_view(&self) -> LeaseView<'_> {
+        LeaseView { replica: &self.replica, contacts: &self.contacts, own: &self.own_deadlines }
+    }
+
+    /// Borrows the parts of the core that create, renew and end leases.
     pub(crate) fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
         LeaseHandler {
             replica: &mut self.replica,
             contacts: &mut self.contacts,
-            own: &mut self.leases,
+            own: &mut self.own_deadlines,
             now,
         }
     }
@@ -317,8 +345,8 @@ impl Core {
         action: &Action,
         now: Now,
     ) -> Attempt {
-        let Self { replica, contacts, leases: own, claims, .. } = self;
-        let leases = LeaseHandler { replica, contacts, own, now };
+        let Self { replica, contacts, own_deadlines, claims, .. } = self;
+        let leases = LeaseHandler { replica, contacts, own: own_deadlines, now };
         let attempt = CommandHandler { leases }.attempt(claims, inquiry, by, action);
         observe!(self.replica, Attempted(inquiry.insight(), action, &attempt));
         attempt
@@ -333,7 +361,7 @@ impl Core {
     /// Returns whether a command is a delete that would find nothing here. Its target may still be
     /// on the way from a peer, so catch up before executing it (protocol A17).
     pub fn finds_nothing(&self, action: &Action) -> bool {
-        commands::finds_nothing(self.leases(), action)
+        commands::finds_nothing(self.lease_view(), action)
     }
 
     /// Keeps leases alive. Each lease succeeds or fails separately.
@@ -359,12 +387,7 @@ impl Core {
     /// Returns whether this node knows enough about a lease to handle a request for it. If not, the
     /// lease may still be on its way from a peer: see [`Core::look_for`].
     pub fn is_lease_decided(&self, lease: &LeaseId) -> bool {
-        self.leases().is_decided(lease)
-    }
-
-    /// Returns this node's view of leases.
-    pub(crate) fn leases(&self) -> LeaseView<'_> {
-        LeaseView { replica: &self.replica, contacts: &self.contacts, own: &self.leases }
+        self.lease_view().is_decided(lease)
     }
 
     /// Pulls from the node named in a lease's id, which knows whether the lease was ever created.
@@ -381,8 +404,8 @@ impl Core {
     /// because the nodes that run its timers are silent.
     pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> QueryResult {
         let result = match query {
-            Query::Lease { lease, page } => self.leases().status(lease, page, now),
-            Query::Leases { page, of } => self.leases().list(page, of.as_ref()),
+            Query::Lease { lease, page } => self.lease_view().status(lease, page, now),
+            Query::Leases { page, of } => self.lease_view().list(page, of.as_ref()),
             Query::Whereis { .. }
             | Query::Names { .. }
             | Query::Membership { .. }

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Rejection, Token, injected};
 
-use crate::conflicts::UndecidedNames;
+use crate::conflicts::ConflictResolver;
 use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::entries::GrantSlot;
 use crate::crdt::injected_bugs::RankBug;
@@ -108,7 +108,7 @@ impl BugInjector {
     pub fn damage_state(
         &self,
         SyncHandler { replica, contacts, now, .. }: SyncHandler,
-        names: &mut UndecidedNames,
+        conflicts: &mut ConflictResolver,
     ) {
         // The node forgets its conflicts at one of three stages: new, postponed or recorded.
         let map = &mut replica.map;
@@ -116,7 +116,7 @@ impl BugInjector {
             map.grants.take_contested(usize::MAX);
         }
         if injected!(self.bugs, ForgetUndecided) {
-            *names = UndecidedNames::default();
+            *conflicts = ConflictResolver::default();
         }
         if injected!(self.bugs, ForgetRecords) {
             map.records = Default::default();
@@ -152,7 +152,7 @@ impl BugInjector {
         }
 
         if injected!(self.bugs, DoubtAbsentHome) {
-            require_winners_node(map, contacts, names);
+            require_winners_node(map, contacts, conflicts);
         }
 
         // Garbage collection does not wait for timers that may be in flight (protocol A3).
@@ -240,7 +240,7 @@ fn hide_absent_timers(map: &mut ReplicatedMap, contacts: &PeerContacts) {
 fn require_winners_node(
     map: &mut ReplicatedMap,
     contacts: &PeerContacts,
-    undecided: &mut UndecidedNames,
+    conflicts: &mut ConflictResolver,
 ) {
     // Forget all new conflicts, and then queue only those whose winner's node is reachable.
     map.grants.take_contested(usize::MAX);
@@ -250,7 +250,7 @@ fn require_winners_node(
         contacts.liveness(winner.grant.id.incarnation.node) != Liveness::Down
     };
     let decidable = map.grants.names().iter().filter(|(_, slot)| is_winners_node_reachable(slot));
-    undecided.names = decidable.map(|(name, _)| name.clone()).collect();
+    conflicts.undecided = decidable.map(|(name, _)| name.clone()).collect();
 }
 
 /// Changes how this node picks one of several owners of a name: it prefers the grant that arrived

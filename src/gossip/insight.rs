@@ -24,7 +24,7 @@ use quorate_api::{
 };
 
 use crate::clock::Now;
-use crate::conflicts::UndecidedNames;
+use crate::conflicts::ConflictResolver;
 use crate::contacts::{Liveness, Peer, PeerContacts};
 pub use crate::core::tests::leftovers;
 pub use crate::crdt::lease_timers::LeaseTimer;
@@ -184,7 +184,7 @@ impl Leftovers {
         replica: &Replica,
         contacts: &PeerContacts,
         exchange: &Exchange,
-        undecided: &UndecidedNames,
+        conflicts: &ConflictResolver,
     ) -> Self {
         let map = &replica.map;
 
@@ -205,7 +205,7 @@ impl Leftovers {
         let has_early = replica.awaited().any(|id| contacts.has_ended(id.incarnation))
             || replica.early.ids().next().is_some();
         let shared = [
-            ("undecided conflicts", !undecided.names.is_empty()),
+            ("undecided conflicts", !conflicts.undecided.is_empty()),
             ("grants of ended leases", !map.grants.orphaned().is_empty()),
             ("early operations", has_early),
         ];

@@ -39,24 +39,24 @@ pub struct SendWindow {
     /// The window has `1 << doublings` batches.
     doublings: u32,
     /// When a full window was last timed.
-    measured_ms: u64,
+    measured_at_ms: u64,
     /// The round trip of an idle link. `None` before the first pong.
     round_trip_ms: Option<u64>,
     /// When the pushes in flight were sent, if they filled the window.
-    full_push_ms: Option<u64>,
+    full_push_at_ms: Option<u64>,
     /// When the last page was sent, if it filled the window.
-    full_page_ms: Option<u64>,
+    full_page_at_ms: Option<u64>,
     /// The id of the peer's last pull request.
     pull_id: Option<u64>,
     /// True until the first response after a timeout. That response is not timed, because it may be
     /// for the original instead of the repetition (Karn's algorithm).
-    has_timed_out: bool,
+    skips_next_measurement: bool,
 }
 
 impl SendWindow {
     /// Shrinks an idle window to one batch, and returns how many batches may be sent now.
     pub fn update_size(&mut self, now: Now) -> usize {
-        if now.ms >= self.measured_ms + IDLE_MS {
+        if now.ms >= self.measured_at_ms + IDLE_MS {
             self.doublings = 0;
         }
         1 << self.doublings
@@ -71,25 +71,27 @@ impl SendWindow {
     /// waited behind a full window. That delay would otherwise count as distance, and let the
     /// window grow.
     pub fn on_pong(&mut self, round_trip_ms: u64) {
-        let highest_ms = self.round_trip_ms.map_or(u64::MAX, |ms| ms + ROUND_TRIP_RISE_MS);
-        self.round_trip_ms = Some(round_trip_ms.min(highest_ms));
+        self.round_trip_ms = match self.round_trip_ms {
+            Some(estimate_ms) => Some(round_trip_ms.min(estimate_ms + ROUND_TRIP_RISE_MS)),
+            None => Some(round_trip_ms),
+        };
     }
 
     /// Records that pushes were sent. `is_full` is true if more operations wait behind them.
     pub fn on_pushed(&mut self, is_full: bool, now: Now) {
-        self.full_push_ms = is_full.then_some(now.ms);
+        self.full_push_at_ms = is_full.then_some(now.ms);
     }
 
     /// Records that the peer has applied all pushes.
     pub fn on_confirmed(&mut self, now: Now) {
-        if let Some(sent_ms) = self.full_push_ms.take() {
-            self.resize(sent_ms, now);
+        if let Some(sent_at_ms) = self.full_push_at_ms.take() {
+            self.resize(sent_at_ms, now);
         }
     }
 
     /// Records that the response to a pull request has filled the window.
     pub fn on_full_page(&mut self, now: Now) {
-        self.full_page_ms = Some(now.ms);
+        self.full_page_at_ms = Some(now.ms);
     }
 
     /// Records a pull request. A peer repeats an id only after a timeout.
@@ -99,34 +101,34 @@ impl SendWindow {
         }
         self.pull_id = Some(id);
 
-        if let Some(sent_ms) = self.full_page_ms.take() {
-            self.resize(sent_ms, now);
+        if let Some(sent_at_ms) = self.full_page_at_ms.take() {
+            self.resize(sent_at_ms, now);
         }
     }
 
     /// Shrinks the window to one batch, and discards the running measurements.
     pub fn on_timeout(&mut self) {
         self.doublings = 0;
-        self.full_push_ms = None;
-        self.full_page_ms = None;
-        self.has_timed_out = true;
+        self.full_push_at_ms = None;
+        self.full_page_at_ms = None;
+        self.skips_next_measurement = true;
     }
 
-    /// Resizes the window after the response to a full window that was sent at `sent_ms`.
-    fn resize(&mut self, sent_ms: u64, now: Now) {
-        if self.has_timed_out {
-            self.has_timed_out = false;
+    /// Resizes the window after the response to a full window that was sent at `sent_at_ms`.
+    fn resize(&mut self, sent_at_ms: u64, now: Now) {
+        if self.skips_next_measurement {
+            self.skips_next_measurement = false;
             return;
         }
 
         // Distance alone must not keep the window small, so the idle round trip does not count.
-        let added_ms = now.ms.saturating_sub(sent_ms + self.round_trip_ms());
+        let added_ms = now.ms.saturating_sub(sent_at_ms + self.round_trip_ms());
         if added_ms < GROW_BELOW_MS {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         } else if added_ms > SHRINK_ABOVE_MS {
             self.doublings = self.doublings.saturating_sub(1);
         }
-        self.measured_ms = now.ms;
+        self.measured_at_ms = now.ms;
     }
 }
 

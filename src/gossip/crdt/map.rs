@@ -49,7 +49,7 @@ use super::losses::{LossRecord, LossRecords};
 use super::operation::{
     CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
 };
-use super::version_vector::{ClosedIncarnations, Incarnation, OpId, Stamp, VersionVector};
+use super::version_vector::{Baselines, Incarnation, OpId, Stamp, VersionVector};
 use super::visibility::Visibility;
 
 /// Maximum size of a map whose invariants are checked. Without a limit, tests with many entries
@@ -75,7 +75,7 @@ pub struct ReplicatedMap {
     pub(crate) timers: TimerTable,
     pub(crate) records: LossRecords,
     /// The published version vectors that shorten revisions (protocol A14).
-    pub(crate) closed: ClosedIncarnations,
+    pub(crate) closed: Baselines,
     /// The grants of leases whose ids have passed to another credential. This node has to remove
     /// them, or that credential could keep them alive (protocol A2).
     pub(crate) disowned: Vec<OpId>,

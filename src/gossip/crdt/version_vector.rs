@@ -33,7 +33,7 @@ pub const ID_LEN: usize = 20;
 /// Maximum number of incarnations in a published list.
 pub const CLOSED_INCARNATIONS_MAX: usize = 20_000;
 /// Maximum number of lists retained. All lists together fit in one frame.
-const CLOSED_LISTS_MAX: usize = 16;
+const BASELINES_MAX: usize = 16;
 /// Maximum length of a revision in bytes. nginx allows 4 KiB for all response headers.
 const TEXT_LEN_MAX: usize = 2 * 1024;
 /// The revision for a vector that exceeds [`TEXT_LEN_MAX`]. It names an incarnation that does not
@@ -206,13 +206,13 @@ impl VersionVector {
     }
 
     /// Returns the vector as a revision, which is opaque to clients.
-    pub(crate) fn revision(&self, closed: &ClosedIncarnations) -> Revision {
-        self.text.get_or_init(|| self.encode(closed)).clone()
+    pub(crate) fn revision(&self, baselines: &Baselines) -> Revision {
+        self.text.get_or_init(|| self.encode(baselines)).clone()
     }
 
-    fn encode(&self, closed: &ClosedIncarnations) -> Revision {
-        // The vector grows with every restart, so omit what a published list has (protocol A14).
-        let short = closed.last_in(self).map(|list| self.differences_from(list));
+    fn encode(&self, baselines: &Baselines) -> Revision {
+        // The vector grows with every restart, so omit what a published baseline has (protocol A14).
+        let short = baselines.last_in(self).map(|baseline| self.differences_from(baseline));
         let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self))
             .expect("a version vector always encodes");
 
@@ -224,40 +224,42 @@ impl VersionVector {
     }
 
     /// Returns the number of incarnations in the vector's revision.
-    pub(crate) fn revision_len(&self, closed: &ClosedIncarnations) -> usize {
-        match closed.last_in(self) {
-            Some(list) => self.differences_from(list).len(),
+    pub(crate) fn revision_len(&self, baselines: &Baselines) -> usize {
+        match baselines.last_in(self) {
+            Some(baseline) => self.differences_from(baseline).len(),
             None => self.len(),
         }
     }
 
-    /// Returns the incarnations in which this vector differs from a list, with their numbers here.
-    /// An incarnation that only the list has gets the number 0, which overrides the list's number
-    /// in [`ClosedIncarnations::expand`].
-    fn differences_from(&self, list: &VersionVector) -> Self {
+    /// Returns the incarnations in which this vector differs from a baseline, with their numbers here.
+    /// An incarnation that only the baseline has gets the number 0, which overrides the baseline's number
+    /// in [`Baselines::expand`].
+    fn differences_from(&self, baseline: &VersionVector) -> Self {
         let mut differences = Self::default();
 
         // Both vectors are sorted by incarnation, so one pass over each is enough.
-        let mut listed = list.iter().peekable();
+        let mut remaining = baseline.iter().peekable();
         for (incarnation, number) in self.iter() {
-            while let Some((only_listed, _)) = listed.next_if(|(next, _)| *next < incarnation) {
-                differences.raise(only_listed, 0);
+            while let Some((only_in_baseline, _)) =
+                remaining.next_if(|(next, _)| *next < incarnation)
+            {
+                differences.incarnations_mut().insert(only_in_baseline, 0);
             }
 
-            let in_list = listed.next_if(|(next, _)| *next == incarnation);
-            if in_list != Some((incarnation, number)) {
-                differences.raise(incarnation, number);
+            let in_baseline = remaining.next_if(|(next, _)| *next == incarnation);
+            if in_baseline != Some((incarnation, number)) {
+                differences.incarnations_mut().insert(incarnation, number);
             }
         }
 
-        for (only_listed, _) in listed {
-            differences.raise(only_listed, 0);
+        for (only_in_baseline, _) in remaining {
+            differences.incarnations_mut().insert(only_in_baseline, 0);
         }
         differences
     }
 
     /// Parses the text of a [revision](Self::revision). The result may be a shortened vector, which
-    /// [`ClosedIncarnations::expand`] completes.
+    /// [`Baselines::expand`] completes.
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (version, rest) = postcard::take_from_bytes::<VersionVector>(&bytes).ok()?;
@@ -275,24 +277,24 @@ impl FromIterator<(Incarnation, u64)> for VersionVector {
     }
 }
 
-/// The latest published lists, keyed by the operations that published them (protocol A14).
+/// The latest published baselines, keyed by the operations that published them (protocol A14).
 ///
-/// The lists exist to omit *closed* incarnations, whose processes have ended, from revisions. A
-/// list may contain running incarnations too. Revisions include those again once their numbers
+/// The baselines exist to omit *closed* incarnations, whose processes have ended, from revisions. A
+/// baseline may contain running incarnations too. Revisions include those again once their numbers
 /// change.
 #[derive(Clone, Debug, Default)]
-pub struct ClosedIncarnations(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
+pub struct Baselines(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
 
-impl ClosedIncarnations {
-    /// Adds a list. The lowest stamp is dropped first, so all nodes retain the same lists.
+impl Baselines {
+    /// Adds a baseline. The lowest stamp is dropped first, so all nodes retain the same baselines.
     pub fn add(&mut self, stamp: Stamp, incarnations: Arc<VersionVector>) {
         self.0.insert(stamp, incarnations);
-        if self.0.len() > CLOSED_LISTS_MAX {
+        if self.0.len() > BASELINES_MAX {
             self.0.pop_first();
         }
     }
 
-    /// Returns the last list whose operation the vector covers.
+    /// Returns the last baseline whose operation the vector covers.
     pub fn last_in(&self, version: &VersionVector) -> Option<&VersionVector> {
         self.0
             .iter()
@@ -351,7 +353,7 @@ mod tests {
         ]
         .into_iter()
         .collect();
-        let none = ClosedIncarnations::default();
+        let none = Baselines::default();
         let Revision::Ap(text) = version.revision(&none) else { panic!("an ap revision") };
         assert_eq!(VersionVector::parse(&text), Some(version.clone()));
         let mut more = version.clone();

@@ -5,7 +5,7 @@ use quorate_api::{LeaseId, NodeId, Outcome, Rejection, Token};
 
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::crdt::operation::{Operation, RemoveReason};
-use crate::crdt::version_vector::{ClosedIncarnations, Incarnation, OpId, Stamp, VersionVector};
+use crate::crdt::version_vector::{Baselines, Incarnation, OpId, Stamp, VersionVector};
 use crate::message::{Message, OperationsPage, PullPart};
 use crate::revision::RevisionParts;
 
@@ -239,7 +239,7 @@ proptest! {
         last in 0..2u64,
     ) {
         let id = OpId { incarnation: Incarnation { node: 1, bits: 1 }, number: 1 };
-        let mut closed = ClosedIncarnations::default();
+        let mut closed = Baselines::default();
         closed.add(Stamp { hlc: 1, id }, list.into());
         version.raise(id.incarnation, last);
 

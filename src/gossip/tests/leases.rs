@@ -296,7 +296,7 @@ fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
     let token = granted(cluster.register(1, "x", "o")).token;
     cluster.execute(2, unregister("x", Some(token)));
     assert_eq!(
-        (cluster.nodes[&1].leases().own.count(), cluster.nodes[&2].map().awaited().count()),
+        (cluster.nodes[&1].lease_view().own.count(), cluster.nodes[&2].map().awaited().count()),
         (200, 1)
     );
 
@@ -304,7 +304,7 @@ fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
     cluster.heal();
     cluster.run(61_000);
     assert_eq!(
-        (cluster.nodes[&1].leases().own.count(), cluster.nodes[&2].map().awaited().count()),
+        (cluster.nodes[&1].lease_view().own.count(), cluster.nodes[&2].map().awaited().count()),
         (0, 0)
     );
 }

@@ -53,7 +53,7 @@ impl TestCluster {
         keep: &KeepAlive,
     ) -> Vec<Result<KeepAliveReply, Rejection>> {
         let is_decided = |cluster: &Self| {
-            keep.leases.iter().all(|lease| cluster.nodes[&node].leases().is_decided(lease))
+            keep.leases.iter().all(|lease| cluster.nodes[&node].lease_view().is_decided(lease))
         };
 
         // Like a server, the node waits briefly for a lease whose creation may still be in flight.

@@ -23,7 +23,6 @@ use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
 use crate::net::connection::Connection;
 use crate::net::identity::{NextVersion, Purpose};
-use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
 
 /// The time limit of a dial, which allows for four slow round trips. A lost first packet costs much
@@ -35,7 +34,7 @@ const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The interval up to which repeated failures double the pause between dials.
 const REDIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A connection is reopened if the peer has not responded to a ping for this long.
-const STUCK_AFTER_MS: u64 = 2_000;
+const SILENT_AFTER_MS: u64 = 2_000;
 /// The time that a new connection gets for its first pong. That pong arrives over the peer's own
 /// connection, which may open much later. With a shorter timeout, two nodes on a slow network could
 /// keep closing their connections in turn.
@@ -57,46 +56,35 @@ pub struct ConnectionTask {
     pub has_dialled: watch::Receiver<()>,
 }
 
+/// Why a dial has not led to a connection.
+enum DialFailure {
+    /// The peer or its host has rejected the dial.
+    Rejected,
+    /// A timeout or another error. The peer may be running, but slow or cut off.
+    Inconclusive,
+}
+
 impl ConnectionTask {
     /// Dials the peer, and dials again whenever the connection fails, until the task is aborted.
     pub async fn run(mut self) {
-        let purpose = match self.channel {
-            Channel::Operations => Purpose::Operations,
-            Channel::Sync => Purpose::Sync,
-        };
-
         let mut pause = REDIAL_PAUSE_MIN;
         let mut was_connected = false;
         loop {
             self.has_dialled.mark_unchanged();
             let dialled_at = Instant::now();
 
-            // A peer that accepts the connection is running, so a starting node waits for its state
-            // even if the handshake is slow (protocol A13).
-            let on_accepted = || {
-                if self.channel == Channel::Operations {
-                    self.runtime.write_core().start_waiting_for(self.peer);
-                }
-            };
-            let dialling =
-                self.transport.dial_and_notify(self.peer, &self.addr, purpose, on_accepted);
-
-            match timeout(DIAL_TIMEOUT, dialling).await {
-                Ok(Ok(connection)) => {
+            match self.dial().await {
+                Ok(connection) => {
                     pause = REDIAL_PAUSE_MIN;
                     was_connected = true;
-
-                    let runtime = Arc::clone(&self.runtime);
-                    let peer = self.peer;
-                    tokio::select! {
-                        () = self.send_until_broken(connection) => {}
-                        () = until_stuck(&runtime, peer) => {
-                            tracing::debug!(peer, "a connection is stuck")
-                        }
-                    }
+                    self.use_connection(connection).await;
                 }
-                Ok(Err(error)) => self.report_failed_dial(&error, &mut was_connected),
-                Err(_) => tracing::debug!(peer = self.peer, "dialling timed out"),
+                Err(DialFailure::Rejected) => {
+                    self.report_rejection(was_connected);
+                    was_connected = false;
+                }
+                // A starting node keeps waiting, because a slow peer may still have state to send.
+                Err(DialFailure::Inconclusive) => {}
             }
 
             // Queued messages are stale by the time there is a connection again.
@@ -110,14 +98,37 @@ impl ConnectionTask {
         }
     }
 
-    /// Logs a failed dial, and informs the core if the peer has rejected it. `was_connected` is
-    /// true if there has been a connection since the last rejection.
-    fn report_failed_dial(&self, error: &DialError, was_connected: &mut bool) {
-        tracing::debug!(peer = self.peer, "dialling: {error}");
+    /// Makes one attempt to connect to the peer.
+    async fn dial(&self) -> Result<Connection, DialFailure> {
+        let purpose = match self.channel {
+            Channel::Operations => Purpose::Operations,
+            Channel::Sync => Purpose::Sync,
+        };
+        let on_accepted = || self.report_acceptance();
+        let dialling = self.transport.dial_and_notify(self.peer, &self.addr, purpose, on_accepted);
 
-        // Only one of the two connections reports to the core. After a timeout, the core keeps
-        // waiting, because a slow or busy peer may still have state to send.
-        if self.channel != Channel::Operations || !error.is_rejection() {
+        let Ok(result) = timeout(DIAL_TIMEOUT, dialling).await else {
+            tracing::debug!(peer = self.peer, "dialling timed out");
+            return Err(DialFailure::Inconclusive);
+        };
+        result.map_err(|error| {
+            tracing::debug!(peer = self.peer, "dialling: {error}");
+            if error.is_rejection() { DialFailure::Rejected } else { DialFailure::Inconclusive }
+        })
+    }
+
+    /// Informs the core that the peer has accepted a dial. The peer is running, so a starting node
+    /// waits for its state even if the handshake is slow (protocol A13).
+    fn report_acceptance(&self) {
+        if self.channel == Channel::Operations {
+            self.runtime.write_core().start_waiting_for(self.peer);
+        }
+    }
+
+    /// Informs the core that the peer has rejected a dial. `was_connected` is true if there has
+    /// been a connection since the last rejection.
+    fn report_rejection(&self, was_connected: bool) {
+        if self.channel != Channel::Operations {
             return;
         }
         let mut core = self.runtime.write_core();
@@ -125,42 +136,47 @@ impl ConnectionTask {
 
         // The first rejection after a connection shows that the peer is gone (protocol A16).
         // Further ones say nothing new, and a firewall may send them forever.
-        if *was_connected {
-            *was_connected = false;
+        if was_connected {
             core.refused(self.peer, self.runtime.now());
         }
     }
 
-    /// Announces the new connection, and then writes the queued messages to it until it breaks.
-    async fn send_until_broken(&mut self, connection: Connection) {
-        let Connection { mut reader, mut writer, .. } = connection;
-        // The next protocol version exists only in tests of upgrades, and has this extra message.
-        if connection.version >= NextVersion::NUMBER {
-            // If this fails, so does the next write.
-            let _ = writer.send(&Message::GreetingOfNextVersion.straight().encode()).await;
+    /// Sends over a connection until it breaks, or until the peer stops responding to pings.
+    async fn use_connection(&mut self, connection: Connection) {
+        let runtime = Arc::clone(&self.runtime);
+        let peer = self.peer;
+        tokio::select! {
+            () = self.send_until_broken(connection) => {}
+            () = until_peer_is_silent(&runtime, peer) => {
+                tracing::debug!(peer, "a connection is stuck")
+            }
         }
+    }
 
+    /// Announces the new connection, and then writes the queued messages to it until it breaks.
+    async fn send_until_broken(&mut self, mut connection: Connection) {
+        greet_in_upgrade_tests(&mut connection).await;
         if self.channel == Channel::Operations {
             self.runtime.step(|core, now, effects| core.connected(self.peer, now, effects));
         }
 
+        let Connection { mut reader, mut writer, .. } = connection;
         loop {
-            let sent = tokio::select! {
-                frame = self.queue.recv() => match frame {
-                    Some(frame) => {
-                        // The frames count against the queue's limit until they are written.
-                        let frames = self.take_batch(frame);
-                        let payloads =
-                            frames.iter().map(|frame| frame.bytes.clone()).collect::<Vec<_>>();
-                        writer.send_all(&payloads).await
-                    }
-                    None => break,
-                },
-                // No data is expected here, because each node sends only on the connections that it
-                // opened.
+            let io_result = tokio::select! {
+                frame = self.queue.recv() => {
+                    let Some(frame) = frame else { break };
+
+                    // The frames count against the queue's limit until they are written.
+                    let frames = self.take_batch(frame);
+                    let payloads =
+                        frames.iter().map(|frame| frame.bytes.clone()).collect::<Vec<_>>();
+                    writer.send_all(&payloads).await
+                }
+                // Each node sends only on the connections that it opened, so no data is expected.
+                // Reading detects that an idle connection was closed.
                 received = reader.recv() => received.map(|_| ()),
             };
-            if let Err(error) = sent {
+            if let Err(error) = io_result {
                 tracing::debug!(peer = self.peer, "a connection ended: {error}");
                 break;
             }
@@ -183,12 +199,12 @@ impl ConnectionTask {
 }
 
 /// Returns once the connection that was just opened is stuck: the peer's pongs are overdue.
-async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
+async fn until_peer_is_silent(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {
         // A pong for a ping from before the connection was opened does not show that it works.
         let due_ms = match runtime.responded_ms(peer) {
-            Some(responded_ms) if responded_ms >= opened_ms => responded_ms + STUCK_AFTER_MS,
+            Some(responded_ms) if responded_ms >= opened_ms => responded_ms + SILENT_AFTER_MS,
             Some(_) | None => opened_ms + FIRST_RESPONSE_TIMEOUT_MS,
         };
         let left_ms = due_ms.saturating_sub(runtime.now().ms);
@@ -197,6 +213,15 @@ async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
         }
 
         // The first pong can bring the due time forward, so never sleep through the long timeout.
-        sleep(Duration::from_millis(left_ms.min(STUCK_AFTER_MS))).await;
+        sleep(Duration::from_millis(left_ms.min(SILENT_AFTER_MS))).await;
+    }
+}
+
+/// Sends the extra message with which the next protocol version begins a connection. That version
+/// exists only in tests of upgrades, so this does nothing in a release.
+async fn greet_in_upgrade_tests(connection: &mut Connection) {
+    if connection.version >= NextVersion::NUMBER {
+        // If this fails, so does the next write.
+        let _ = connection.writer.send(&Message::GreetingOfNextVersion.straight().encode()).await;
     }
 }

@@ -255,7 +255,7 @@ impl GossipNode {
         let confirmed = async {
             loop {
                 // Subscribe before checking, so that no confirmation is missed.
-                let notified = self.runtime.confirmed.notified();
+                let notified = self.runtime.peer_confirmed.notified();
                 if !self.is_any_peer_behind() {
                     return;
                 }

@@ -176,7 +176,7 @@ impl Registry for GossipRegistry {
             let has_arrived = || !runtime.read_core().contacts().is_in_transit(last, runtime.now());
             loop {
                 let next_check = Instant::now() + STALL_CHECK_PERIOD;
-                if wait_until(&runtime.confirmed, next_check, has_arrived).await {
+                if wait_until(&runtime.peer_confirmed, next_check, has_arrived).await {
                     break;
                 }
             }
@@ -468,7 +468,7 @@ impl GossipRegistry {
     /// Waits until `options.acks` nodes have the `wanted` operations, or all reachable nodes if
     /// those are fewer, or until the deadline is near. Returns how many nodes have them.
     async fn await_copies(&self, wanted: &VersionVector, options: &CommandOptions) -> usize {
-        let confirmed = &self.runtime.confirmed;
+        let confirmed = &self.runtime.peer_confirmed;
         let copies_if_enough = || {
             let (copies, attainable) = self.runtime.read_core().contacts().holders(wanted);
             (copies >= options.acks.min(attainable)).then_some(copies)
@@ -577,7 +577,7 @@ impl GossipRegistry {
 
         let are_all_decided = || !missing.iter().any(is_undecided);
         let give_up_at = respond_by(deadline.min(Instant::now() + LEASE_TIMEOUT));
-        wait_until(&self.runtime.changed, give_up_at, are_all_decided).await;
+        wait_until(&self.runtime.registry_changed, give_up_at, are_all_decided).await;
     }
 }
 

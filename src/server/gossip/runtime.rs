@@ -57,13 +57,13 @@ pub struct GossipRuntime {
     /// The connections to the peers.
     pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
     /// Notified when operations were applied, or when the set of visible entries has changed.
-    pub changed: Notify,
+    pub registry_changed: Notify,
     /// Notified when the core has unfinished work, and must tick again immediately.
-    pub unfinished: Notify,
+    pub tick_wanted: Notify,
     /// The reads that wait until this node has applied an operation.
-    waiters: OperationWaiters,
+    operation_waiters: OperationWaiters,
     /// Notified when a peer has confirmed operations, or is considered down.
-    pub confirmed: Notify,
+    pub peer_confirmed: Notify,
     /// The events for watchers. Empty until somebody watches.
     pub feed: Feed<ChangeSet>,
     /// The interval between progress events.
@@ -117,10 +117,10 @@ impl GossipRuntime {
             core: RwLock::new(core),
             started_ms: env.clock.boot_ms(),
             peers: RwLock::default(),
-            changed: Notify::new(),
-            unfinished: Notify::new(),
-            waiters: OperationWaiters::default(),
-            confirmed: Notify::new(),
+            registry_changed: Notify::new(),
+            tick_wanted: Notify::new(),
+            operation_waiters: OperationWaiters::default(),
+            peer_confirmed: Notify::new(),
             feed,
             progress_every,
             is_stopped: watch::Sender::new(false),
@@ -193,23 +193,23 @@ impl GossipRuntime {
     fn apply_effect(self: &Arc<Self>, effect: Effect) {
         match effect {
             Effect::Send { to, relay, message } => self.send(to, &Envelope { relay, message }),
-            Effect::Unfinished => self.unfinished.notify_one(),
+            Effect::Unfinished => self.tick_wanted.notify_one(),
             Effect::Changed => {
-                self.changed.notify_waiters();
-                if !self.waiters.is_empty() {
-                    self.waiters.wake(self.read_core().version());
+                self.registry_changed.notify_waiters();
+                if !self.operation_waiters.is_empty() {
+                    self.operation_waiters.wake(self.read_core().version());
                 }
             }
-            Effect::Confirmed => self.confirmed.notify_waiters(),
+            Effect::Confirmed => self.peer_confirmed.notify_waiters(),
             Effect::Certainty => {
                 // A watcher learns that the node is sure only after all earlier events.
                 self.feed.publish();
                 self.certainty_changes.send_replace(());
             }
             Effect::Applied { from, read, version } => {
-                self.quorum_reads.respond(read, (from, version))
+                self.quorum_reads.deliver(read, (from, version))
             }
-            Effect::Reserved { inquiry, response } => self.inquiries.respond(inquiry, response),
+            Effect::Reserved { inquiry, response } => self.inquiries.deliver(inquiry, response),
         }
     }
 
@@ -257,7 +257,10 @@ impl GossipRuntime {
     pub fn leftovers(&self) -> (quorate_gossip::Incarnation, quorate_gossip::insight::Leftovers) {
         let core = self.read_core();
         let mut leftovers = quorate_gossip::insight::leftovers(&core);
-        if !(self.waiters.is_empty() && self.quorum_reads.is_empty() && self.inquiries.is_empty()) {
+        if !(self.operation_waiters.is_empty()
+            && self.quorum_reads.is_empty()
+            && self.inquiries.is_empty())
+        {
             leftovers.local.push("waiting requests");
         }
         (core.incarnation(), leftovers)
@@ -270,7 +273,7 @@ impl GossipRuntime {
                 // Add the waiter under the lock, so that it cannot miss an operation.
                 let core = self.read_core();
                 let Some(missing) = core.map().first_missing(wanted) else { return true };
-                self.waiters.add(missing)
+                self.operation_waiters.add(missing)
             };
             if !waiter.wait(until).await {
                 return false;
@@ -332,7 +335,7 @@ impl GossipRuntime {
 
         // `ap` stays available if the write fails. Without a mark, a restarted node relies on its
         // wall clock and its peers.
-        let durable = match mark.raise(&*self.env.disk, timestamp, self.now().wall_ms) {
+        let covered = match mark.raise(&*self.env.disk, timestamp, self.now().wall_ms) {
             Ok(()) => mark.durable(),
             Err(error) => {
                 tracing::error!("cannot write the clock mark: {error}");
@@ -340,7 +343,7 @@ impl GossipRuntime {
                 clock_mark::mark_for(timestamp)
             }
         };
-        debug_assert!(durable > previous, "the mark moves from {previous} to {durable}");
-        self.covered_timestamp.store(durable, Ordering::Release);
+        debug_assert!(covered > previous, "the mark moves from {previous} to {covered}");
+        self.covered_timestamp.store(covered, Ordering::Release);
     }
 }

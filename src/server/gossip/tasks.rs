@@ -160,7 +160,7 @@ async fn tick_forever(runtime: Arc<GossipRuntime>) {
         tokio::select! {
             _ = ticks.tick() => {}
             // The lock is not fair, so without a pause this task would starve the others.
-            () = runtime.unfinished.notified() => sleep(Duration::from_millis(1)).await,
+            () = runtime.tick_wanted.notified() => sleep(Duration::from_millis(1)).await,
         }
 
         let timestamp = runtime.step(|core, now, effects| {

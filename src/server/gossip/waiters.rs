@@ -18,8 +18,17 @@ use quorate_gossip::{Incarnation, OpId, VersionVector};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-/// Waiters by incarnation, then by operation number and a unique id. Removing a waiter wakes it.
-type ByIncarnation = BTreeMap<Incarnation, BTreeMap<(u64, u64), oneshot::Sender<()>>>;
+/// The waiters for the operations of each incarnation. Removing a waiter wakes it.
+type ByIncarnation = BTreeMap<Incarnation, BTreeMap<WaiterKey, oneshot::Sender<()>>>;
+
+/// A waiter's key within one incarnation. Keys sort in the order in which the waiters are woken.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WaiterKey {
+    /// The number of the awaited operation.
+    number: u64,
+    /// Distinguishes the waiters for the same operation.
+    id: u64,
+}
 
 /// Requests that wait until this node has applied an operation. A change wakes only the affected
 /// waiters.
@@ -36,8 +45,7 @@ pub struct OperationWaiters {
 pub struct OperationWaiter<'a> {
     waiters: &'a OperationWaiters,
     incarnation: Incarnation,
-    /// The operation's number, and an id that distinguishes the waiters for the same operation.
-    key: (u64, u64),
+    key: WaiterKey,
     /// Never receives a value. The waiter is woken when the sender is dropped.
     woken: oneshot::Receiver<()>,
 }
@@ -50,7 +58,7 @@ impl OperationWaiters {
     /// Registers a waiter for an operation. The caller must hold the lock of the core, because the
     /// operation could otherwise be applied before the waiter exists.
     pub fn add(&self, OpId { incarnation, number }: OpId) -> OperationWaiter<'_> {
-        let key = (number, self.next_id.fetch_add(1, Ordering::Relaxed));
+        let key = WaiterKey { number, id: self.next_id.fetch_add(1, Ordering::Relaxed) };
         let (sender, woken) = oneshot::channel();
         self.lock().entry(incarnation).or_default().insert(key, sender);
         OperationWaiter { waiters: self, incarnation, key, woken }
@@ -65,7 +73,7 @@ impl OperationWaiters {
         self.lock().retain(|incarnation, waiters| {
             // Keep only the waiters for missing operations. Dropping the others wakes them.
             let first_missing = version.get(*incarnation).saturating_add(1);
-            *waiters = waiters.split_off(&(first_missing, 0));
+            *waiters = waiters.split_off(&WaiterKey { number: first_missing, id: 0 });
             !waiters.is_empty()
         });
     }
@@ -142,7 +150,7 @@ impl<T> PeerRequests<T> {
     }
 
     /// Delivers a peer's response, if the request is still pending.
-    pub fn respond(&self, id: u64, response: T) {
+    pub fn deliver(&self, id: u64, response: T) {
         if let Some(responses) = self.lock().get(&id) {
             let _ = responses.send(response);
         }

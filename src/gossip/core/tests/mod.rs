@@ -13,8 +13,8 @@ use crate::sync::SyncHandler;
 
 /// Lets the injected bugs change the core's state.
 pub(super) fn damage_state(core: &mut Core, now: Now) {
-    let Core { replica, contacts, exchange, undecided, bugs, .. } = core;
-    bugs.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
+    let Core { replica, contacts, exchange, conflicts, bugs, .. } = core;
+    bugs.damage_state(SyncHandler { replica, contacts, exchange, now }, conflicts);
 }
 
 /// Returns a message as the injected bugs have changed it, or `None` if they have dropped it.
@@ -52,5 +52,5 @@ pub(super) fn stepped<'a>(core: &'a Core, now: Now, effects: &'a [Effect]) -> Ob
 /// Returns what a core keeps only while it has work to do.
 #[cfg(feature = "injected-bugs")]
 pub fn leftovers(core: &Core) -> Leftovers {
-    Leftovers::find(&core.replica, &core.contacts, &core.exchange, &core.undecided)
+    Leftovers::find(&core.replica, &core.contacts, &core.exchange, &core.conflicts)
 }
