@@ -1,10 +1,11 @@
 //! Resolves conflicts between the owners of a name, and expires the records of those conflicts
 //! (protocol A4, A5, A6).
 //!
-//! During a partition, node 1 may grant a name to Alice while node 2 grants it to Bob. Afterwards,
-//! every node has both grants and ranks them in the same way, so all show the same winner, say
-//! Alice. Bob's grant is then *withdrawn*: an operation removes it, and creates the conflict record
-//! that tells Bob that he has lost.
+//! A *grant* assigns a name to an owner. During a partition, node 1 may grant a name to Alice while
+//! node 2 grants it to Bob. Afterwards, every node has both grants and ranks them in the same way,
+//! so all show the same winner, say Alice. Bob's grant is then *withdrawn*: an operation removes
+//! it. That operation carries a [`Defeat`], which says who lost to whom. Each node stores it in
+//! [`LossRecords`] as a *conflict record*, from which Bob learns that he has lost.
 //!
 //! Each node asks two questions before it withdraws a grant:
 //!
@@ -12,8 +13,9 @@
 //!    arrive, withdrawing Bob's grant would leave the name without an owner.
 //! 2. Is it this node's job? Normally the loser's *home*, the node that created the grant, does it.
 //!
-//! If the node cannot act, it keeps the name in [`ConflictResolver`] and retries on later ticks.
-//! [`RecordRetention`] forgets the conflict records again.
+//! [`ConflictResolver`] withdraws the grants, and retries on later ticks if it cannot act yet.
+//! [`ConflictView`] decides the two questions for it. [`RecordRetention`], at the end of the file,
+//! forgets old conflict records.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -31,17 +33,18 @@ use crate::replica::Replica;
 const RETENTION_AFTER_ACK_MS: u64 = 3_600_000;
 /// Maximum number of names examined in one batch.
 const NAMES_PER_BATCH_MAX: usize = 500;
-/// Maximum number of records that one step drops to free memory.
+/// Maximum number of records that one tick drops to free memory.
 const EVICTIONS_PER_TICK_MAX: usize = 2_000;
 
-/// Names with several owners whose conflict this node could not resolve yet, either because the
-/// winner may have been deleted, or because other nodes are responsible for removing the losers.
+/// The task that withdraws losing grants.
 ///
-/// A name stays here until this node has seen it without a loser, or has withdrawn the losers
-/// itself. Without this list, a name would be examined only when its grants change, and a loser
-/// might never be notified.
+/// It examines a name when the name's grants change. The conflict may not be resolvable then,
+/// because the winner may have been deleted, or another node is responsible for a loser. The name
+/// then stays in `undecided` until it has no loser left. Otherwise it might never be examined
+/// again, and a loser would never be notified.
 #[derive(Debug, Default)]
 pub struct ConflictResolver {
+    /// The names to retry.
     pub(super) undecided: BTreeSet<Name>,
     /// The last name examined, after which the next batch starts.
     last_retried: Option<Name>,
@@ -121,8 +124,7 @@ impl Decision {
     const POSTPONED: Self = Self { defeats: Vec::new(), is_resolved: false };
 }
 
-/// A read-only view from which conflicts are decided: this node's state, and the peers that it can
-/// reach.
+/// A read-only view of what decides a conflict: this node's state, and the peers that it can reach.
 struct ConflictView<'a> {
     replica: &'a Replica,
     contacts: &'a PeerContacts,
@@ -185,9 +187,14 @@ impl ConflictView<'_> {
         winner.lease.is_some() && self.alive_with_timer(winner).is_empty()
     }
 
-    /// Returns whether this node is responsible for removing the loser. Normally the loser's home
-    /// is. If the home is down, the nodes with a timer for the loser's lease are, or else the
-    /// reachable node with the lowest id.
+    /// Returns whether this node is responsible for removing the loser. The first that exists is:
+    ///
+    /// - the loser's home, unless it is down
+    /// - every live process with a timer for the loser's lease
+    /// - the reachable node with the lowest id
+    ///
+    /// Several nodes may thus withdraw the same grant. That is harmless: a record has the id of the
+    /// losing grant, and all nodes keep only the earliest record for an id (protocol A6).
     fn is_mine_to_withdraw(&self, loser: &Grant) -> bool {
         let home = loser.id.incarnation.node;
         let me = self.replica.incarnation;
@@ -241,8 +248,9 @@ impl RecordRetention {
             self.due.insert((now.ms + RETENTION_AFTER_ACK_MS, loser));
         }
 
-        // Also pop records that were already dropped to free memory, although they are not due.
-        // Otherwise the queue could keep growing for an hour.
+        // A record at the front may already have been dropped to free memory. Pop it early, or the
+        // queue could keep growing for an hour. Such records further back wait until they reach the
+        // front, which avoids a scan of the whole queue.
         while let Some((due_ms, loser)) = self.due.first().copied()
             && (due_ms <= now.ms || records.get(loser).is_none())
         {

@@ -12,8 +12,13 @@
 //! resolving conflicts and pushing new operations to peers. The runtime holds a lock during a step,
 //! so large jobs are done in batches, and [`Effect::Unfinished`] asks for the next batch.
 //!
-//! Most methods delegate to handlers that borrow parts of the core: `commands.rs` and `leases.rs`
-//! for clients, and `peers.rs` for other nodes.
+//! Most methods delegate to *handlers*, which borrow parts of the core for one call: `commands.rs`
+//! and `leases.rs` for clients, and `peers.rs` for other nodes. An *incarnation* is one process of
+//! a node, from its start to its end.
+//!
+//! Skip two kinds of lines, which do nothing in a release. `observe!` reports a decision to the
+//! simulation, which checks it. The `damage` calls under `#[cfg]` let tests switch on bugs, to
+//! prove that those checks detect them.
 
 #[cfg(any(test, feature = "injected-bugs"))]
 pub(crate) mod tests;
@@ -73,18 +78,20 @@ pub struct Core {
     exchange: Exchange,
     /// The deadlines of the lease timers that this process runs.
     own_deadlines: OwnDeadlines,
-    /// This node's requests to reserve free names before it grants them.
+    /// This node's pending requests to reserve names. See [`Core::attempt`].
     claims: Claims,
     garbage: GarbageCollector,
     conflicts: ConflictResolver,
     /// The schedule for forgetting conflict records.
     retention: RecordRetention,
+    /// A new process's wait for the state of its peers, before which it serves no requests.
     startup: Startup,
     is_open_to_clients: bool,
     last_tick_ms: u64,
     /// The number of the first event since this node became sure. `None` while it is unsure.
     first_sure_event: Option<u64>,
-    /// True if the current step has left work for the next tick.
+    /// Set by any task that stops at the end of its batch with work left over. The end of the step
+    /// turns it into [`Effect::Unfinished`], and clears it.
     is_unfinished: bool,
     /// The map's change counter when waiting requests were last woken.
     announced_changes: u64,
@@ -136,8 +143,8 @@ impl Core {
     ) -> T {
         observe!(self.replica, Stepping(now));
 
-        // When a lease expires or comes back, the events for all its entries have to be produced
-        // (a *recount*). A large lease is spread over several steps.
+        // When a lease expires or comes back, each of its entries needs an event (a *recount*).
+        // Each step gets a new budget for that, so a large lease cannot hold the lock for long.
         self.replica.map.grants.limit_recounts(TIMER_BATCH_LEN_MAX);
 
         // After a pause, tick first. Otherwise a keep-alive that has waited in a socket could renew
@@ -236,6 +243,7 @@ impl Core {
         self.replica.map.grants.recount_some();
         observe!(self.replica, Ticked { is_unfinished: self.is_unfinished });
 
+        // The rest is upkeep. `replicate` runs the timers of pushes and pulls.
         self.forget_incarnations(now);
         self.peer_handler(now).replicate(effects);
         self.drop_expired(now);
@@ -262,10 +270,10 @@ impl Core {
         let timers = &mut self.replica.map.timers;
         let heartbeats = &mut self.contacts.heartbeats;
 
-        // The silence of a process decides when its timers end, so keep its heartbeat until then.
+        // The silence of a process decides when its timers end, so a process with timers stays.
         heartbeats.forget(|incarnation| timers.has_incarnation(incarnation), now);
 
-        // The timers keep some state for each process, which goes once its heartbeat is forgotten.
+        // The timers have their own state for each process, which goes after its heartbeat.
         let is_heard_of =
             |incarnation| incarnation == me || heartbeats.silence_ms(incarnation, now).is_some();
         timers.forget_idle(is_heard_of);
@@ -332,12 +340,18 @@ impl Core {
         CommandHandler { leases: self.lease_handler(now) }.execute(by, action)
     }
 
-    /// Executes a command, unless it would grant a free name that is not reserved yet (protocol
-    /// A16).
+    /// Executes a command, unless it would grant a free name that is not reserved yet.
     ///
-    /// The reservation comes from the name's *arbiter*, a node that lets only one node at a time
-    /// grant the name. `inquiry` tracks this request's wait for it. Repeat the attempt, each time
-    /// in a new step, until the command is executed, or else call [`Core::abandon`].
+    /// Two nodes could grant the same free name simultaneously. A node therefore first asks the
+    /// name's *arbiter*, a node chosen by hashing (protocol A16):
+    ///
+    /// - A *claim* is the message that asks the arbiter for the name.
+    /// - A *reservation* is the arbiter's promise to let no other node grant the name for a while.
+    /// - An [`Inquiry`] is the state of one client request while it waits for a reservation.
+    /// - An [`Attempt`] is the result of one call: the command was executed, or is still pending.
+    ///
+    /// Call this again with the same inquiry, each time in a new step, until the command is
+    /// executed. To give up, call [`Core::abandon`].
     pub fn attempt(
         &mut self,
         inquiry: &mut Inquiry,
@@ -384,13 +398,14 @@ impl Core {
         self.lease_handler(now).clear_for_reuse(lease, by)
     }
 
-    /// Returns whether this node knows enough about a lease to handle a request for it. If not, the
-    /// lease may still be on its way from a peer: see [`Core::look_for`].
+    /// Returns whether a request for this lease need not wait: the lease is live, has certainly
+    /// ended, or no peer is reachable. Otherwise it may be on its way: see [`Core::look_for`].
     pub fn is_lease_decided(&self, lease: &LeaseId) -> bool {
         self.lease_view().is_decided(lease)
     }
 
-    /// Pulls from the node named in a lease's id, which knows whether the lease was ever created.
+    /// Fetches missing operations from the node that created a lease which is unknown here. A
+    /// generated lease id names that node. For any other id, this does nothing.
     pub fn look_for(&mut self, lease: &LeaseId, now: Now, effects: &mut Effects) {
         if let Some(id) = OpId::parse(lease.as_str()) {
             self.peer_handler(now).pull_from(id.incarnation.node, effects);
@@ -459,6 +474,7 @@ impl Core {
             leases: map.grants.visibility.live_count() as u64,
             sure: self.contacts.certainty.is_sure(now),
             digest: format!("{:032x}", totals.digest),
+            // The API calls an incarnation a run.
             run: format!("{:x}", self.replica.incarnation.bits),
             conflicts: map.records.count() as u64,
         }
@@ -500,7 +516,7 @@ impl Core {
         self.replica.log.bytes()
     }
 
-    /// Returns the latest stamp that this node has issued or seen.
+    /// Returns the latest timestamp of the hybrid logical clock that this node has issued or seen.
     pub fn last_stamp(&self) -> u64 {
         self.replica.clock.last()
     }
@@ -647,6 +663,8 @@ impl Core {
     /// Stops waiting for the state of a peer that has refused or rejected a connection.
     pub fn stop_waiting_for(&mut self, node: NodeId) {
         observe!(self.replica, Dialled(node, DialProgress::Failed));
+
+        // Discard what the peer has said about its state, and then check whether the startup ends.
         self.startup.forget(node);
         self.startup.stop_waiting_for(node, &mut self.contacts, &self.replica, self.last_tick_ms);
     }

@@ -1,5 +1,8 @@
 //! Flow control: how much a node sends to a peer before it waits for the peer's response.
 //!
+//! Data reaches a peer in two ways. A node *pushes* its new operations, and the peer confirms them.
+//! A peer that is behind *pulls*: it requests what it lacks, and each response is one *page*.
+//!
 //! One batch (128 KiB) for each round trip would leave a fast link to a distant peer mostly idle.
 //! Many batches would fill the queue of a slow link, and delay the heartbeats until the peer looks
 //! down. So each peer has a *window* of 1 to 16 batches that adapts to its link, as in TCP's slow
@@ -48,8 +51,8 @@ pub struct SendWindow {
     full_page_at_ms: Option<u64>,
     /// The id of the peer's last pull request.
     pull_id: Option<u64>,
-    /// True until the first response after a timeout. That response is not timed, because it may be
-    /// for the original instead of the repetition (Karn's algorithm).
+    /// True from a timeout until the next response to a full window. That response is not timed,
+    /// because it may be for the original instead of the repetition (Karn's algorithm).
     skips_next_measurement: bool,
 }
 

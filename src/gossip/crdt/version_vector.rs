@@ -6,16 +6,18 @@
 //!
 //! Clients get the vector as text, called a *revision*, with which a later read can wait for the
 //! same operations. Every restart adds an incarnation, so revisions would grow forever. To prevent
-//! that, a node occasionally publishes its vector in an operation, as a *list*. A revision that
-//! covers this operation contains only its differences from the list (protocol A14):
+//! that, a node occasionally publishes its vector in an operation, as a *baseline* (the *list* of
+//! protocol A14). A revision that covers this operation contains only its differences from the
+//! baseline:
 //!
 //! ```text
-//! list, published by C.8:  {A: 3, B: 1, C: 7}
-//! version vector:          {A: 3, B: 1, C: 9, D: 2}
-//! revision:                            {C: 9, D: 2}
+//! baseline, published by C.8:  {A: 3, B: 1, C: 7}
+//! version vector:              {A: 3, B: 1, C: 9, D: 2}
+//! revision:                                {C: 9, D: 2}
 //! ```
 //!
-//! The file ends with [`Fingerprint`], the hash by which nodes compare their vectors and entries.
+//! The file ends with [`Fingerprint`], a hash function. Nodes compare the hashes of their vectors
+//! and entries to detect a difference without sending the data.
 //!
 //! After Bieniusa et al. 2012, *An optimized conflict-free replicated set*, and Almeida, Shoker,
 //! Baquero 2018, *Delta state replicated data types*.
@@ -28,17 +30,17 @@ use data_encoding::BASE64URL_NOPAD;
 use quorate_api::{ApToken, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
-/// About how many bytes an encoded id or stamp has.
+/// The approximate size in bytes of an encoded [`OpId`] or [`Stamp`], for estimating message sizes.
 pub const ID_LEN: usize = 20;
-/// Maximum number of incarnations in a published list.
+/// Maximum number of incarnations in a baseline.
 pub const CLOSED_INCARNATIONS_MAX: usize = 20_000;
-/// Maximum number of lists retained. All lists together fit in one frame.
+/// Maximum number of baselines retained. All of them together fit in one frame.
 const BASELINES_MAX: usize = 16;
 /// Maximum length of a revision in bytes. nginx allows 4 KiB for all response headers.
 const TEXT_LEN_MAX: usize = 2 * 1024;
-/// The revision for a vector that exceeds [`TEXT_LEN_MAX`]. It names an incarnation that does not
-/// exist, so a read that waits for it fails. A truncated vector would let the read succeed too
-/// early.
+/// The revision for a vector that exceeds [`TEXT_LEN_MAX`]. It does not parse as a vector, so a
+/// read that waits for it fails (see `revision.rs`). A truncated vector would let the read succeed
+/// too early.
 const UNREACHABLE_REVISION: &str = "0.0.0";
 
 /// An incarnation: one lifetime of a node's process. The ordering of incarnations is arbitrary, not
@@ -47,7 +49,7 @@ const UNREACHABLE_REVISION: &str = "0.0.0";
 pub struct Incarnation {
     /// The node id, which stays the same across restarts.
     pub node: NodeId,
-    /// 64 random bits, drawn when the process began.
+    /// 64 random bits, drawn when the process began. Fencing tokens call them the `run`.
     pub bits: u64,
 }
 
@@ -142,7 +144,7 @@ impl VersionVector {
         self.incarnations.get(&incarnation).copied().unwrap_or(0)
     }
 
-    /// Returns whether the vector covers no operation at all.
+    /// Returns whether the vector has no incarnations. One with the number 0 counts too.
     pub fn is_empty(&self) -> bool {
         self.incarnations.is_empty()
     }
@@ -162,8 +164,9 @@ impl VersionVector {
         other.incarnations.iter().all(|(incarnation, number)| *number <= self.get(*incarnation))
     }
 
-    /// Finds the first incarnation in which `other` is ahead, and returns its last operation in
-    /// `other`.
+    /// Returns an operation that `other` covers and this vector lacks, if any. It is the *last*
+    /// operation of the first incarnation in which `other` is ahead, so waiting for it also waits
+    /// for the earlier ones.
     pub fn first_missing(&self, other: &VersionVector) -> Option<OpId> {
         let mut last_ids = other.iter().map(|(incarnation, number)| OpId { incarnation, number });
         last_ids.find(|id| !self.covers(*id))
@@ -183,7 +186,8 @@ impl VersionVector {
         }
     }
 
-    /// Raises the number of one incarnation to at least `number`.
+    /// Raises the number of one incarnation to at least `number`. Adds the incarnation if it is
+    /// missing, even with the number 0.
     pub fn raise(&mut self, incarnation: Incarnation, number: u64) {
         let mine = self.incarnations_mut().entry(incarnation).or_insert(0);
         *mine = (*mine).max(number);
@@ -206,12 +210,16 @@ impl VersionVector {
     }
 
     /// Returns the vector as a revision, which is opaque to clients.
+    ///
+    /// The text is cached until the vector changes, and `baselines` is ignored until then. A new
+    /// baseline is usable only once the vector covers its operation, and that change clears the
+    /// cache.
     pub(crate) fn revision(&self, baselines: &Baselines) -> Revision {
         self.text.get_or_init(|| self.encode(baselines)).clone()
     }
 
     fn encode(&self, baselines: &Baselines) -> Revision {
-        // The vector grows with every restart, so omit what a published baseline has (protocol A14).
+        // The vector grows with every restart, so omit what a baseline has (protocol A14).
         let short = baselines.last_in(self).map(|baseline| self.differences_from(baseline));
         let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self))
             .expect("a version vector always encodes");
@@ -231,9 +239,9 @@ impl VersionVector {
         }
     }
 
-    /// Returns the incarnations in which this vector differs from a baseline, with their numbers here.
-    /// An incarnation that only the baseline has gets the number 0, which overrides the baseline's number
-    /// in [`Baselines::expand`].
+    /// Returns the incarnations in which this vector differs from a baseline, with their numbers
+    /// here. An incarnation that only the baseline has gets the number 0, which overrides the
+    /// baseline's number in [`Baselines::expand`].
     fn differences_from(&self, baseline: &VersionVector) -> Self {
         let mut differences = Self::default();
 
@@ -279,9 +287,8 @@ impl FromIterator<(Incarnation, u64)> for VersionVector {
 
 /// The latest published baselines, keyed by the operations that published them (protocol A14).
 ///
-/// The baselines exist to omit *closed* incarnations, whose processes have ended, from revisions. A
-/// baseline may contain running incarnations too. Revisions include those again once their numbers
-/// change.
+/// A baseline mainly keeps the incarnations of ended processes out of revisions. It may contain
+/// running incarnations too. Revisions include those again once their numbers change.
 #[derive(Clone, Debug, Default)]
 pub struct Baselines(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
 
@@ -304,6 +311,9 @@ impl Baselines {
     }
 
     /// Expands a shortened revision to the full vector. This node must cover the revision.
+    ///
+    /// Without a matching baseline, the revision is taken to be complete. That is also the result
+    /// if its baseline has been dropped for newer ones, and the omitted incarnations are then lost.
     pub fn expand(&self, short: &VersionVector) -> VersionVector {
         let mut whole = self.last_in(short).cloned().unwrap_or_default();
         whole.incarnations_mut().extend(short.iter());
@@ -311,8 +321,8 @@ impl Baselines {
     }
 }
 
-/// A 128-bit FNV-1a hash of length-prefixed parts, which is the same on every node and in every
-/// release. A final mixing step keeps sums of fingerprints well distributed.
+/// A 128-bit FNV-1a hash of length-prefixed parts. Unlike the standard library's hasher, it is the
+/// same on every node and in every release, so nodes can compare the results.
 #[derive(Clone, Copy)]
 pub struct Fingerprint(u128);
 
@@ -334,6 +344,8 @@ impl Fingerprint {
         }
     }
 
+    /// Returns the hash. A digest of many entries is a sum of their hashes, and the final mixing
+    /// keeps such sums well distributed.
     pub fn finish(self) -> u128 {
         let mixed =
             (self.0 ^ (self.0 >> 64)).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);

@@ -1,15 +1,20 @@
 //! Keeps one outgoing connection to one peer open, and sends the queued messages over it.
 //!
+//! A node has two such connections to each peer, one for each [`Channel`]. Only the one for
+//! [`Channel::Operations`] informs the protocol's core when the peer accepts or rejects a dial.
+//!
 //! The task dials, sends until the connection fails, and dials again. Failed dials back off from 50
 //! ms to 1 s. Messages that are still queued after a failure are dropped, because the protocol
 //! repeats whatever is still needed.
 //!
 //! TCP alone recovers too slowly from a partition, because its retransmissions back off ever
-//! further. A connection is therefore considered *stuck*, and is replaced, once the peer has not
-//! responded to pings for 2 s.
+//! further. Two timeouts therefore end a stuck connection:
 //!
-//! A node has two such connections to each peer. The one for [`Channel::Operations`] also informs
-//! the protocol's core when the peer accepts or rejects a dial.
+//! - This task ends it once the *peer* has not responded to pings for 2 s (10 s if the connection
+//!   is new). That does not detect a single stuck connection, because a late peer is pinged over
+//!   both.
+//! - On Linux, the kernel ends it once sent data has been unacknowledged for 2 s. This is TCP's
+//!   user timeout, which `env/network.rs` sets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,13 +30,13 @@ use crate::net::connection::Connection;
 use crate::net::identity::{NextVersion, Purpose};
 use crate::net::transport::PeerTransport;
 
-/// The time limit of a dial, which allows for four slow round trips. A lost first packet costs much
-/// less, because the transport starts a new attempt four times a second.
+/// The time limit for connecting and handshaking, which allows for four slow round trips. A lost
+/// first packet does not use it up, because the transport retries four times a second.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The initial interval between the starts of two dials. It counts from the start, so a dial that
 /// has timed out in a partition is followed by the next one immediately.
 const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// The interval up to which repeated failures double the pause between dials.
+/// The longest interval between two dials. Each failure doubles the interval, up to this limit.
 const REDIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A connection is reopened if the peer has not responded to a ping for this long.
 const SILENT_AFTER_MS: u64 = 2_000;
@@ -198,7 +203,7 @@ impl ConnectionTask {
     }
 }
 
-/// Returns once the connection that was just opened is stuck: the peer's pongs are overdue.
+/// Returns once the peer's pongs are overdue. Call it when a connection has just been opened.
 async fn until_peer_is_silent(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {

@@ -1,4 +1,5 @@
-//! Runs the protocol's core, and keeps the clock mark on disk ahead of the core's clock.
+//! Connects the protocol's core to the rest of the server. [`GossipRuntime`] has three jobs: it
+//! runs the core, wakes the requests that wait for the core, and keeps the clock mark on disk.
 //!
 //! The [`Core`] is a state machine without I/O. It changes in *steps*, each of which handles a
 //! command, a peer's message or a timer tick. A step returns *events* for watchers, and *effects*
@@ -9,7 +10,8 @@
 //! unlock        -> wake the watchers -> send messages, and wake the waiting requests
 //! ```
 //!
-//! The lock is never held across an await.
+//! The lock is never held across an await. A request that has to wait, such as a read for an
+//! operation that has not arrived, sleeps on one of the runtime's signals until an effect wakes it.
 //!
 //! The *clock mark* is an upper bound on the timestamps that this node has issued, from which the
 //! clock can continue after a restart. [`clock_mark`] has the file, and this module writes it in
@@ -46,9 +48,6 @@ const MARK_TIMEOUT: Duration = Duration::from_millis(500);
 /// - Events are appended to `feed` under the lock of `core`, so that the feed and the core agree on
 ///   the event numbers.
 /// - Effects are carried out after that lock is released, because some of them read the core.
-/// - `covered_timestamp` only grows, and a response waits until it has reached the command's
-///   timestamp. A node that restarts from the clock mark is therefore past every write that it has
-///   acknowledged, unless the disk had failed or hung.
 pub struct GossipRuntime {
     core: RwLock<Core>,
     env: Env,
@@ -79,8 +78,9 @@ pub struct GossipRuntime {
     pub inquiries: PeerRequests<ArbiterResponse>,
     /// The file of the clock mark. Only the thread that writes the file takes this lock.
     mark: Mutex<ClockMark>,
-    /// The timestamp up to which responses need not wait for the disk. It equals the clock mark, or
-    /// is higher if the last write of the mark has failed.
+    /// The clock mark, or a higher value if the last write of the mark has failed. It only grows. A
+    /// response waits until this has reached the command's timestamp, so a restarted node's clock
+    /// is past every write that it has acknowledged, unless the disk had failed or hung.
     covered_timestamp: AtomicU64,
     /// When the write of the mark began, if one is in progress.
     mark_write_started: Mutex<Option<Instant>>,
@@ -202,7 +202,8 @@ impl GossipRuntime {
             }
             Effect::Confirmed => self.peer_confirmed.notify_waiters(),
             Effect::Certainty => {
-                // A watcher learns that the node is sure only after all earlier events.
+                // Another thread's step may have appended events without publishing them yet. A
+                // watcher must get those before it learns that the node is sure.
                 self.feed.publish();
                 self.certainty_changes.send_replace(());
             }
@@ -219,8 +220,8 @@ impl GossipRuntime {
 
         // On a lossy network, one TCP connection often stalls for over a second, but two rarely
         // stall together. A late peer therefore gets each heartbeat over the second connection too
-        // (protocol A1). A stall delays either pings or pongs for each of the two nodes, so both of
-        // them do this.
+        // (protocol A1). Pongs are copied as well as pings: if this node's connection stalls, it
+        // also holds up the pongs for the peer's pings, and the peer would mark this node as down.
         let is_heartbeat = matches!(envelope.message, Message::Ping(_) | Message::Pong { .. });
         if is_heartbeat && self.is_late(to) {
             self.send_over(Channel::Sync, to, envelope);
@@ -295,6 +296,8 @@ impl GossipRuntime {
             if self.mark_write_started().is_some_and(|started| started.elapsed() >= MARK_TIMEOUT) {
                 return;
             }
+
+            // Polling is enough, because the mark is normally written long before it is needed.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }

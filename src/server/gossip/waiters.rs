@@ -1,11 +1,11 @@
 //! Two tables in which a client's request waits until a message from a peer lets it continue.
 //!
 //! - [`OperationWaiters`] is for reads that need an operation which this node has not applied yet.
-//!   An operation is identified by its incarnation (one run of a node's process) and a sequence
-//!   number. For example, a read that needs operation 7 of incarnation A sleeps until the node's
-//!   version vector has reached 7 for A.
-//! - [`PeerRequests`] is for questions to peers. A question carries an id, and each response with
-//!   that id is delivered to the request that has asked.
+//!   An operation is identified by its incarnation (one lifetime of a node's process) and a
+//!   sequence number. For example, a read that needs operation 7 of incarnation A sleeps until the
+//!   node's version vector has reached 7 for A.
+//! - [`PeerRequests`] is for clients that wait while this node sends a request of its own to peers.
+//!   That *peer request* carries an id, and each response with the id is delivered to the waiter.
 //!
 //! Both tables return a guard that removes the entry when it is dropped, so a request that times
 //! out or is cancelled leaves nothing behind.
@@ -98,7 +98,7 @@ impl Drop for OperationWaiter<'_> {
     }
 }
 
-/// Pending requests of one kind, each of which may get several responses.
+/// Pending peer requests of one kind, each of which may get several responses.
 ///
 /// Each request has an id of its own, so that a late response cannot be taken for the response to a
 /// newer request.
