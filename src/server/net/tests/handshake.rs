@@ -60,7 +60,7 @@ fn the_handshake_has_its_golden_bytes() {
     let cluster = Some("blue".into());
     let join_at = Some("h:2".into());
     golden.parts(vec![(
-        "SeedRequest",
+        "SeedQuestion",
         SeedRequest { disk: 400, cluster, replaces: true, stays_learner: false, join_at },
     )]);
 
