@@ -45,7 +45,7 @@ const SUMMARY: &str = "quorate::repeated";
 const STATE_CHANGES: &str = "quorate_server::node::monitor";
 /// The log target of reloads, which are state changes too. An operator waits for that line after
 /// each step of a rotation.
-const RELOADS: &str = "quorate_server::node::security";
+const RELOADS: &str = "quorate_server::node::reload";
 
 /// Starts the logging of a command, with this filter unless `RUST_LOG` has one.
 pub fn start_for_command(default: &str) {
