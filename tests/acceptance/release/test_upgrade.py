@@ -33,7 +33,7 @@ class Regions(Cluster):
         return [f"127.0.0.1:{port}" for port in ports]
 
     def spawn(self, node):
-        detail = "info,openraft=off,quorate_server::raft::table=debug,quorate_gossip::core=debug"
+        detail = "info,openraft=off,quorate_server::raft::table=debug,quorate_gossip=debug"
         return self._box.start(*self.program, *self.flags(node), env={"RUST_LOG": detail})
 
 
