@@ -128,7 +128,7 @@ impl Registry for GossipRegistry {
         };
 
         // The command has taken effect, so nothing below can fail it.
-        self.runtime.await_clock_mark(timestamp).await;
+        self.runtime.await_clock_mark(timestamp, options.deadline).await;
         reply.provenance.acks = self.await_acks(operation, options).await;
         Ok(reply)
     }
@@ -152,7 +152,7 @@ impl Registry for GossipRegistry {
                 }
                 (operations, core.last_stamp(), self.reply(core, now, outcomes))
             })?;
-        self.runtime.await_clock_mark(timestamp).await;
+        self.runtime.await_clock_mark(timestamp, options.deadline).await;
 
         // A batch asks no arbiter, so any name that it grants is unreserved (protocol A16).
         reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
@@ -196,7 +196,7 @@ impl Registry for GossipRegistry {
             let results = core.keep_alive(&keep, now);
             (core.last_stamp(), self.reply(core, now, results))
         })?;
-        self.runtime.await_clock_mark(timestamp).await;
+        self.runtime.await_clock_mark(timestamp, options.deadline).await;
         Ok(reply)
     }
 

@@ -42,6 +42,8 @@ use crate::feed::Feed;
 const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
 /// How long requests wait for one write of the clock mark.
 const MARK_TIMEOUT: Duration = Duration::from_millis(500);
+/// The interval at which a waiting request checks the clock mark.
+const MARK_POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// The state that the tasks, the registry and the node's handle share.
 ///
@@ -286,19 +288,23 @@ impl GossipRuntime {
 /// The clock mark on disk.
 impl GossipRuntime {
     /// Waits until the clock mark covers this timestamp, which it nearly always does already. Gives
-    /// up if the disk fails or hangs, because `ap` must stay available.
-    pub async fn await_clock_mark(self: &Arc<Self>, timestamp: u64) {
+    /// up if the disk fails or hangs, and before the deadline, because `ap` must stay available.
+    pub async fn await_clock_mark(self: &Arc<Self>, timestamp: u64, deadline: Instant) {
         while timestamp > self.covered_timestamp.load(Ordering::Acquire) {
             self.keep_mark_ahead(timestamp);
 
             // The timeout counts from the start of the write, so that a hanging disk delays only
             // the first requests.
-            if self.mark_write_started().is_some_and(|started| started.elapsed() >= MARK_TIMEOUT) {
+            let is_hanging =
+                self.mark_write_started().is_some_and(|started| started.elapsed() >= MARK_TIMEOUT);
+            // A timer may fire a period late, so there has to be time left for two.
+            let is_out_of_time = Instant::now() + 2 * MARK_POLL_PERIOD >= deadline;
+            if is_hanging || is_out_of_time {
                 return;
             }
 
             // Polling is enough, because the mark is normally written long before it is needed.
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::sleep(MARK_POLL_PERIOD).await;
         }
     }
 

@@ -301,6 +301,21 @@ fn leases_expire_and_writes_continue_while_writing_the_clock_mark_hangs() {
 }
 
 #[test]
+fn a_write_does_not_wait_for_the_clock_mark_beyond_its_deadline() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(env_of(&test), 1).await;
+        test.machine().change_disk(|disk| disk.hangs = true);
+        cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
+
+        let deadline = Instant::now() + Duration::from_millis(100);
+        let create = Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None };
+        let registry = &cluster.nodes[&1].gossip.registry;
+        registry.execute(create, &CommandOptions::new(deadline)).await.unwrap();
+        assert!(Instant::now() <= deadline, "{:?} too late", deadline.elapsed());
+    });
+}
+
+#[test]
 fn injected_bugs_are_visible_after_a_partition_of_complete_nodes() {
     simulated(async |_, test| {
         let forgetful = Cluster::start_tuned(env_of(&test), 3, |config| {
