@@ -181,7 +181,7 @@ impl GrantTable {
         self.by_lease.get(lease).map(|bound| bound.digests).unwrap_or_default()
     }
 
-    /// Returns the grants that are bound to a lease, after the one that a [cursor](lease::cursor)
+    /// Returns the grants that are bound to a lease, after the one that a cursor
     /// names.
     pub fn bound_after(
         &self,

@@ -5,7 +5,7 @@
 //! An *incarnation* is one lifetime of a node's process.
 //!
 //! 1. If the cluster uses TLS, both nodes present their certificates.
-//! 2. The dialling node identifies itself with a [`Hello`].
+//! 2. The dialling node identifies itself with a `Hello`.
 //! 3. If the dialling node has restarted, the accepting node asks whether its data directory lists
 //!    the previous incarnation (protocol T9).
 //! 4. The accepting node identifies itself, or rejects the hello with a reason that both nodes log.
