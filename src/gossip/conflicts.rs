@@ -111,7 +111,7 @@ fn withdraw(defeat: Defeat, replica: &mut Replica, now: Now) {
     replica.commit(Operation::Remove { stamp, grants, reason });
 }
 
-/// What this node does about the grants of one name.
+/// This node's decision about the grants of one name.
 struct Decision {
     /// The losers that this node withdraws.
     defeats: Vec<Defeat>,

@@ -92,7 +92,7 @@ pub struct Peer {
     pub push_due_ms: Option<u64>,
     /// The number of pushed batches that the peer has yet to confirm.
     pub unconfirmed: usize,
-    /// Whether the peer keeps up with this node's pushes.
+    /// True if the peer keeps up with this node's pushes.
     pub progress: PushProgress,
     /// The limit on how much this node sends to the peer without a confirmation.
     pub window: SendWindow,

@@ -188,7 +188,7 @@ pub struct StatePage {
     pub hlc: u64,
 }
 
-/// What one request of a pull asks for.
+/// The part of a pull that one request asks for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PullPart {
     /// The operations, or the first page of the state if they are no longer kept.

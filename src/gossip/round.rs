@@ -25,7 +25,7 @@ use crate::crdt::version_vector::VersionVector;
 pub struct Round {
     /// The earliest time at which the round can complete. Earlier reports are ignored.
     pub from_ms: u64,
-    /// What this node had applied when the round began.
+    /// The operations that this node had applied when the round began.
     start_version: VersionVector,
     /// The target of each peer that has finished the first phase.
     targets: BTreeMap<NodeId, VersionVector>,

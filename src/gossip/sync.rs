@@ -115,8 +115,8 @@ struct Pull {
     due_ms: u64,
     /// How often the last request has timed out.
     timeouts: u32,
-    /// What this node must apply to have caught up: the peer's version vector in its first
-    /// response, merged at the end with the vector in its last response.
+    /// The operations that this node must apply to have caught up: the peer's version vector in its
+    /// first response, merged at the end with the vector in its last response.
     target: Option<VersionVector>,
     /// True if the peer said in its last response that it is *sure* to know all live entries
     /// (protocol A15).
@@ -141,7 +141,8 @@ struct PulledState {
     version: VersionVector,
     /// The operations that the peer has applied since.
     operations: VecDeque<Operation>,
-    /// What this node will have applied once it has merged the pages and `operations`.
+    /// The operations that this node will have applied once it has merged the pages and
+    /// `operations`.
     covered: VersionVector,
     /// When to fetch the peer's new operations, even if there are only a few.
     fetch_due_ms: u64,

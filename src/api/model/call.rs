@@ -1,4 +1,4 @@
-//! What surrounds a command or query: the options with which a client sends it, and what the server
+//! The context of a command or query: the options with which a client sends it, and what the server
 //! says about the result.
 //!
 //! A server may lag behind the others, or be cut off from them. A client therefore chooses how
@@ -58,7 +58,7 @@ pub struct Reply<T> {
     pub provenance: Provenance,
 }
 
-/// What the server knew about its own state when it replied: how current and complete the state
+/// The server's knowledge of its own state when it replied: how current and complete the state
 /// was, and how widely a write was confirmed. A field is `None` where it does not apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Provenance {

@@ -51,7 +51,7 @@ pub(super) struct ConnectionBuffers {
     pub response_len: AtomicUsize,
 }
 
-/// What a connection reports to the table of open connections.
+/// A connection's report to the table of open connections.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Charge {
     /// The estimated memory, rounded down to a multiple of [`STEP_BYTES`].

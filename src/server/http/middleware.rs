@@ -10,7 +10,8 @@
 //! - that the node has not suspended its registries (503)
 //!
 //! Limits are shared fairly among *tenants*. A tenant is a credential, or else a client address.
-//! What a request uses is *charged* to its [`Permit`], and released when the permit is dropped.
+//! The resources that a request uses are *charged* to its [`Permit`], and released when the permit
+//! is dropped.
 //!
 //! After the handler, the middleware charges a long response until it is sent, adds the common
 //! headers, and counts the request for the metrics.

@@ -38,7 +38,7 @@ const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 /// The initial size of the buffer for a JSON body, in bytes. A longer body grows the buffer.
 const JSON_CAPACITY: usize = 1_024;
 
-/// Whether a client may repeat a failed request that might have been applied.
+/// The safety of repeating a failed request that might have been applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Retry {
     /// Applying the request twice does no harm.

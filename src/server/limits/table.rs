@@ -106,7 +106,7 @@ impl TableLimits {
 #[derive(Clone, Default)]
 pub struct TableAdmission(Arc<Mutex<AdmissionState>>);
 
-/// What a node remembers between commands. An *observation* is a call of
+/// The state that a node keeps between commands. An *observation* is a call of
 /// [`TableAdmission::observe`].
 ///
 /// - `pending` is the sum of all live [`Reservation`]s. Each one is added under the same lock as
@@ -121,8 +121,8 @@ struct AdmissionState {
     /// free, or since startup. A node that starts with a full table cannot tell who has leaked, so
     /// all gains begin at zero.
     baselines: BTreeMap<TableAccount, usize>,
-    /// What this node has admitted before its first observation. It counts as gain, so it must not
-    /// become part of the baselines.
+    /// The growth that this node has admitted before its first observation. It counts as gain, so
+    /// it must not become part of the baselines.
     startup_growth: Growth,
     /// The ceiling at the last observation or reservation.
     ceiling: Option<usize>,

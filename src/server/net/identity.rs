@@ -1,4 +1,4 @@
-//! What two nodes tell each other about themselves when they connect.
+//! The facts that two nodes exchange about themselves when they connect.
 //!
 //! - [`NodeIdentity`]: which process of which cluster this is. It is fixed for a transport.
 //! - [`NodeInfo`]: the name, addresses and other details, which a node may update.

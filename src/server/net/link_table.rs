@@ -64,7 +64,7 @@ impl Measurement {
     }
 }
 
-/// What one node knows about its own links. It takes about three bytes for each member, so it
+/// One node's knowledge of its own links. It takes about three bytes for each member, so it
 /// passes a link that drops large packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkReport {
@@ -89,11 +89,11 @@ pub(super) struct TrafficDuringProbe {
     /// The number of exchanges on the connection that this node has dialled, and on the one that
     /// the peer has dialled. They are the clock by which the probe times out.
     pub exchanges: [u32; 2],
-    /// Whether a message at least as large as the probe's has been sent, and received.
+    /// True if a message at least as large as the probe's has been sent, and received.
     pub large_messages: [bool; 2],
 }
 
-/// What this node knows about its links to and from one peer.
+/// This node's knowledge of its links to and from one peer.
 #[derive(Debug)]
 pub(super) struct PeerLinks {
     pub address: String,

@@ -88,7 +88,7 @@ pub(super) struct Shared {
     pub tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// What a handshake has found out about a peer.
+/// The findings of a handshake about a peer.
 pub(super) struct AdmittedPeer {
     pub id: NodeId,
     pub incarnation: u64,

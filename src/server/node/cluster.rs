@@ -63,7 +63,7 @@ pub struct NodeView {
     pub cp: Arc<CpSlot>,
     pub gossip: Arc<GossipNode>,
     pub identity: Arc<IdentityStore>,
-    /// Whether clients may inject faults (`--enable-faults`).
+    /// True if clients may inject faults (`--enable-faults`).
     pub faults_enabled: bool,
     /// This node's memory budget, and its division among tables, histories and logs.
     pub budget: Budget,

@@ -1,4 +1,4 @@
-//! What a node with an empty disk learns by polling its seeds (protocol T4).
+//! The facts that a node with an empty disk learns by polling its seeds (protocol T4).
 //!
 //! A *seed* is a configured address, often a DNS name, behind which there may be several nodes. In
 //! each [`PollRound`], the node sends a request to every address of every seed. If the expected

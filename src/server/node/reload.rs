@@ -202,7 +202,7 @@ struct WatchedFiles<T, E> {
     stamps: Vec<Option<FileStamp>>,
     /// Why the last read failed, if it did.
     error: Option<String>,
-    /// Whether the files have been salvaged since they last changed.
+    /// True if the files have been salvaged since they last changed.
     is_salvaged: bool,
 }
 

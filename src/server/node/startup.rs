@@ -155,7 +155,8 @@ struct StartingNode {
     connections: Arc<OpenConnections>,
     /// The place where the HTTP server, which is already running, finds the API once it exists.
     api_slot: ApiSlot,
-    /// What this node is waiting for, as reported to clients. Empty once the start is complete.
+    /// The reason why this node is waiting, as reported to clients. Empty once the start is
+    /// complete.
     unready_reason: watch::Sender<String>,
     stop_http: oneshot::Sender<()>,
     http_task: JoinHandle<io::Result<()>>,

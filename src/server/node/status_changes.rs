@@ -40,8 +40,8 @@ const LOW_SPACE_END_TENTHS: u64 = 9;
 /// A full table has room again when it uses at most this many tenths of its limit.
 const FULL_TABLE_END_TENTHS: u64 = 7;
 
-/// What the previous checks have seen and reported. It needs no clock, because checks are one
-/// second apart, so that a number of checks is a number of seconds. Invariants:
+/// The state that the previous checks have seen and reported. It needs no clock, because checks are
+/// one second apart, so that a number of checks is a number of seconds. Invariants:
 ///
 /// - A problem is reported when it begins, and not again while it lasts, because nothing else
 ///   limits the repetition of these log lines. Only overload is repeated, once a minute.

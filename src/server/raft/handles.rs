@@ -30,7 +30,7 @@ pub struct RaftHandles {
     /// This node's id.
     pub node: NodeId,
     pub raft: Raft,
-    /// Who leads, as far as this node knows.
+    /// The leader, as far as this node knows.
     pub leadership: Arc<Leadership>,
 
     pub log: LogStore,
@@ -44,7 +44,7 @@ pub struct RaftHandles {
     pub transport: PeerTransport,
     /// The shared connections to every peer.
     pub pool: Arc<PeerPool>,
-    /// What this node has recently heard from each peer.
+    /// This node's recent contact with each peer.
     pub contacts: Arc<Contacts>,
     /// Decides which followers are so far behind that they get a snapshot instead of log entries.
     pub slow_followers: Arc<SlowFollowers>,

@@ -47,7 +47,7 @@ pub struct AuditedRequest<'a> {
     caller: &'a Principal,
     /// The kind of request, which is the message of the log line.
     call: &'static str,
-    /// What the request acts on, such as `cp name db/primary`.
+    /// The target of the request, such as `cp name db/primary`.
     target: String,
     /// False for an ordinary write, which is logged under [`AUDIT_WRITES`].
     is_notable: bool,

@@ -1,4 +1,4 @@
-//! Who a client is, and what it may do.
+//! The identity of a client, and its permissions.
 //!
 //! A client presents an *access token*, which belongs to a *credential*: a name with permissions
 //! ([`Rights`]). A [`Principal`] is the result of that lookup, and accompanies each request.

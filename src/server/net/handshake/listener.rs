@@ -1,7 +1,8 @@
 //! Accepts the streams on the peer port, and runs a handshake on each (protocol M5).
 //!
 //! Anybody can open a stream and then send nothing, so handshakes are limited in duration and in
-//! number. There are two limits on the number, so that strangers cannot crowd out real nodes:
+//! number. There are two limits on the number, so that unauthenticated peers cannot crowd out real
+//! nodes:
 //!
 //! ```text
 //! accepted ------------------> authenticated ------------------> established

@@ -57,7 +57,7 @@ pub struct MemberHealth {
     bugs: InjectedBugs,
 }
 
-/// What this node knows about each member.
+/// This node's knowledge of each member.
 impl MemberHealth {
     pub fn new(handles: &RaftHandles) -> Self {
         Self {

@@ -413,7 +413,7 @@ impl Leadership {
     }
 }
 
-/// What requests need to know, and to wait for.
+/// The facts that requests need to know, and to wait for.
 impl Leadership {
     /// Returns the time since this node's state last included every committed entry, as far as the
     /// node can prove. Returns `None` if it has not caught up with a leader since it started.

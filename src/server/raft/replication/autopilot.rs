@@ -59,7 +59,7 @@ pub struct Autopilot {
     timing: Timing,
 }
 
-/// What this node has observed since it last became a leader with a majority.
+/// This node's observations since it last became a leader with a majority.
 ///
 /// - It is reset whenever a check finds that the node is no such leader. A follower cannot tell who
 ///   is down, because followers send each other no heartbeats, and a leader in a minority would

@@ -29,7 +29,7 @@ use crate::raft::types::Membership;
 pub(super) type Planned = Result<Plan, MembershipRejection>;
 pub(super) type Changes = ChangeMembers<NodeId, ClusterMember>;
 
-/// What the leader has to do for a change.
+/// The leader's work for a change.
 pub(super) enum Plan {
     /// Nothing, because the cluster is already as requested.
     AlreadyDone(MembershipOutcome),

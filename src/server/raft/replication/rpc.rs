@@ -67,7 +67,7 @@ pub struct RpcServer {
     snapshots: Arc<SnapshotStore>,
 }
 
-/// What happens to a request before it can reach openraft.
+/// The handling of a request before it can reach openraft.
 enum Screening {
     Handle,
     Reject(String),

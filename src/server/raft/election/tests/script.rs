@@ -96,7 +96,7 @@ enum ScriptCommand {
 /// The machine under test, and the simulated node around it.
 struct Script {
     machine: ElectionMachine,
-    /// What the machine sees of its node, including the simulated time.
+    /// The machine's view of its node, including the simulated time.
     view: ElectionView,
     /// The instant that the output calls time 0.
     started: Instant,

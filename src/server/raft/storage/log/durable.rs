@@ -1,4 +1,4 @@
-//! What the log and the snapshots both need to keep their data on disk:
+//! The tools that the log and the snapshots both need to keep their data on disk:
 //!
 //! - [`RaftStartError`]: the reasons why a data directory cannot be used
 //! - [`SledDatabase`]: a sled database whose commits survive a power failure
