@@ -209,6 +209,13 @@ impl PeerMonitor {
     async fn keep_exchanging(&self) {
         loop {
             let _ = self.exchange_reports().await;
+
+            // A failed dial says nothing new about the peer's process.
+            if self.read_peer(|peer| peer.is_connected) == Some(true) {
+                let table = &self.transport.shared.link_table;
+                table.send_modify(|table| table.record_closed_connection(self.peer));
+            }
+
             self.transport.update_peer(self.peer, |peer| peer.is_connected = false);
             self.transport.suspect(self.peer);
             sleep(PAUSE_MIN).await;

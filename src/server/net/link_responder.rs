@@ -8,8 +8,6 @@
 //! | a probe: [`LARGE_LEN`] bytes or more    | an empty frame, and then the probe |
 //! | anything else, such as a ping           | the same message                   |
 
-use std::io;
-
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -34,20 +32,30 @@ pub(super) async fn respond_to_all(
 }
 
 /// Responds to the messages on one connection, until the connection fails.
-async fn respond(mut connection: Connection, table: watch::Sender<LinkTable>) -> io::Result<()> {
-    loop {
-        let mut payload = connection.reader.recv().await?;
+async fn respond(mut connection: Connection, table: watch::Sender<LinkTable>) {
+    let mut has_carried_reports = false;
+    while let Ok(mut payload) = connection.reader.recv().await {
         if payload.len() >= LARGE_LEN {
             // Acknowledge a probe with an empty frame before echoing it. If only the echo is lost,
             // the peer then knows which direction drops large packets.
-            connection.writer.send(&[]).await?;
+            if connection.writer.send(&[]).await.is_err() {
+                break;
+            }
         } else if let Ok(report) = from_payload(&payload) {
+            has_carried_reports = true;
             table.send_if_modified(|table| {
                 table.receive(connection.peer, report, Direction::Incoming)
             });
             payload = to_payload(&table.borrow().report_for(connection.peer)).into();
         }
 
-        connection.writer.send(&payload).await?;
+        if connection.writer.send(&payload).await.is_err() {
+            break;
+        }
+    }
+
+    // A probe closes its connection routinely, but the connection for reports is meant to last.
+    if has_carried_reports {
+        table.send_modify(|table| table.record_closed_connection(connection.peer));
     }
 }

@@ -341,6 +341,17 @@ impl LinkTable {
         }
     }
 
+    /// Records that a connection has closed on which a peer's reports arrived.
+    ///
+    /// The peer's process may have ended. Its next process starts without any connections, and
+    /// would be a slow successor to a leader (protocol C19). The successes in the last report
+    /// therefore expire. If the peer still runs, its next report repeats them.
+    pub(super) fn record_closed_connection(&mut self, node: NodeId) {
+        if let Some(PeerLinks { report: Some(report), .. }) = self.peers.get_mut(&node) {
+            report.expire();
+        }
+    }
+
     /// Forgets all successes, if this round is new.
     pub(super) fn begin_round(&mut self, round: u64) {
         if round <= self.round {
@@ -496,6 +507,17 @@ mod tests {
             begin_round(&mut broken);
             assert!(broken.is_broken(2, 3));
         }
+    }
+
+    #[test]
+    fn a_closed_connection_ends_the_proofs_of_a_report_but_no_failure() {
+        let mut proven = with_report_about_third([Measurement::Works; 2]);
+        proven.record_closed_connection(2);
+        assert!(!proven.is_proven(2, 3) && !proven.is_broken(2, 3));
+
+        let mut broken = with_report_about_third([Measurement::NoConnection; 2]);
+        broken.record_closed_connection(2);
+        assert!(broken.is_broken(2, 3));
     }
 
     #[test]

@@ -85,6 +85,27 @@ fn c19_a_learner_forwards_to_the_next_leader_without_a_new_connection() {
     });
 }
 
+#[test]
+fn t15_the_proofs_of_an_ended_process_do_not_make_its_server_the_successor() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 5).await;
+        nodes.change_peer_routes(|route| route.delay_ms = 199);
+        sleep(Duration::from_secs(5)).await;
+
+        // This voter would win a tie. It returns too soon to count as silent, and needs several
+        // round trips to open its connections.
+        let leader = nodes.leader().unwrap();
+        let restarted = if leader == 1 { 2 } else { 1 };
+        nodes.kill(restarted);
+        nodes.start(restarted);
+        sleep(Duration::from_millis(300)).await;
+
+        let response = nodes.call(leader, "POST", "/v1/cluster/transfer-leader", "{}").await;
+        let successor = nodes.leader().unwrap();
+        assert!(successor != leader && successor != restarted, "{successor} leads: {response:?}");
+    });
+}
+
 /// Makes the leader hand over, and checks that a quorum resumes and that a lock survives. The
 /// function `interfere` gets the leader's id when the handover begins.
 async fn check_handover(
