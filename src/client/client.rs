@@ -10,16 +10,16 @@ use quorate_api::{
 };
 use tokio::time::Instant;
 
-use super::access::{Access, AccessToken, UrlError};
-use super::call::{Call, Resend, Target};
-use super::env::ClientEnv;
-use super::error::{AccessError, CallError, CommandError, Error, IoError};
-use super::event::{ClientEvent, EventHandler, MoveReason};
-use super::failover::{Attempt, Attempts, Position, Servers};
-use super::options::CallOptions;
-use super::reload::Source;
-use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
-use super::server_client::ServerClient;
+use crate::error::{AccessError, CallError, CommandError, Error, IoError};
+use crate::event::{ClientEvent, EventHandler, MoveReason};
+use crate::transport::access::{Access, AccessToken, UrlError};
+use crate::transport::call::{Call, Resend, Target};
+use crate::transport::env::ClientEnv;
+use crate::transport::failover::{Attempt, Attempts, Position, Servers};
+use crate::transport::options::CallOptions;
+use crate::transport::reload::Source;
+use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
+use crate::transport::server_client::ServerClient;
 
 /// A client of one registry. Clones are cheap, and share their connections.
 ///
@@ -332,7 +332,7 @@ impl Client {
     }
 
     /// Sends a request, and also returns the server that responded.
-    pub(super) async fn call_at<T, E: CallError>(
+    pub(crate) async fn call_at<T, E: CallError>(
         &self,
         call: Call<'_, T, E>,
     ) -> Result<(T, Position), Error> {
@@ -397,7 +397,7 @@ impl Client {
     }
 
     /// Tries one server after another, until one returns a result or the timeout expires.
-    pub(super) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
+    pub(crate) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
         &self,
         resend: Resend,
         attempt: impl Fn(Arc<ServerClient>, CallOptions) -> F,
@@ -425,21 +425,21 @@ impl Client {
         }
     }
 
-    pub(super) fn attempts(&self, timeout: Duration, resend: Resend) -> Attempts<'_> {
+    pub(crate) fn attempts(&self, timeout: Duration, resend: Resend) -> Attempts<'_> {
         self.servers.attempts(timeout, resend, self.once)
     }
 
-    pub(super) fn env(&self) -> &dyn ClientEnv {
+    pub(crate) fn env(&self) -> &dyn ClientEnv {
         self.servers.env()
     }
 
-    pub(super) fn servers(&self) -> &Servers {
+    pub(crate) fn servers(&self) -> &Servers {
         &self.servers
     }
 }
 
 /// Converts the combined failures of a request, because a query has no outcome.
-pub(super) fn final_error<E: CallError>(error: Error) -> Error {
+pub(crate) fn final_error<E: CallError>(error: Error) -> Error {
     match error {
         Error::NotApplied(causes) if E::IS_QUERY => Error::NoResponse(causes),
         error => error,

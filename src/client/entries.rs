@@ -9,16 +9,16 @@ use quorate_api::{
     Revision, Token,
 };
 
-use super::call::Call;
-use super::client::Client;
-use super::error::{Cause, Causes, Error};
+use crate::client::Client;
+use crate::error::{Cause, Causes, Error};
+use crate::transport::call::Call;
 
 /// A name, owner, id or metadata value, or a string that is parsed as one.
 pub trait IntoIdent<T>: TryInto<T, Error: Into<Error>> {}
 
 impl<T, I: TryInto<T, Error: Into<Error>>> IntoIdent<T> for I {}
 
-pub(super) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
+pub(crate) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
     from.try_into().map_err(Into::into)
 }
 
@@ -54,7 +54,7 @@ pub struct ListPage<T> {
 }
 
 impl<T> ListPage<T> {
-    pub(super) fn new(
+    pub(crate) fn new(
         items: Vec<T>,
         next: Option<String>,
         revision: Revision,
@@ -343,7 +343,7 @@ impl JoinRequest<'_> {
     }
 }
 
-pub(super) fn granted(reply: Reply<Outcome>) -> Result<GrantedEntry, Error> {
+pub(crate) fn granted(reply: Reply<Outcome>) -> Result<GrantedEntry, Error> {
     let Reply { value, revision, provenance } = reply;
     match value {
         Outcome::Granted { entry, hides } => {
@@ -356,7 +356,7 @@ pub(super) fn granted(reply: Reply<Outcome>) -> Result<GrantedEntry, Error> {
     }
 }
 
-pub(super) fn ended(reply: Reply<Outcome>) -> Result<DeleteOutcome, Error> {
+pub(crate) fn ended(reply: Reply<Outcome>) -> Result<DeleteOutcome, Error> {
     match reply.value {
         Outcome::Ended(end) => Ok(end),
         other => Err(unexpected_outcome(other)),
@@ -381,7 +381,7 @@ fn entries(reply: Reply<QueryResult>) -> Result<ListPage<Entry>, Error> {
 }
 
 /// Returns the error for a rejection, or for a result that does not match the query.
-pub(super) fn unexpected_result(result: QueryResult) -> Error {
+pub(crate) fn unexpected_result(result: QueryResult) -> Error {
     match result {
         QueryResult::Rejected(rejection) => Error::rejected(rejection),
         other => {
@@ -392,7 +392,7 @@ pub(super) fn unexpected_result(result: QueryResult) -> Error {
 
 /// Returns the error for a rejection, or for an outcome that does not match the command. A
 /// mismatched outcome does not prove that nothing was applied.
-pub(super) fn unexpected_outcome(outcome: Outcome) -> Error {
+pub(crate) fn unexpected_outcome(outcome: Outcome) -> Error {
     match outcome {
         Outcome::Rejected(rejection) => Error::rejected(rejection),
         other => {

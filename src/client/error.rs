@@ -82,7 +82,7 @@ pub enum AccessError {
     },
 }
 
-pub(super) type BoxedError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A shared [`io::Error`], which can be cloned. Two of them are equal if their kinds and messages
 /// are equal.
@@ -90,7 +90,7 @@ pub(super) type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 pub struct IoError(Arc<io::Error>);
 
 impl IoError {
-    pub(super) fn other(reason: impl Into<BoxedError>) -> Self {
+    pub(crate) fn other(reason: impl Into<BoxedError>) -> Self {
         io::Error::other(reason).into()
     }
 }
@@ -154,7 +154,7 @@ impl Error {
         self.cause().is_some_and(|cause| !matches!(cause, Cause::Rejected { .. }))
     }
 
-    pub(super) fn rejected(rejection: Rejection) -> Self {
+    pub(crate) fn rejected(rejection: Rejection) -> Self {
         Error::Rejected(Box::new(rejection))
     }
 }
@@ -166,13 +166,13 @@ impl Causes {
     }
 
     /// Wraps a non-empty list that has the most important cause first.
-    pub(super) fn of_all(all: Vec<(String, Cause)>) -> Self {
+    pub(crate) fn of_all(all: Vec<(String, Cause)>) -> Self {
         assert!(!all.is_empty(), "at least one server was tried");
         Self(all)
     }
 
     /// Wraps a non-empty list, and puts the most important cause first.
-    pub(super) fn ranked(mut all: Vec<(String, Cause)>) -> Self {
+    pub(crate) fn ranked(mut all: Vec<(String, Cause)>) -> Self {
         all.sort_by_key(|(_, cause)| Reverse(cause.rank()));
         Self::of_all(all)
     }
@@ -244,13 +244,13 @@ pub enum Cause {
 impl Cause {
     /// Returns whether the server belongs to a different cluster than the client expects. Such a
     /// rejection says nothing about how the expected cluster would respond.
-    pub(super) fn is_wrong_cluster(&self) -> bool {
+    pub(crate) fn is_wrong_cluster(&self) -> bool {
         matches!(self, Cause::Rejected { code: Code::WrongCluster, .. })
     }
 
     /// Returns whether a server rejected the client because of its own configuration, which may
     /// differ from that of the other servers (protocol H9).
-    pub(super) fn is_local_rejection(&self) -> bool {
+    pub(crate) fn is_local_rejection(&self) -> bool {
         matches!(
             self,
             Cause::Rejected { code: Code::Unauthorized | Code::Forbidden | Code::UnknownHost, .. }
@@ -259,7 +259,7 @@ impl Cause {
 
     /// Ranks causes by how informative they are. Callers decide by the first cause whether to keep
     /// waiting.
-    pub(super) fn rank(&self) -> u8 {
+    pub(crate) fn rank(&self) -> u8 {
         match self {
             // One endpoint of another cluster must not make a candidate give up while its own
             // cluster is down.
@@ -275,7 +275,7 @@ impl Cause {
     }
 
     /// Returns whether a server of the expected cluster rejected the request.
-    pub(super) fn is_rejected_by_cluster(&self) -> bool {
+    pub(crate) fn is_rejected_by_cluster(&self) -> bool {
         matches!(self, Cause::Rejected { .. }) && !self.is_wrong_cluster()
     }
 }

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use quorate_api::{Entry, Holder, LeaseId};
 
-use super::error::Error;
-use super::validity::LeaseLoss;
+use crate::error::Error;
 
 /// Something that the client has detected or done in the background. No event requires the program
 /// to act. See [`ClientBuilder::on_event`](crate::ClientBuilder::on_event).
@@ -37,6 +36,22 @@ pub enum ClientEvent {
     Restored(Box<Entry>),
 }
 
+/// Why a lease can no longer be relied on. Another client may acquire its entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeaseLoss {
+    /// No keep-alive succeeded in time, and the lease may expire at any moment.
+    #[error("the lease could not be kept alive in time")]
+    Unrenewed,
+    /// The registry reports that the lease has expired or was revoked.
+    #[error("the lease has ended")]
+    Ended,
+    /// `ap`: the server does not have the lease, for example after a restart of all servers or
+    /// during a partition.
+    #[error("the server does not know the lease")]
+    Unknown,
+}
+
 /// Why a client has left a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -52,7 +67,7 @@ pub enum MoveReason {
 
 /// The function that gets the events of a client, if there is one.
 #[derive(Clone, Default)]
-pub(super) struct EventHandler(Option<Arc<dyn Fn(ClientEvent) + Send + Sync>>);
+pub(crate) struct EventHandler(Option<Arc<dyn Fn(ClientEvent) + Send + Sync>>);
 
 impl EventHandler {
     pub fn new(handle: impl Fn(ClientEvent) + Send + Sync + 'static) -> Self {

@@ -8,12 +8,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
-use super::call::Call;
-use super::client::{Client, final_error};
-use super::error::{CallError, Cause, CommandError, Error};
-use super::failover::{Attempt, Attempts, Position};
-use super::options::CallOptions;
-use super::server_client::ServerClient;
+use crate::client::{Client, final_error};
+use crate::error::{CallError, Cause, CommandError, Error};
+use crate::transport::call::Call;
+use crate::transport::failover::{Attempt, Attempts, Position};
+use crate::transport::options::CallOptions;
+use crate::transport::server_client::ServerClient;
 
 /// The result of one attempt, and its server.
 type Response<T> = (Result<T, CommandError>, Position);
@@ -65,7 +65,7 @@ impl Client {
     /// Sends a request, and keeps waiting for a slow server while it asks the next one. That
     /// happens after half of the remaining time, or after `delay_max`. The request must be safe to
     /// apply several times, even after it has returned.
-    pub(super) async fn call_hedged<T, E: CallError>(
+    pub(crate) async fn call_hedged<T, E: CallError>(
         &self,
         call: Call<'_, T, E>,
         time_limit: Duration,

@@ -36,54 +36,24 @@
 #![warn(missing_docs)]
 #![warn(missing_debug_implementations, unnameable_types, clippy::return_self_not_must_use)]
 
-// The public interface.
-mod backup;
-mod can_stop;
-mod client;
-mod election;
-mod entries;
+// The vocabulary of all layers.
+mod clock;
 mod error;
 mod event;
-mod group;
-mod lag;
-mod lease;
-mod lease_requests;
-mod local_copy;
-mod messages;
-mod options;
-mod pool;
-mod probe;
-mod recipes;
-mod survey;
-mod watch;
 
-// Background machinery: the servers' agreement on a rejection, the entries of a lease, revocation
-// on all servers, failover, hedged requests, keep-alives, the search for a sure server, stream
-// failover, lease validity, and a watch's lag and copy of the state.
-mod agreement;
-mod backoff;
-mod bindings;
-mod ending;
-mod entry_locks;
-mod failover;
+// One request, to whichever server responds.
+mod client;
+mod entries;
 mod hedge;
-mod renewer;
-mod repair;
-mod search;
-mod stream;
-mod validity;
-mod view;
+mod transport;
 
-// One request to one server.
-mod access;
-mod call;
-mod connection;
-mod env;
-mod relay;
-mod reload;
-mod request;
-mod response;
-mod server_client;
+// Whatever lasts longer than one request.
+mod leases;
+mod recipes;
+mod watches;
+
+// The cluster itself.
+mod admin;
 
 // The types that the methods of this crate take and return. The bodies of admin requests are
 // in `quorate-api`.
@@ -95,38 +65,38 @@ pub use quorate_api::{
     Rejection, Reply, Revision, Token, UnixMillis,
 };
 
-pub use crate::access::{Access, AccessToken, TlsIdentity, UrlError};
-pub use crate::backup::Download;
-pub use crate::bindings::NameLoss;
-pub use crate::call::Call;
-pub use crate::can_stop::StopVerdict;
+pub use crate::admin::backup::Download;
+pub use crate::admin::can_stop::StopVerdict;
+pub use crate::admin::survey::ServerReport;
 pub use crate::client::{BuildError, Client, ClientBuilder};
-pub use crate::election::{Election, HeldEntry, HeldEntryLoss};
+pub use crate::clock::BootInstant;
 pub use crate::entries::{
     GrantedEntry, IntoIdent, JoinRequest, ListPage, Listing, RegisterRequest,
 };
 pub use crate::error::{AccessError, CallError, Cause, Causes, CommandError, Error, IoError};
-pub use crate::event::{ClientEvent, MoveReason};
-pub use crate::group::{Group, HeldMembership};
-pub use crate::lease::Lease;
-pub use crate::lease_requests::CreatedLease;
-pub use crate::local_copy::LocalCopy;
-pub use crate::messages::{Inbox, InboxUpdate};
-pub use crate::options::CallOptions;
+pub use crate::event::{ClientEvent, LeaseLoss, MoveReason};
+pub use crate::leases::bindings::NameLoss;
+pub use crate::leases::lease::Lease;
+pub use crate::leases::requests::CreatedLease;
 pub use crate::recipes::config::{ConfigCopy, SharedConfig};
+pub use crate::recipes::election::{Election, HeldEntry, HeldEntryLoss};
 pub use crate::recipes::error::RecipeError;
+pub use crate::recipes::group::{Group, HeldMembership};
 pub use crate::recipes::semaphore::{Permit, PermitLoss, Semaphore, WaitReason};
 pub use crate::recipes::shards::{Shard, Shards};
-pub use crate::server_client::ServerClient;
-pub use crate::stream::ServerWatch;
-pub use crate::survey::ServerReport;
-pub use crate::validity::{BootInstant, LeaseLoss};
-pub use crate::watch::{Watch, WatchError, WatchUpdate};
+pub use crate::transport::access::{Access, AccessToken, TlsIdentity, UrlError};
+pub use crate::transport::call::Call;
+pub use crate::transport::options::CallOptions;
+pub use crate::transport::server_client::ServerClient;
+pub use crate::watches::local_copy::LocalCopy;
+pub use crate::watches::messages::{Inbox, InboxUpdate};
+pub use crate::watches::stream::ServerWatch;
+pub use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
 /// For this project's simulation. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::env::{ByteStream, ClientEnv};
+    pub use crate::transport::env::{ByteStream, ClientEnv};
 }
 
 /// Compiles the examples in `docs/clients/rust.md` as doctests.

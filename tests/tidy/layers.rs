@@ -95,6 +95,17 @@ const LAYERS: &[(&str, &[&str])] = &[
             "delivery", "service", "http", "panics", "env", "limits", "trust",
         ],
     ),
+    ("client/clock", &[]),
+    ("client/error", &[]),
+    ("client/event", &["error"]),
+    ("client/transport", &["clock", "error", "event"]),
+    ("client/client", &["error", "event", "transport"]),
+    ("client/hedge", &["error", "transport", "client"]),
+    ("client/entries", &["error", "transport", "client"]),
+    ("client/leases", &["clock", "error", "event", "transport", "client", "entries"]),
+    ("client/watches", &["error", "event", "transport", "client", "entries"]),
+    ("client/recipes", &["error", "event", "client", "entries", "leases", "watches"]),
+    ("client/admin", &["error", "transport", "client", "watches"]),
     ("check/call", &[]),
     ("check/hash", &[]),
     ("check/spec", &["hash"]),
@@ -116,7 +127,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/systems", &["run", "formats", "report"]),
 ];
 /// The crates that are not divided into layers.
-const FLAT: &[&str] = &["gossip", "client", "cli", "main", "process", "web"];
+const FLAT: &[&str] = &["gossip", "cli", "main", "process", "web"];
 
 /// A path prefix below `src`, the words that are forbidden in those files, and the reason.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[

@@ -3,14 +3,17 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use quorate_api::{Entry, Filter, Meta, Name};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use super::error::{RecipeError, require_cp};
 use super::random;
-use crate::entries::ident;
-use crate::{Client, Entry, Error, Filter, IntoIdent, LocalCopy, Meta, Name};
+use crate::client::Client;
+use crate::entries::{IntoIdent, ident};
+use crate::error::Error;
+use crate::watches::local_copy::LocalCopy;
 
 /// The time after which an update begins no further attempt.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,6 +1,9 @@
 //! The errors of the recipes.
 
-use crate::{Client, Error, IdentError, Mode, Name, Rejection};
+use quorate_api::{IdentError, Mode, Name, Rejection};
+
+use crate::client::Client;
+use crate::error::Error;
 
 /// Why a semaphore, a pool of shards or a shared configuration has failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,17 +1,23 @@
-//! Recipes on top of the client's public API. They are compatible with those of the Python and
+//! Recipes on top of leases and watches. They are compatible with those of the Python and
 //! Elixir clients, and `docs/guides/recipes.md` gives the layout of their keys.
 //!
+//! - [`election`]: one holder of a name
+//! - [`group`]: a membership that lasts as long as its process
 //! - [`config`]: a shared value with compare-and-set
 //! - [`semaphore`]: at most N holders, which are served in order
 //! - [`shards`]: names that are divided among a pool of workers
-//! - [`error`]: the errors of all three
+//! - [`error`]: the errors of the last three
 
 pub mod config;
+pub mod election;
 pub mod error;
+pub mod group;
 pub mod semaphore;
 pub mod shards;
 
-use crate::{Client, Entry, Holder};
+use quorate_api::{Entry, Holder};
+
+use crate::client::Client;
 
 /// Returns the members in the order of their fencing tokens, which is the order of joining.
 fn members_in_order(entries: &[Entry]) -> Vec<&Entry> {

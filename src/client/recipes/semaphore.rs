@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
+use quorate_api::{Entry, Filter, Group as GroupName, Holder, Meta, Name, Owner, Token};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
@@ -13,11 +14,12 @@ use tokio::time::{sleep, timeout};
 
 use super::error::{RecipeError, may_retry, require_cp};
 use super::{members_in_order, random};
-use crate::entries::ident;
-use crate::{
-    Client, Election, Entry, Error, Filter, Group, GroupName, HeldEntry, HeldEntryLoss, Holder,
-    IntoIdent, LocalCopy, Meta, Name, Owner, Token,
-};
+use crate::client::Client;
+use crate::entries::{IntoIdent, ident};
+use crate::error::Error;
+use crate::recipes::election::{Election, HeldEntry, HeldEntryLoss};
+use crate::recipes::group::Group;
+use crate::watches::local_copy::LocalCopy;
 
 /// The delay after a failed attempt to join the queue.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);

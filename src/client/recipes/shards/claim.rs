@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quorate_api::{Rejection, Token};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -10,9 +11,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::RETRY_PAUSE;
 use super::shares::{PoolMeta, PoolView};
 use super::worker::PoolWorker;
-use crate::ending::revoke_eventually;
+use crate::leases::ending::revoke_eventually;
+use crate::recipes::election::{Election, HeldEntry};
 use crate::recipes::error::{RecipeError, may_retry};
-use crate::{Election, HeldEntry, Rejection, Token};
 
 /// The time that the local copy gets to catch up when another worker has claimed a shard first.
 const RACE_PAUSE: Duration = Duration::from_millis(50);

@@ -19,10 +19,12 @@ mod worker;
 use std::time::Duration;
 
 pub use self::claim::Shard;
+use quorate_api::{Group as GroupName, Name, Owner};
+
 use self::worker::PoolWorker;
 use super::error::{RecipeError, require_cp};
-use crate::entries::ident;
-use crate::{Client, GroupName, IntoIdent, Name, Owner};
+use crate::client::Client;
+use crate::entries::{IntoIdent, ident};
 
 /// The delay after a failed request, and before a handler that has returned is started again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

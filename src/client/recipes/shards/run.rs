@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use quorate_api::{Entry, Filter};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::RETRY_PAUSE;
 use super::claim::{Claim, Shard};
 use super::shares::{Assignment, PoolMeta, PoolView, WorkerState};
 use super::worker::PoolWorker;
+use crate::error::Error;
 use crate::recipes::error::{RecipeError, may_retry};
+use crate::recipes::group::{Group, HeldMembership};
 use crate::recipes::random;
-use crate::{Entry, Error, Filter, Group, HeldMembership};
 
 /// How often a worker checks whether its state has changed.
 const CHECK_PERIOD: Duration = Duration::from_millis(250);

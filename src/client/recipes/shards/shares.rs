@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::{Entry, Holder, Meta, Token};
 use serde::{Deserialize, Serialize};
 
 use super::Shards;
 use crate::recipes::members_in_order;
-use crate::{Entry, Holder, Meta, Token};
 
 /// The state that a worker announces in its metadata. The states are in the order in which their
 /// workers decide the number of shards. A starting worker comes late, because it may be dead.

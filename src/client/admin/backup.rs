@@ -1,0 +1,65 @@
+//! Backups of the `cp` table.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use quorate_api::Mode;
+use tokio::time::timeout;
+
+use crate::client::Client;
+use crate::error::{Cause, Error};
+use crate::transport::call::Resend;
+use crate::transport::connection::{ResponseStart, StreamBody};
+use crate::transport::{request, response};
+use crate::watches::stream::SILENCE_MAX;
+
+/// The timeout of the liveness probe before a backup.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Client {
+    /// Starts downloading a backup of the whole `cp` table. It includes all writes acknowledged so
+    /// far.
+    ///
+    /// ```no_run
+    /// # use quorate_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::io::Write;
+    ///
+    /// let mut file = std::fs::File::create("backup.part")?;
+    /// let mut download = client.backup().await?;
+    /// while let Some(piece) = download.next().await? {
+    ///     file.write_all(&piece)?;
+    /// }
+    /// file.sync_all()?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn backup(&self) -> Result<Download, Error> {
+        self.ask_servers(Resend::Always, |caller, options| async move {
+            // Probe first, so that a frozen server does not use up the long timeout meant for a
+            // large table.
+            caller.get("/livez", options.timeout.min(PROBE_TIMEOUT)).await?;
+            let prepared =
+                request::plain(Method::GET, "/v1/cluster/backup?", None::<&()>, options.timeout);
+            match caller.stream(prepared, options.timeout).await? {
+                ResponseStart::Stream(body) => Ok(Download { body }),
+                ResponseStart::Whole(whole) => Err(response::failure(Mode::Cp, &whole)),
+            }
+        })
+        .await
+        .map(|(download, _)| download)
+    }
+}
+
+/// A backup that is being downloaded. It is read in chunks, because it may be larger than memory.
+#[derive(Debug)]
+pub struct Download {
+    body: Box<StreamBody>,
+}
+
+impl Download {
+    /// Returns the next chunk, or `None` at the end. After an error the backup is incomplete.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
+        timeout(SILENCE_MAX, self.body.next()).await.unwrap_or(Err(Cause::TimedOut))
+    }
+}

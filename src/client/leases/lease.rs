@@ -1,0 +1,367 @@
+//! The public interface of a lease that is kept alive in the background.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{
+    Action, DeleteOutcome, Entry, Group, Holder, LeaseId, Member, Meta, Mode, Name, Owner,
+};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+
+use super::bindings::{EntryState, EntryStatus, NameLoss, Recovery};
+use super::ending;
+use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
+use crate::client::Client;
+use crate::entries::{GrantedEntry, IntoIdent, RegisterRequest};
+use crate::error::{Cause, Causes, Error};
+use crate::event::LeaseLoss;
+
+impl Client {
+    /// Creates a lease that keeps itself alive, for entries that should expire when this process
+    /// exits. In `ap`, the client replaces the lease if it expires or is revoked (see [`Lease`]).
+    pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        match self.mode() {
+            Mode::Cp => self.single_lease(ttl).await,
+            Mode::Ap => Lease::start(self, ttl, Recovery::BindAgain).await,
+        }
+    }
+
+    /// Creates a lease for group memberships. In both modes, the client replaces it if it expires
+    /// or is revoked. Do not hold a `cp` name under it, because the owner would never learn that it
+    /// has to stop.
+    pub async fn membership_lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        Lease::start(self, ttl, Recovery::BindAgain).await
+    }
+
+    /// Resumes the [membership lease](Client::membership_lease) of a process that has stopped. Its
+    /// entries remain. Join them again through the returned lease, or the client will not restore
+    /// them if they are deleted later.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Rejected`] if the lease has expired, or belongs to another credential.
+    pub async fn resume_membership_lease(
+        &self,
+        id: &LeaseId,
+        ttl: Duration,
+    ) -> Result<Lease, Error> {
+        LeaseRenewer::resume(self, id, ttl).await.map(Lease::run)
+    }
+
+    /// Creates a lease that keeps itself alive, and is not replaced in either mode. Its id never
+    /// changes, and its names are never registered again. It is lost when keep-alives fail for too
+    /// long (see [`Lease`]). In `ap`, it is also lost when a sure server does not know it and no
+    /// other responding server does.
+    pub async fn single_lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        Lease::start(self, ttl, Recovery::Never).await
+    }
+}
+
+/// A lease that keeps itself alive until it is [closed](Lease::close) or dropped. A dropped lease
+/// expires after its TTL. If it was [lost](Lease::lost), dropping it revokes it in the background,
+/// so keep it until the work that depends on it has ended.
+///
+/// **In `cp`**, and for [`Client::single_lease`], the lease counts as [lost](Lease::lost) when nine
+/// tenths of its TTL have passed since the last successful keep-alive was *sent*. The owner can
+/// therefore stop before another client gets its names, provided that this machine's clock is at
+/// most a tenth slower than the server's. [`Lease::is_held`] is accurate immediately, even after
+/// the machine was suspended. Check it before each step that requires exclusive ownership.
+///
+/// **In `ap`**, and for [`Client::membership_lease`], the lease is replaced instead of being lost.
+/// If it is revoked, expires or is unknown to the server, the client creates a new lease and binds
+/// all entries to it, with new fencing tokens. An `ap` client also fails over from a server that
+/// cannot reach a majority to one that can, and from an unsure server (one that may be missing
+/// entries) to a sure one.
+///
+/// If an entry is deleted while its lease is alive, the next keep-alive detects that. A name is
+/// then [lost](Lease::next_loss). A member rejoins automatically, unless another process has since
+/// joined as the same member and is still in the group. Rejoining would undo [`Client::leave`], so
+/// use [`Lease::release`] to delete an entry.
+#[derive(Debug)]
+#[must_use = "a dropped lease is no longer kept alive"]
+pub struct Lease {
+    renewer: Arc<LeaseRenewer>,
+    task: JoinHandle<()>,
+    /// True if dropping the lease revokes it in the background, instead of letting it expire.
+    pub(crate) revokes_on_drop: bool,
+    is_revoked: bool,
+}
+
+/// An entry's original grant and its current state.
+#[derive(Debug)]
+pub(crate) struct BoundEntry {
+    pub granted: GrantedEntry,
+    pub state: watch::Receiver<EntryState>,
+}
+
+impl Lease {
+    pub(crate) async fn start(
+        client: &Client,
+        ttl: Duration,
+        recovery: Recovery,
+    ) -> Result<Self, Error> {
+        LeaseRenewer::create(client, ttl, recovery).await.map(Self::run)
+    }
+
+    fn run(renewer: LeaseRenewer) -> Self {
+        let renewer = Arc::new(renewer);
+        Self {
+            task: tokio::spawn(renewer.clone().run()),
+            renewer,
+            revokes_on_drop: false,
+            is_revoked: false,
+        }
+    }
+
+    /// Returns the current id, which changes when the lease is replaced. Only entries that were
+    /// created with this `Lease`'s methods move to the new lease.
+    pub fn id(&self) -> LeaseId {
+        self.renewer.id()
+    }
+
+    /// Returns the time after which the lease expires without a keep-alive.
+    pub fn ttl(&self) -> Duration {
+        self.renewer.ttl
+    }
+
+    /// Returns whether the lease is not [lost](Lease::lost). Once lost, a lease stays lost.
+    pub fn is_held(&self) -> bool {
+        self.renewer.recovery == Recovery::BindAgain || self.renewer.check_loss().is_none()
+    }
+
+    /// Returns how long the lease can be relied on without another keep-alive. That is zero while
+    /// it is being replaced.
+    pub fn remaining(&self) -> Duration {
+        self.renewer.remaining()
+    }
+
+    /// Waits until the lease is permanently lost. The owner must then stop all work that depends on
+    /// it.
+    pub async fn lost(&self) -> LeaseLoss {
+        let mut loss = self.renewer.loss.subscribe();
+        let loss = loss.wait_for(Option::is_some).await.ok().and_then(|loss| *loss);
+        loss.expect("this lease keeps the sender")
+    }
+
+    /// Waits for the next name that is lost although the lease is not.
+    pub async fn next_loss(&self) -> NameLoss {
+        loop {
+            let changed = self.renewer.bindings_changed.notified();
+            if let Some(loss) = self.renewer.bindings().take_loss() {
+                return loss;
+            }
+            changed.await;
+        }
+    }
+
+    /// Registers a name until this lease ends, or the name is [lost](Lease::next_loss).
+    ///
+    /// This is idempotent, so it does not exclude other tasks that use the same lease and owner.
+    /// For that, use an [`Election`](crate::Election).
+    pub async fn register(
+        &self,
+        name: impl IntoIdent<Name>,
+        owner: impl IntoIdent<Owner>,
+        meta: impl IntoIdent<Meta>,
+    ) -> Result<GrantedEntry, Error> {
+        self.register_with(self.renewer.client.register(name, owner).meta(meta)).await
+    }
+
+    /// Registers a name like [`Lease::register`], with a request that may have a condition.
+    pub async fn register_with(&self, request: RegisterRequest<'_>) -> Result<GrantedEntry, Error> {
+        Ok(self.bind(request.action()?).await?.granted)
+    }
+
+    /// Stays in a group until this lease ends. Joining again changes the member's metadata.
+    pub async fn join(
+        &self,
+        group: impl IntoIdent<Group>,
+        member: impl IntoIdent<Member>,
+        meta: impl IntoIdent<Meta>,
+    ) -> Result<GrantedEntry, Error> {
+        let action = self.renewer.client.join(group, member).meta(meta).action()?;
+        Ok(self.bind(action).await?.granted)
+    }
+
+    /// Deletes an entry that was registered or joined through this lease. In `ap`, it is deleted on
+    /// all servers, as with [`Lease::close`]. After a failure, the lease keeps trying.
+    pub async fn release(&self, granted: &GrantedEntry) -> Result<DeleteOutcome, Error> {
+        let renewer = &self.renewer;
+        let Entry { holder, token, .. } = &granted.entry;
+        let Some(state) = renewer.bindings().release(holder) else {
+            return renewer.end(holder, *token).await;
+        };
+        let _guard = renewer.locks.try_lock(holder);
+        let end_here = async {
+            // In `cp`, another process that joins as the same member inherits the fencing token, so
+            // the repair has to look the member up before it deletes anything.
+            if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
+                if renewer.client.mode() == Mode::Cp {
+                    renewer.bindings().add_stray(holder.clone(), state.token);
+                    renewer.repair_now.notify_one();
+                }
+                return Ok(DeleteOutcome::Before);
+            }
+            renewer.bindings().add_stray(holder.clone(), state.token);
+            let result = renewer.end(holder, state.token).await;
+            if result.as_ref().is_err_and(Error::is_transient) {
+                renewer.repair_now.notify_one();
+            } else {
+                renewer.bindings().forget_stray(holder, state.token);
+            }
+            result.map_err(ending::retried_later)
+        };
+        if renewer.client.mode() == Mode::Cp {
+            return end_here.await;
+        }
+        let leases = renewer.bindings().with_former(&self.id());
+        match tokio::join!(end_here, ending::end_entry(&renewer.client, holder, &leases)) {
+            (_, true) => Ok(DeleteOutcome::Now),
+            (result, false) => result,
+        }
+    }
+
+    /// Lists all entries of the lease, and restores the metadata that was last written through this
+    /// `Lease`. In `ap`, that happens automatically whenever a keep-alive reveals a difference.
+    pub async fn reconcile(&self) -> Result<Vec<Entry>, Error> {
+        self.renewer.restore_meta().await
+    }
+
+    /// Stops restoring an entry without deleting it, so that another lease can take it over
+    /// without a gap. Until then, the entry lasts as long as the current lease.
+    pub fn forget(&self, granted: &GrantedEntry) {
+        self.renewer.bindings().release(&granted.entry.holder);
+    }
+
+    /// Revokes the lease, which deletes everything bound to it.
+    ///
+    /// In `ap`, this lease and its predecessors are revoked on all servers concurrently, so that
+    /// neither side of a partition keeps their entries. A server that hangs delays the result until
+    /// the client's timeout.
+    ///
+    /// If this fails or is cancelled, the client keeps trying in the background. Of thousands of
+    /// concurrent calls, those that have waited for half of the timeout fail in this way.
+    pub async fn close(mut self) -> Result<DeleteOutcome, Error> {
+        self.revokes_on_drop = true;
+        self.task.abort();
+        let client = &self.renewer.client;
+        let id = self.id();
+        let is_replaced = self.renewer.recovery == Recovery::BindAgain;
+        let is_lost = self.renewer.check_loss().is_some();
+        let mut leases = self.renewer.bindings().with_former(&id);
+        let has_former = leases.len() > 1;
+        let result = match client.mode() {
+            // No server has been able to create the replacement lease, so a revocation would only
+            // time out.
+            Mode::Cp if is_replaced && is_lost => Ok(DeleteOutcome::Before),
+            Mode::Cp => ending::revoke_in_turn(client, &id).await,
+            Mode::Ap if is_lost => {
+                ending::revoke_lost(client, &leases).await;
+                Ok(DeleteOutcome::Before)
+            }
+            Mode::Ap => {
+                leases.retain(|lease| *lease != id);
+                tokio::join!(ending::revoke(client, &id), ending::revoke_lost(client, &leases)).0
+            }
+        };
+        // Dropping the lease takes care of whatever may be left.
+        self.is_revoked = result.is_ok() && !is_lost && !has_former;
+        match result {
+            // The lease is already gone, as the next keep-alive would have discovered.
+            Err(error) if is_replaced && lacks_lease(&error) => Ok(DeleteOutcome::Before),
+            result => result.map_err(ending::retried_later),
+        }
+    }
+
+    /// Disables the automatic rejoin of removed members.
+    pub(crate) fn without_rejoins(self) -> Self {
+        self.renewer.bindings().members_rejoin = false;
+        self
+    }
+
+    /// Binds the first entry. If that fails or is cancelled, the lease is revoked, because the
+    /// entry may still have been granted.
+    pub(crate) async fn bind_first(mut self, action: Action) -> Result<(Self, BoundEntry), Error> {
+        self.revokes_on_drop = true;
+        match self.bind(action).await {
+            Ok(bound) => {
+                self.revokes_on_drop = false;
+                Ok((self, bound))
+            }
+            Err(error) => {
+                let _ = self.close().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Sends a command that binds an entry to this lease. If the lease turns out to be lost and is
+    /// replaced in time, the entry is bound to the next one.
+    pub(crate) async fn bind(&self, action: Action) -> Result<BoundEntry, Error> {
+        let renewer = &self.renewer;
+        let deadline = Instant::now() + renewer.client.options().timeout;
+        let holder = match action.clone() {
+            Action::Register { name, owner, .. } => Holder::Owner(name, owner),
+            Action::Join { group, member, .. } => Holder::Member(group, member),
+            _ => unreachable!("only registrations and joins are bound"),
+        };
+        let _guard = match timeout_at(deadline, renewer.delete_strays(&holder)).await {
+            Ok(Err(Error::Unknown(causes) | Error::NoResponse(causes))) => {
+                return Err(Error::NotApplied(causes));
+            }
+            Ok(result) => result?,
+            Err(_) => {
+                let causes = Causes::of("an earlier request for this entry", Cause::TimedOut);
+                return Err(Error::NotApplied(causes));
+            }
+        };
+
+        let mut ids = renewer.id.subscribe();
+        loop {
+            let lease = ids.borrow_and_update().clone();
+            let client =
+                renewer.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
+            match renewer.send(&client, &action, &lease, Purpose::Bind).await {
+                Ok(granted) => {
+                    let state = renewer.bindings().bind(&granted.entry, action, &lease);
+                    return Ok(BoundEntry { granted, state });
+                }
+                Err(error) if lacks_lease(&error) && renewer.recovery == Recovery::BindAgain => {
+                    renewer.renew_now.notify_one();
+                    if timeout_at(deadline, ids.changed()).await.is_err() {
+                        return Err(error);
+                    }
+                }
+                Err(error @ Error::Unknown(_)) => {
+                    // A repair must not undo this write if it was applied.
+                    renewer.bindings().set_action(&holder, action);
+                    return Err(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.task.abort();
+        // A lost lease may have survived an outage, and would keep its names for another TTL.
+        let is_given_up = self.revokes_on_drop || !self.is_held();
+        if is_given_up
+            && !self.is_revoked
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let leases = self.renewer.bindings().with_former(&self.id());
+            for lease in leases.into_iter().rev() {
+                runtime.spawn(ending::revoke_eventually(
+                    self.renewer.client.clone(),
+                    lease,
+                    self.ttl(),
+                ));
+            }
+        }
+    }
+}

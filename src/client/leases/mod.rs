@@ -1,0 +1,18 @@
+//! Keeps a lease and its entries alive, and knows when they are lost. In reading order:
+//!
+//! - [`lease`]: the handle that a program holds
+//! - [`validity`]: the deadline until which the program may rely on the lease
+//! - [`renewer`]: the background task, which sends the keep-alives
+//! - [`bindings`]: the entries that the lease should have, compared with those that it has
+//! - [`repair`]: writes entries again, one request at a time thanks to [`entry_locks`]
+//! - [`ending`]: revokes a lease or deletes an entry despite faults
+//! - [`requests`]: the single lease requests, without a background task
+
+pub(crate) mod bindings;
+pub(crate) mod ending;
+pub(crate) mod entry_locks;
+pub(crate) mod lease;
+pub(crate) mod renewer;
+pub(crate) mod repair;
+pub(crate) mod requests;
+pub(crate) mod validity;

@@ -1,0 +1,475 @@
+//! A watch that fails over to another server, and resumes after the last change that it returned.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::header::HeaderName;
+use quorate_api::{
+    Change, ChangeSet, Code, Entry, Filter, HeartbeatBody, Holder, Meta, Mode, Position,
+    WatchEvent, WatchFrom, WatchMessage, WatchRequest, header,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::lag::LagMeter;
+use super::stream::{FailoverStream, WATCH_EVENT_LEN_MAX, watch_message};
+use super::view::WatchView;
+use crate::client::Client;
+use crate::error::{Cause, Causes};
+use crate::transport::failover::SEARCH_PAUSE;
+use crate::transport::request::{self, PreparedRequest};
+
+/// An update from a [`Watch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
+pub enum WatchUpdate {
+    /// A page of the initial state, if it was asked for.
+    State(Vec<Entry>),
+    /// The initial state is complete. Any later `Synced` means that the state was read again, and
+    /// its differences have been returned as a change.
+    Synced,
+    /// The matching changes of one revision, or the differences after the state was read again.
+    Change(ChangeSet),
+    /// Everything up to the [position](Watch::position) was returned. `cp`: `quorum` says whether
+    /// the server reaches a majority.
+    Progress { quorum: Option<bool> },
+    /// `cp`: the server has no leader, and another server is tried. Changes may be late.
+    Stalled,
+    /// `ap`: the server may lack entries, because it has just started or is or was partitioned. The
+    /// watch moves to a sure server as soon as there is one.
+    Unsure,
+    /// `ap`: the server is sure again, or the watch has moved to one that is.
+    Sure,
+    /// Changes were missed. A watch [with the state](Watch::with_state) never returns this.
+    Resync,
+    /// The stream broke, and has not been resumed yet. No change has been missed so far.
+    Interrupted(Cause),
+    /// Changes may be more than 4 s late, because the network, the server or this reader is slow.
+    /// No change has been missed so far.
+    Behind,
+    /// The watch is no longer [behind](Self::Behind).
+    CaughtUp,
+    /// The state is being read again. The entries are stale until [`Synced`](Self::Synced).
+    Reloading,
+}
+
+/// Why a watch has failed permanently.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "each variant describes its fields")]
+pub enum WatchError {
+    /// The requested position has been compacted, or belongs to another cluster.
+    #[error("the history no longer reaches back to {after}")]
+    Compacted { after: Position },
+    /// The servers reject the watch.
+    #[error("{0}")]
+    Rejected(Causes),
+}
+
+/// A watch of one registry. If its server fails, is too slow or is partitioned, the watch resumes
+/// at another server after the last message that it returned.
+///
+/// The watch returns every change exactly once and in order, as long as the server has the history.
+/// In `ap`, only the server process at which the watch started has that history. Without the
+/// history, the watch returns [`WatchUpdate::Resync`] or, [with the state](Watch::with_state), the
+/// differences.
+#[derive(Debug)]
+#[must_use = "nothing is sent before `next`"]
+pub struct Watch {
+    stream: FailoverStream,
+    filter: Filter,
+    with_state: bool,
+    keeps_name_metas: bool,
+    /// The position at which the next server continues.
+    from: WatchFrom,
+    /// The pages so far, while the state is being read.
+    pages: Option<Vec<Vec<Entry>>>,
+    /// The entries that were returned. `None` until the first state is complete.
+    view: Option<WatchView>,
+    is_unsure: bool,
+    /// `cp`: true if the server last reported that changes may be late.
+    is_stalled: bool,
+    /// True if the current outage has been logged.
+    has_warned: bool,
+    lag: LagMeter,
+    streams: u64,
+    ready: VecDeque<WatchUpdate>,
+}
+
+impl Client {
+    /// Watches changes from now on. Nothing is sent before the first [`Watch::next`].
+    pub fn watch(&self, filter: Filter) -> Watch {
+        Watch {
+            stream: FailoverStream::new(self, WATCH_EVENT_LEN_MAX),
+            filter,
+            with_state: false,
+            keeps_name_metas: true,
+            from: WatchFrom::Now,
+            pages: None,
+            view: None,
+            is_unsure: false,
+            is_stalled: false,
+            has_warned: false,
+            lag: LagMeter::default(),
+            streams: 0,
+            ready: VecDeque::new(),
+        }
+    }
+}
+
+impl Watch {
+    /// Begins with the current state, in pages, and keeps a [copy](Watch::entries) of it.
+    ///
+    /// If changes were missed, the watch reads the state again and returns only the differences.
+    /// The reason for a deletion is then a guess. If an entry is absent or expires on an unsure
+    /// server, the watch does not report the deletion until a sure server lacks the entry too. A
+    /// registry fault therefore causes no spurious "left" and "joined" events.
+    pub fn with_state(mut self) -> Self {
+        self.with_state = true;
+        self.pages = Some(Vec::new());
+        self
+    }
+
+    /// Keeps trying for this long if the servers reject the watch after it has been open.
+    pub(crate) fn with_grace(mut self, grace: Duration) -> Self {
+        self.stream.grace = grace;
+        self
+    }
+
+    /// Discards the metadata of names, so that the [copy](Watch::entries) stays small. Members keep
+    /// their metadata.
+    pub fn without_name_metas(mut self) -> Self {
+        self.keeps_name_metas = false;
+        self
+    }
+
+    /// Starts after the revision of a list or another response. If the history does not go back
+    /// that far, the watch fails with [`WatchError::Compacted`].
+    pub fn after(mut self, revision: impl Into<Position>) -> Self {
+        self.from = WatchFrom::After(revision.into());
+        self
+    }
+
+    /// Continues after the position of another watch. If the history does not go back that far, or
+    /// the position is another cluster's, the watch begins with [`WatchUpdate::Resync`].
+    pub fn resume(mut self, position: impl Into<Position>) -> Self {
+        self.from = WatchFrom::Resume(position.into());
+        self
+    }
+
+    /// Returns the position after the last update, from which another watch could resume. Returns
+    /// `None` while a state or its differences have been only partly returned.
+    pub fn position(&self) -> Option<&Position> {
+        match &self.from {
+            _ if self
+                .ready
+                .iter()
+                .any(|update| matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_))) =>
+            {
+                None
+            }
+            WatchFrom::Now => None,
+            WatchFrom::After(position) | WatchFrom::Resume(position) => Some(position),
+        }
+    }
+
+    /// Returns the entries of a watch [with the state](Watch::with_state): names, and then members,
+    /// in byte order. They are complete from the first [`WatchUpdate::Synced`] on.
+    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.view.iter().flat_map(WatchView::entries)
+    }
+
+    /// Returns whether the [entries](Watch::entries) are up to date: the watch is
+    /// [synced](Watch::is_synced), and not [behind](WatchUpdate::Behind).
+    pub fn is_current(&self) -> bool {
+        self.is_synced() && !self.lag.is_behind()
+    }
+
+    /// Returns whether the state is complete, and the watch is connected to a server that is sure
+    /// (`ap`) or reaches a majority (`cp`).
+    pub fn is_synced(&self) -> bool {
+        let is_complete = self.view.is_some() && self.pages.is_none() && self.position().is_some();
+        is_complete && self.stream.is_open() && !self.is_unsure && !self.is_stalled
+    }
+
+    /// Changes the filter. A watch [with the state](Watch::with_state) reads the state again, and
+    /// returns the differences. Any other watch continues at its position.
+    pub fn set_filter(&mut self, filter: Filter) {
+        self.filter = filter;
+        self.pages = self.with_state.then(Vec::new);
+        self.stream.close();
+    }
+
+    /// Returns how many streams the watch has opened. A server closes a stream when the rights of
+    /// its credential change, so each stream may show different entries.
+    pub fn streams(&self) -> u64 {
+        self.streams
+    }
+
+    /// Returns whether some of the entries are absent at the server, which is unsure.
+    pub(crate) fn is_holding_back(&self) -> bool {
+        self.view.as_ref().is_some_and(WatchView::is_holding_back)
+    }
+
+    /// Waits for the next update, even through an outage. Cancel-safe.
+    pub async fn next(&mut self) -> Result<WatchUpdate, WatchError> {
+        loop {
+            if let Some(update) = self.ready.pop_front() {
+                return Ok(update);
+            }
+            if !self.stream.is_open() {
+                let request = self.request();
+                match self.stream.open(request).await {
+                    Ok(()) => {
+                        self.streams += 1;
+                        self.lag.begin_stream();
+                    }
+                    Err(cause) => self.open_failed(cause)?,
+                }
+                continue;
+            }
+            match self.read_event().await {
+                Ok(()) => self.report_lag(),
+                Err(cause) => {
+                    tracing::debug!(%cause, "a watch was interrupted");
+                    self.change_server();
+                    self.report_interruption(cause);
+                }
+            }
+        }
+    }
+
+    /// Like [`Watch::next`], but logs each outage once. The library uses this for its own watches,
+    /// whose updates the application never sees.
+    pub(crate) async fn next_with_warnings(&mut self) -> Result<WatchUpdate, WatchError> {
+        let update = self.next().await?;
+        match &update {
+            WatchUpdate::Interrupted(cause) => self.warn_once(&cause.to_string()),
+            WatchUpdate::Stalled => self.warn_once("the server cannot reach a leader"),
+            _ if self.has_warned && self.is_synced() => {
+                self.has_warned = false;
+                tracing::info!(filter = ?self.filter, "a watch has a server again");
+            }
+            _ => {}
+        }
+        Ok(update)
+    }
+
+    fn warn_once(&mut self, reason: &str) {
+        if !self.has_warned {
+            self.has_warned = true;
+            tracing::warn!(filter = ?self.filter, "a watch is waiting for a server: {reason}");
+        }
+    }
+
+    /// Handles the next event. Returns without one when the watch falls behind.
+    async fn read_event(&mut self) -> Result<(), Cause> {
+        let event = match (self.lag.deadline(), &self.pages) {
+            (Some(deadline), None) => match timeout_at(deadline, self.stream.next()).await {
+                Ok(event) => event?,
+                Err(_) => return Ok(()),
+            },
+            _ => self.stream.next().await?,
+        };
+        if event.event == HeartbeatBody::EVENT {
+            let heartbeat = serde_json::from_str(&event.data)
+                .map_err(|error| Cause::InvalidResponse(error.to_string()))?;
+            self.lag.record(heartbeat, Instant::now());
+        } else if let Some(message) = watch_message(self.stream.client().mode(), &event)? {
+            self.receive(message);
+        }
+        Ok(())
+    }
+
+    fn report_lag(&mut self) {
+        // A watch that is reading the state is already known not to be current.
+        if self.pages.is_none()
+            && let Some(is_behind) = self.lag.update(Instant::now())
+        {
+            self.ready.push_back(if is_behind {
+                WatchUpdate::Behind
+            } else {
+                WatchUpdate::CaughtUp
+            });
+        }
+    }
+
+    fn request(&self) -> PreparedRequest {
+        // Restart an incomplete state, because pages from two servers would be inconsistent.
+        let initial = self.pages.is_some();
+        let from = if initial { WatchFrom::Now } else { self.from.clone() };
+        let watch = WatchRequest { filter: self.filter.clone(), from, initial };
+        let client = self.stream.client();
+        let mut request = request::watch(client.mode(), &watch, client.options().timeout);
+        request.headers.push((HeaderName::from_static(header::HEARTBEATS), true.to_string()));
+        request
+    }
+
+    fn receive(&mut self, WatchMessage { event, position }: WatchMessage) {
+        self.stream.end_interruption();
+        if !matches!(event, WatchEvent::Stalled | WatchEvent::Overflow) {
+            self.stream.prefer_server();
+        }
+        if let Some(position) = position {
+            self.from = WatchFrom::Resume(position);
+        }
+        match event {
+            WatchEvent::State(mut entries) => {
+                entries.iter_mut().for_each(|entry| self.trim(entry));
+                if let Some(pages) = &mut self.pages {
+                    pages.push(entries);
+                }
+            }
+            WatchEvent::Synced => {
+                self.stream.reset_backoff();
+                self.is_stalled = false;
+                self.take_state();
+            }
+            WatchEvent::Change(changes) => {
+                self.stream.reset_backoff();
+                let mut set = Arc::unwrap_or_clone(changes);
+                for change in &mut set.changes {
+                    if let Change::Registered { entry, .. } | Change::Updated { entry, .. } = change
+                    {
+                        self.trim(entry);
+                    }
+                }
+                if let Some(view) = &mut self.view {
+                    set.changes = set
+                        .changes
+                        .into_iter()
+                        .filter_map(|it| view.apply(it, self.is_unsure))
+                        .collect();
+                }
+                if !set.changes.is_empty() {
+                    self.ready.push_back(WatchUpdate::Change(set));
+                }
+            }
+            WatchEvent::Unsure => {
+                self.stream.start_search(SEARCH_PAUSE);
+                if !std::mem::replace(&mut self.is_unsure, true) {
+                    self.ready.push_back(WatchUpdate::Unsure);
+                }
+            }
+            WatchEvent::Sure => {
+                self.stream.stop_search();
+                if std::mem::take(&mut self.is_unsure) {
+                    self.ready.push_back(WatchUpdate::Sure);
+                }
+                // Wait until the state is complete, because this server may have entries that the
+                // previous server lacked.
+                if let (Some(view), None) = (&mut self.view, &self.pages) {
+                    let gone = view.release();
+                    self.push_changes(gone);
+                }
+            }
+            WatchEvent::Progress { quorum } => {
+                self.is_stalled = quorum == Some(false);
+                if !self.is_stalled {
+                    self.stream.reset_backoff();
+                }
+                self.ready.push_back(WatchUpdate::Progress { quorum });
+            }
+            WatchEvent::Stalled => {
+                self.is_stalled = true;
+                self.ready.push_back(WatchUpdate::Stalled);
+                // Perhaps only this server is cut off.
+                if self.stream.client().servers().count() > 1 {
+                    self.change_server();
+                }
+            }
+            WatchEvent::Resync => self.resync(),
+            // The reader was too slow, but the history may still have what it missed.
+            WatchEvent::Overflow => self.change_server(),
+        }
+    }
+
+    fn trim(&self, entry: &mut Entry) {
+        if !self.keeps_name_metas && matches!(entry.holder, Holder::Owner(..)) {
+            entry.meta = Meta::empty();
+        }
+    }
+
+    /// Handles a complete state. The first state is queued as it is, and later states as
+    /// differences.
+    fn take_state(&mut self) {
+        let Some(pages) = self.pages.take() else { return };
+        match &mut self.view {
+            None => {
+                self.view = Some(WatchView::new(pages.iter().flatten().cloned()));
+                self.ready.extend(pages.into_iter().map(WatchUpdate::State));
+            }
+            Some(view) => {
+                let mut changes = view.compare(pages.into_iter().flatten());
+                if !self.is_unsure {
+                    changes.extend(view.release());
+                }
+                self.push_changes(changes);
+            }
+        }
+        self.ready.push_back(WatchUpdate::Synced);
+    }
+
+    /// Queues changes that the watch has derived itself, at the current position.
+    fn push_changes(&mut self, changes: Vec<Change>) {
+        let revision = match &self.from {
+            WatchFrom::After(position) | WatchFrom::Resume(position) => Some(&position.revision),
+            WatchFrom::Now => changes.first().and_then(Change::entry).map(|entry| &entry.revision),
+        };
+        if !changes.is_empty()
+            && let Some(revision) = revision.cloned()
+        {
+            self.ready.push_back(WatchUpdate::Change(ChangeSet { revision, changes }));
+        }
+    }
+
+    /// Reads the state again if it was asked for, and otherwise reports that changes were missed.
+    fn resync(&mut self) {
+        if self.with_state {
+            if self.pages.replace(Vec::new()).is_none() {
+                self.ready.push_back(WatchUpdate::Reloading);
+            }
+            self.stream.close();
+        } else {
+            self.ready.push_back(WatchUpdate::Resync);
+        }
+    }
+
+    fn change_server(&mut self) {
+        self.stream.change_server();
+        // In `ap`, the next server would only respond with a resync. Without a position, changes
+        // may be missed until the next server responds.
+        let needs_state =
+            self.pages.is_some() || (self.with_state && self.stream.client().mode() == Mode::Ap);
+        if needs_state || self.from == WatchFrom::Now {
+            self.resync();
+        }
+    }
+
+    fn open_failed(&mut self, cause: Cause) -> Result<(), WatchError> {
+        if let Cause::Rejected { code: Code::RevisionCompacted, .. } = &cause {
+            match &self.from {
+                WatchFrom::After(after) => {
+                    return Err(WatchError::Compacted { after: after.clone() });
+                }
+                WatchFrom::Resume(_) => {
+                    self.from = WatchFrom::Now;
+                    self.resync();
+                    return Ok(());
+                }
+                WatchFrom::Now => {}
+            }
+        }
+        self.stream.check_rejection(&cause).map_err(WatchError::Rejected)?;
+        self.stream.change_server();
+        self.report_interruption(cause);
+        Ok(())
+    }
+
+    fn report_interruption(&mut self, cause: Cause) {
+        if self.stream.report_interruption() {
+            self.ready.push_back(WatchUpdate::Interrupted(cause));
+        }
+    }
+}
