@@ -12,8 +12,8 @@ use quorate_check::{Budget, CheckResult, Counterexample, OUT_OF_BUDGET};
 use super::analysis::linearizable;
 use super::analysis::ops::{self, ClientOp};
 use super::formats::{self, History, own};
-use crate::run::finished::ServerNaming;
-use crate::run::history::Process;
+use crate::shared::finished::ServerNaming;
+use crate::shared::history::Process;
 
 /// Default time limit for checking one file.
 pub const BUDGET_DEFAULT: Duration = Duration::from_secs(10);

@@ -11,15 +11,15 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::formats::own;
-use crate::run::facts::{Fact, FactKind};
-use crate::run::faults::plan::FaultPlan;
-use crate::run::faults::schedule::Schedule;
-use crate::run::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
-use crate::run::history::{HistoryEvent, Operation};
+use crate::plan::fault_plan::FaultPlan;
 use crate::run::runner::{self, RunRecord, RunnerError};
-use crate::run::system::{Pace, System};
 use crate::run::workload::context::Settings;
 use crate::saved::{self, HISTORY_FILE};
+use crate::shared::facts::{Fact, FactKind};
+use crate::shared::faults::schedule::Schedule;
+use crate::shared::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
+use crate::shared::history::{HistoryEvent, Operation};
+use crate::shared::system::{Pace, System};
 
 /// Minimum length of a fault during which the majority must elect a leader and make progress.
 const SHORTEST_CHECKED: Duration = Duration::from_millis(2_000);

@@ -45,6 +45,23 @@
 //! | get verdicts, and show them | [`check_runs`], [`terminal_table`], [`write_report`] |
 //! | recheck a saved run | [`read_runs`] |
 //! | check a history in a file for linearizability | [`check_file`] |
+//!
+//! # The stages of a comparison
+//!
+//! A comparison passes through five stages, and each has a directory in the source:
+//!
+//! 1. `plan` decides which fault comes when.
+//! 2. `run` drives one system through the workload and the faults, and records a history.
+//! 3. `analysis` derives facts and figures from the history.
+//! 4. `guarantees` checks each guarantee against those facts, and gives a verdict.
+//! 5. `report` shows the verdicts and figures of all systems side by side.
+//!
+//! `shared` has the types that the stages have in common, such as the history and [`System`]. The
+//! last three stages see only a [`FinishedRun`], so they treat a saved run like a new one.
+//!
+//! Around the stages, `systems` has the systems under test, and `compare` runs each of them in
+//! turn. `saved` writes and reads the directory of a comparison, `formats` reads history files,
+//! `check` checks one such file, and `machine` describes the machine for the report.
 
 mod analysis;
 mod check;
@@ -52,9 +69,11 @@ mod compare;
 mod formats;
 mod guarantees;
 mod machine;
+mod plan;
 mod report;
 mod run;
 mod saved;
+mod shared;
 mod systems;
 
 pub use quorate_check::jepsen::{CheckedHistory, HistoryModel, InitialValue, JepsenHistory};
@@ -70,31 +89,31 @@ pub use crate::compare::{CompareError, Comparison, Entrant, compare};
 pub use crate::formats::{History, read_history};
 pub use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict, Violation};
 pub use crate::machine::{is_in_memory, machine_facts};
+pub use crate::plan::fault_plan::{FaultPlan, PlanError};
+pub use crate::plan::scenario::{SCENARIOS, ScenarioError, unknown_word};
 pub use crate::report::{CheckedRuns, Findings, analyse, check_runs, terminal_table, write_report};
-pub use crate::run::deployment::{Deployment, Region, Regions};
-pub use crate::run::facts::{Fact, FactKind};
-pub use crate::run::faults::actions::{ActionName, NodeEffect};
-pub use crate::run::faults::active::BrokenLinks;
-pub use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds, ParseFaultsError};
-pub use crate::run::faults::plan::{FaultPlan, PlanError};
-pub use crate::run::faults::schedule::{Schedule, ScheduleError};
-pub use crate::run::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
-pub use crate::run::history::{
+pub use crate::run::runner::{RunRecord, RunnerError, run};
+pub use crate::run::workload::context::Settings;
+pub use crate::saved::{ReadError, read_runs};
+pub use crate::shared::deployment::{Deployment, Region, Regions};
+pub use crate::shared::facts::{Fact, FactKind};
+pub use crate::shared::faults::actions::{ActionName, NodeEffect};
+pub use crate::shared::faults::active::BrokenLinks;
+pub use crate::shared::faults::kinds::{FaultChoice, FaultKind, FaultKinds, ParseFaultsError};
+pub use crate::shared::faults::schedule::{Schedule, ScheduleError};
+pub use crate::shared::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
+pub use crate::shared::history::{
     Conflict, CreateLeaseResult, EndResult, EventKind, FailedStart, FailureCause, FaultEvent,
     FaultState, HISTORY_FORMAT, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult,
     OpFailure, Operation, Process, RegisterResult, Side, View, WhereisResult,
 };
-pub use crate::run::noticed::{ApplicationEvent, ApplicationHost, Noticed, RequestKind};
-pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
-pub use crate::run::runner::{RunRecord, RunnerError, run};
-pub use crate::run::scenario::{SCENARIOS, ScenarioError, unknown_word};
-pub use crate::run::system::{
+pub use crate::shared::noticed::{ApplicationEvent, ApplicationHost, Noticed, RequestKind};
+pub use crate::shared::registers::{CasResult, ReadResult, RegisterKey};
+pub use crate::shared::system::{
     Capabilities, Completion, CorruptionOutcome, Guarantees, Pace, Reach, Running, StartFailure,
     System, SystemClient, Watcher,
 };
-pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
-pub use crate::run::workload::context::Settings;
-pub use crate::saved::{ReadError, read_runs};
+pub use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::systems::leftovers::CleanError;
 pub use crate::systems::process::shell_word;
 pub use crate::systems::{

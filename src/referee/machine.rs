@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::run::facts::{Fact, FactKind};
+use crate::shared::facts::{Fact, FactKind};
 
 const SYNCS: usize = 32;
 const DEBUG_BUILD_CAVEAT: &str =

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::formats::own;
-use crate::run::facts::Fact;
-use crate::run::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
-use crate::run::history::{HISTORY_FORMAT, Header, HistoryEvent, Operation};
-use crate::run::system::{Capabilities, Guarantees};
+use crate::shared::facts::Fact;
+use crate::shared::finished::{Bounds, FinishedRun, RunSet, SkippedSystem};
+use crate::shared::history::{HISTORY_FORMAT, Header, HistoryEvent, Operation};
+use crate::shared::system::{Capabilities, Guarantees};
 
 pub const HISTORY_FILE: &str = "history.ndjson";
 /// Maximum timestamp or TTL in a history. No run lasts this long, and the limit bounds the report,

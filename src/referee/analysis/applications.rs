@@ -1,4 +1,4 @@
-//! The troubles of the applications, according to their own [events](crate::run::noticed).
+//! The troubles of the applications, according to their own [events](crate::shared::noticed).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,8 +9,8 @@ use super::connectivity;
 use super::faults::{Span, ns};
 use super::spans::{difference, intersection, union};
 use super::timeline::Timeline;
-use crate::run::history::Operation;
-use crate::run::noticed::{ApplicationEvent, Noticed, RequestKind};
+use crate::shared::history::Operation;
+use crate::shared::noticed::{ApplicationEvent, Noticed, RequestKind};
 
 /// Everything that the applications of a run have recorded.
 #[derive(Default)]

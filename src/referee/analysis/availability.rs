@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::faults::Span;
 use super::ops::{ClientOp, ClientOutcome, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{FailureCause, ObjectKey, Side};
+use crate::shared::history::{FailureCause, ObjectKey, Side};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutcomeCount {

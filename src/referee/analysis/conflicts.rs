@@ -6,7 +6,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::timeline::{Timeline, latest_records};
-use crate::run::history::Conflict;
+use crate::shared::history::Conflict;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ConflictFindings {

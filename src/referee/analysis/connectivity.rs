@@ -8,8 +8,8 @@ use quorate_api::NodeId;
 use super::faults::{RecordedFault, Span};
 use super::spans;
 use super::timeline::Timeline;
-use crate::run::faults::actions::ActionName;
-use crate::run::faults::active::audience;
+use crate::shared::faults::actions::ActionName;
+use crate::shared::faults::active::audience;
 
 /// The state of a cluster under some faults.
 pub struct Connectivity<'t> {

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::faults::{RecordedFault, Span, ms};
 use super::timeline::{ObservedView, Timeline};
-use crate::run::history::ObjectKey;
+use crate::shared::history::ObjectKey;
 
 /// Time without writes after which a name or group is compared.
 const QUIET_NS: u64 = 1_000_000_000;

@@ -8,10 +8,10 @@ use super::faults::ns;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
-use crate::run::facts::FactKind;
-use crate::run::history::{FaultState, Operation, Side};
-use crate::run::system::Guarantees;
-use crate::run::workload::clients::READ_TRIES;
+use crate::shared::conventions::READ_TRIES;
+use crate::shared::facts::FactKind;
+use crate::shared::history::{FaultState, Operation, Side};
+use crate::shared::system::Guarantees;
 
 /// Returns each reason in one line.
 pub fn doubts(timeline: &Timeline) -> Vec<String> {

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::latency::Quantiles;
 use super::timeline::Timeline;
-use crate::run::history::Operation;
-use crate::run::watched::{ChangeKind, WatcherEvent};
+use crate::shared::history::Operation;
+use crate::shared::watched::{ChangeKind, WatcherEvent};
 
 #[derive(Clone, Debug, Serialize)]
 pub struct WatchDelays {

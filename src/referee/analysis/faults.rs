@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 
-use crate::run::faults::actions::{ActionName, NodeEffect};
-use crate::run::faults::active::audience;
-use crate::run::history::{FailedStart, FaultEvent, FaultState, HistoryEvent, Operation};
+use crate::shared::faults::actions::{ActionName, NodeEffect};
+use crate::shared::faults::active::audience;
+use crate::shared::history::{FailedStart, FaultEvent, FaultState, HistoryEvent, Operation};
 
 /// Time after which clients have definitely tried a write on each side of a partition.
 pub const TRIED_NS: u64 = 1_000_000_000;

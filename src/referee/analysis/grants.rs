@@ -10,8 +10,8 @@ use quorate_api::NodeId;
 
 use super::faults::Span;
 use super::ops::ClientOp;
-use crate::run::history::{EndResult, FailureCause, Operation, RegisterResult};
-use crate::run::leases::LeaseHistories;
+use crate::shared::history::{EndResult, FailureCause, Operation, RegisterResult};
+use crate::shared::leases::LeaseHistories;
 
 /// A request that created a grant, or may have.
 #[derive(Clone, Debug)]

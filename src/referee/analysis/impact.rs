@@ -15,9 +15,9 @@ use super::ops::ClientOp;
 use super::spans::{SpansByNode, difference, intersection, total, union};
 use super::timeline::Timeline;
 use super::{coverage, losses, outages};
-use crate::run::faults::actions::ActionName;
-use crate::run::history::Operation;
-use crate::run::noticed::RequestKind;
+use crate::shared::faults::actions::ActionName;
+use crate::shared::history::Operation;
+use crate::shared::noticed::RequestKind;
 
 /// The name of the only place of a run without regions and without sides.
 pub const EVERYWHERE: &str = "all servers";

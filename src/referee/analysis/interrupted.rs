@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::faults::RecordedFault;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{FailureCause, ObjectKey, Operation};
+use crate::shared::history::{FailureCause, ObjectKey, Operation};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InterruptedRegistration {

@@ -16,8 +16,8 @@ use super::observations::{CLUSTER, EntryHistory, Observation, Observations, Show
 use super::propagation::Propagation;
 use super::timeline::Timeline;
 use super::words::seconds;
-use crate::run::faults::actions::ActionName;
-use crate::run::leases::LeaseHistory;
+use crate::shared::faults::actions::ActionName;
+use crate::shared::leases::LeaseHistory;
 
 /// Upper bound on the difference between the clocks of nodes on one machine.
 const CLOCKS_NS: u64 = 5_000_000;

@@ -9,12 +9,12 @@ use super::grants::AckedGrant;
 use super::horizons::{Horizons, is_calm, was_killed};
 use super::ops::ClientOp;
 use super::timeline::{ObservedView, Timeline};
-use crate::run::history::{
+use crate::shared::history::{
     CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
     RegisterResult, View,
 };
-use crate::run::leases::{LeaseHistory, ROUNDING_NS};
-use crate::run::watched::{WatchedChange, WatcherEvent};
+use crate::shared::leases::{LeaseHistory, ROUNDING_NS};
+use crate::shared::watched::{WatchedChange, WatcherEvent};
 
 /// Allowed delay beyond the TTL: the guaranteed second, plus a margin for a busy machine.
 pub const EXPIRY_DELAY_NS: u64 = 1_300_000_000;

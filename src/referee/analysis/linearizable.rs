@@ -12,7 +12,7 @@ use rayon::prelude::*;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
 use crate::formats::own;
-use crate::run::history::{ObjectKey, Operation};
+use crate::shared::history::{ObjectKey, Operation};
 
 /// Step limit per search engine and key. Unlike a time limit, it gives the same verdict on every
 /// machine. It amounts to about a second at worst.

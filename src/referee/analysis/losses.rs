@@ -3,7 +3,7 @@
 
 use super::grants::{AckedGrant, GrantIndex};
 use super::timeline::Timeline;
-use crate::run::history::{ObjectKey, Operation};
+use crate::shared::history::{ObjectKey, Operation};
 
 /// Returns each name and membership that has no lease and that no request can have deleted, with
 /// whether it is lost. Entries whose final state was not observed are left out.

@@ -15,8 +15,8 @@ use super::grants::{EndTarget, GrantEnd, GrantRequest};
 use super::ops::ClientOp;
 use super::timeline::{ObservedView, Timeline};
 use super::words::seconds;
-use crate::run::history::{EndResult, Operation, RegisterResult};
-use crate::run::workload::generator::MESSAGE_PREFIX;
+use crate::shared::conventions::MESSAGE_PREFIX;
+use crate::shared::history::{EndResult, Operation, RegisterResult};
 
 /// Index of the viewpoint that represents the whole cluster.
 pub const CLUSTER: usize = 0;

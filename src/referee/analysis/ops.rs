@@ -6,12 +6,12 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::Span;
-use crate::run::finished::ServerNaming;
-use crate::run::history::{
+use crate::shared::finished::ServerNaming;
+use crate::shared::history::{
     CreateLeaseResult, EndResult, EventKind, FailureCause, HistoryEvent, KeepAliveResult,
     ObjectKey, Operation, Process, RegisterResult, Side,
 };
-use crate::run::registers::{CasResult, ReadResult};
+use crate::shared::registers::{CasResult, ReadResult};
 
 /// A client operation, from its invocation to its result.
 #[derive(Clone, Copy, Debug)]

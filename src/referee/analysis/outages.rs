@@ -9,7 +9,7 @@ use super::ops::ClientOp;
 use super::spans::SpansByNode;
 use super::timeline::Timeline;
 use super::{connectivity, spans};
-use crate::run::history::FailureCause;
+use crate::shared::history::FailureCause;
 
 /// A request that takes longer than this, plus twice the median at its server, has waited for an
 /// outage to end.

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::faults::{Span, ms};
 use super::grants::AckedGrant;
 use super::timeline::{ConflictReport, ObservedView, Timeline};
-use crate::run::history::Operation;
+use crate::shared::history::Operation;
 
 /// Period in which a name had more than one owner.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -12,8 +12,8 @@ use quorate_api::NodeId;
 use super::faults::{RecordedFault, Span, ns};
 use super::horizons::{Horizons, was_killed};
 use super::timeline::Timeline;
-use crate::run::faults::actions::ActionName;
-use crate::run::faults::active::audience;
+use crate::shared::faults::actions::ActionName;
+use crate::shared::faults::active::audience;
 
 /// The effects of a run's faults on replication.
 pub struct Propagation<'t> {

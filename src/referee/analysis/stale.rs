@@ -8,7 +8,7 @@ use super::grants::{AckedGrant, GrantEnd, GrantIndex};
 use super::latency::percentiles_ms;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::run::history::Operation;
+use crate::shared::history::Operation;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct StaleReads {

@@ -1,7 +1,7 @@
 //! Periods in which the test machine stalled. Delays during a stall are not held against a system.
 
 use super::faults::Span;
-use crate::run::history::{HistoryEvent, Operation};
+use crate::shared::history::{HistoryEvent, Operation};
 
 /// The stalls of a run.
 #[derive(Clone, Debug, Default)]

@@ -9,11 +9,11 @@ use super::faults::RecordedFaults;
 use super::grants::{self, AckedGrant, GrantIndex};
 use super::ops::{self, ClientOp};
 use super::stalls::Stalls;
-use crate::run::finished::FinishedRun;
-use crate::run::history::{
+use crate::shared::finished::FinishedRun;
+use crate::shared::history::{
     Conflict, EventKind, HistoryEvent, ObjectKey, Operation, Process, View, WhereisResult,
 };
-use crate::run::leases::{self, LeaseHistories};
+use crate::shared::leases::{self, LeaseHistories};
 
 /// Time after the latest possible end of a lease in which its grants may still be shown.
 const EXPIRY_SHOWS_NS: u64 = 2_000_000_000;

@@ -12,7 +12,7 @@ use super::horizons::{DatedView, is_calm, was_killed};
 use super::leased::{EXPIRY_DELAY_NS, Restart, UsedLease};
 use super::propagation::Propagation;
 use super::timeline::Timeline;
-use crate::run::faults::actions::ActionName;
+use crate::shared::faults::actions::ActionName;
 
 /// Length of silence beyond the TTL after which a timer must not count: one second from protocol
 /// A1, plus one for a busy machine.

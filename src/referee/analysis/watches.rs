@@ -7,8 +7,8 @@ use quorate_api::NodeId;
 
 use super::grants::GrantIndex;
 use super::timeline::Timeline;
-use crate::run::history::{Operation, Process};
-use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
+use crate::shared::history::{Operation, Process};
+use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
 /// Events of one watcher, over all its streams.
 pub struct WatcherLog<'a> {

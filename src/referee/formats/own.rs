@@ -15,12 +15,12 @@ use quorate_check::models::{
 };
 
 use super::History;
-use crate::run::history::{
+use crate::shared::history::{
     EndResult, EventKind, HISTORY_FORMAT, Header, HistoryEvent, JoinResult, MembersResult,
     Operation, Process, RegisterResult, WhereisResult,
 };
-use crate::run::leases::{self, LeaseHistory};
-use crate::run::registers::{CasResult, ReadResult};
+use crate::shared::leases::{self, LeaseHistory};
+use crate::shared::registers::{CasResult, ReadResult};
 
 /// Reads a file: the header, then one event on each line.
 pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {

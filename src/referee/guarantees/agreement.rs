@@ -129,7 +129,7 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
-    use crate::run::history::Operation;
+    use crate::shared::history::Operation;
 
     /// Removes a name from one server's final views, and extends the observation period.
     fn lacks_to_the_end(real: &Timeline, edit: &mut Edit) -> Option<String> {

@@ -5,7 +5,7 @@ use crate::analysis::availability;
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::Side;
+use crate::shared::history::Side;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::AllAnswer,
@@ -58,7 +58,7 @@ pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, Mutation};
-    use crate::run::history::{EventKind, FailureCause, Side};
+    use crate::shared::history::{EventKind, FailureCause, Side};
 
     /// Removes the result of an operation on the given side, outside any machine stall.
     fn remove_response<'t>(

@@ -5,7 +5,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{FailureCause, Operation, Process};
+use crate::shared::history::{FailureCause, Operation, Process};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::AnswersFit,
@@ -55,7 +55,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 pub mod tests {
     use super::*;
     use crate::guarantees::mutations::{Edit, Mutation};
-    use crate::run::history::EventKind;
+    use crate::shared::history::EventKind;
 
     fn fail_read(timeline: &Timeline, edit: &mut Edit, cause: FailureCause) -> Option<String> {
         let reads = timeline

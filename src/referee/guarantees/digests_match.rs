@@ -11,7 +11,7 @@ use crate::analysis::leased::{self, LeasedGrant, UsedLease};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{KeepAliveResult, Operation};
+use crate::shared::history::{KeepAliveResult, Operation};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::DigestsMatch,
@@ -205,7 +205,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, Mutation};
     use crate::guarantees::no_early_expiry::tests::all_expired;
-    use crate::run::history::{EventKind, KeepAliveResult, Operation};
+    use crate::shared::history::{EventKind, KeepAliveResult, Operation};
 
     fn is_alive(op: &ClientOp) -> bool {
         matches!(

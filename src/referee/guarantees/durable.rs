@@ -42,7 +42,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::entry_edits::{hide_name, stays};
     use crate::guarantees::mutations::{Edit, Mutation};
-    use crate::run::history::Operation;
+    use crate::shared::history::Operation;
 
     /// Removes a name that should stay from all views of these servers, and drops its reads.
     fn lose(real: &Timeline, edit: &mut Edit, nodes: &[u64]) -> Option<String> {

@@ -8,7 +8,7 @@ use crate::analysis::faults::Span;
 use crate::analysis::grants::{AckedGrant, GrantIndex};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::{ObservedView, Timeline};
-use crate::run::history::{
+use crate::shared::history::{
     Conflict, EndResult, EventKind, KeepAliveResult, Operation, Process, RegisterResult, View,
     WhereisResult,
 };

@@ -6,7 +6,7 @@ use crate::analysis::grants::AckedGrant;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{Operation, RegisterResult};
+use crate::shared::history::{Operation, RegisterResult};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::GrantedOnce,
@@ -121,7 +121,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::linearizable_names::tests::register_intruder;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::run::history::{Conflict, Operation, Process, RegisterResult};
+    use crate::shared::history::{Conflict, Operation, Process, RegisterResult};
 
     /// Grants a held name to a second client, either before the first fault or during a fault.
     fn grant_again(

@@ -25,7 +25,7 @@ pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::run::history::{EventKind, JoinResult, MembersResult, Operation};
+    use crate::shared::history::{EventKind, JoinResult, MembersResult, Operation};
 
     /// Chooses a successful read of a non-empty group.
     pub fn list<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t ClientOp<'t>> {

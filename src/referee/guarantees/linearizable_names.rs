@@ -47,7 +47,7 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::run::history::{EventKind, ObjectKey, Operation, RegisterResult, WhereisResult};
+    use crate::shared::history::{EventKind, ObjectKey, Operation, RegisterResult, WhereisResult};
 
     /// Chooses a grant that nothing can have deleted in the millisecond after its response.
     pub fn standing<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t AckedGrant<'t>> {

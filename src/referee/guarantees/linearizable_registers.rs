@@ -4,8 +4,8 @@ use super::linearizable_names::check_keys;
 use super::{Guarantee, GuaranteeId, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
-use crate::run::history::Operation;
-use crate::run::registers::ReadResult;
+use crate::shared::history::Operation;
+use crate::shared::registers::ReadResult;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::LinearizableRegisters,
@@ -54,8 +54,8 @@ pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, Mutation};
-    use crate::run::history::{EventKind, Operation};
-    use crate::run::registers::{CasResult, ReadResult, RegisterKey};
+    use crate::shared::history::{EventKind, Operation};
+    use crate::shared::registers::{CasResult, ReadResult, RegisterKey};
 
     const NEVER_WRITTEN: i64 = 1_000_000;
 

@@ -28,7 +28,7 @@ pub mod tests {
         LOST_RESPONSE, SECOND_GRANT, ended, register_intruder, whereis,
     };
     use crate::guarantees::mutations::Mutation;
-    use crate::run::history::RegisterResult;
+    use crate::shared::history::RegisterResult;
 
     pub const MUTATIONS: &[Mutation] = &[
         SECOND_GRANT,

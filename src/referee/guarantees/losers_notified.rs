@@ -11,8 +11,8 @@ use crate::analysis::grants::AckedGrant;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::{ObservedView, Timeline};
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{Conflict, KeepAliveResult, Operation};
-use crate::run::watched::{ChangeKind, WatcherEvent};
+use crate::shared::history::{Conflict, KeepAliveResult, Operation};
+use crate::shared::watched::{ChangeKind, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::LosersNotified,
@@ -263,7 +263,7 @@ pub mod tests {
     use super::*;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
-    use crate::run::history::EventKind;
+    use crate::shared::history::EventKind;
 
     fn keep_alive(lease: &str, seen: Vec<String>, lost: Vec<Conflict>) -> Operation {
         Operation::KeepAlive {

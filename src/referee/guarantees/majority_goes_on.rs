@@ -12,8 +12,8 @@ use crate::analysis::ops::ClientOp;
 use crate::analysis::spans;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{FailureCause, FaultState, Side};
-use crate::run::workload::clients::RECOVERY_TIMEOUT;
+use crate::shared::conventions::RECOVERY_TIMEOUT;
+use crate::shared::history::{FailureCause, FaultState, Side};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::MajorityGoesOn,
@@ -196,7 +196,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::entry_edits::whereis;
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
-    use crate::run::history::{EventKind, Side};
+    use crate::shared::history::{EventKind, Side};
 
     fn in_force(real: &Timeline, edit: &mut Edit) -> Option<Span> {
         edit.pick(real.faults.all.iter().filter_map(|fault| fault.in_force(real.run_end())))

@@ -6,7 +6,7 @@ use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
 use crate::analysis::ops::{ClientOp, OpOutcome};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{FaultState, Side};
+use crate::shared::history::{FaultState, Side};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::MinorityRefuses,
@@ -130,7 +130,7 @@ pub mod tests {
     use crate::analysis::ops::{ClientOp, OpOutcome};
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::run::history::{EventKind, Operation, Process, RegisterResult, Side};
+    use crate::shared::history::{EventKind, Operation, Process, RegisterResult, Side};
 
     /// Chooses a rejected registration on a minority, and returns it with the time of the heal.
     fn rejected<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t ClientOp<'t>, u64)> {

@@ -18,9 +18,11 @@ use super::{ALL, Guarantee, Verdict};
 use crate::analysis::faults::Span;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
-use crate::run::finished::FinishedRun;
-use crate::run::history::{EventKind, FailureCause, HistoryEvent, Operation, Process, Side, View};
 use crate::saved::{read_runs, renumber};
+use crate::shared::finished::FinishedRun;
+use crate::shared::history::{
+    EventKind, FailureCause, HistoryEvent, Operation, Process, Side, View,
+};
 
 pub const MS: u64 = 1_000_000;
 pub const SECOND: u64 = 1_000 * MS;

@@ -14,7 +14,7 @@ use crate::analysis::observations::{CLUSTER, Observation, Observations, Shown};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{MembersResult, Operation};
+use crate::shared::history::{MembersResult, Operation};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::NeverGoesBack,

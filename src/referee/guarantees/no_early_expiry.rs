@@ -16,7 +16,7 @@ use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::watches::key_of;
 use crate::analysis::words::seconds;
-use crate::run::history::{EndResult, KeepAliveResult, ObjectKey, Operation, RegisterResult};
+use crate::shared::history::{EndResult, KeepAliveResult, ObjectKey, Operation, RegisterResult};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::NoEarlyExpiry,
@@ -222,11 +222,11 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::run::history::{
+    use crate::shared::history::{
         JoinResult, KeepAliveResult, Operation, Process, RegisterResult, View,
     };
-    use crate::run::leases::LeaseHistory;
-    use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
+    use crate::shared::leases::LeaseHistory;
+    use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
     pub type Leased<'a> = (&'a AckedGrant<'a>, &'a LeaseHistory);
 

@@ -14,9 +14,9 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::timers::LeaseTimers;
 use crate::analysis::watches::{WatchedSlot, watchers};
 use crate::analysis::words::{plural, seconds};
-use crate::run::faults::actions::ActionName;
-use crate::run::history::{Operation, RegisterResult};
-use crate::run::watched::{ChangeKind, WatcherEvent};
+use crate::shared::faults::actions::ActionName;
+use crate::shared::history::{Operation, RegisterResult};
+use crate::shared::watched::{ChangeKind, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::NoLateExpiry,
@@ -338,7 +338,7 @@ pub mod tests {
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::guarantees::no_early_expiry::tests::{all_expired, keep_alive};
     use crate::guarantees::watch_exact::tests::drop_changes;
-    use crate::run::history::{EventKind, KeepAliveResult, Operation, View};
+    use crate::shared::history::{EventKind, KeepAliveResult, Operation, View};
 
     /// Chooses an entry whose lease expired long before the last operation. Returns it with the
     /// period after the expiry.

@@ -10,7 +10,7 @@ use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::timers::LeaseTimers;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{EndResult, KeepAliveResult, Operation};
+use crate::shared::history::{EndResult, KeepAliveResult, Operation};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::NoLeaseRevives,
@@ -153,8 +153,8 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::guarantees::no_early_expiry::tests::{join, keep_alive, ran_out};
-    use crate::run::history::{EndResult, KeepAliveResult, Operation};
-    use crate::run::watched::WatcherEvent;
+    use crate::shared::history::{EndResult, KeepAliveResult, Operation};
+    use crate::shared::watched::WatcherEvent;
 
     const ALIVE: KeepAliveResult = KeepAliveResult::Alive { lost: Vec::new(), digest: None };
 

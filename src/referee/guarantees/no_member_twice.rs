@@ -3,7 +3,7 @@
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::Operation;
+use crate::shared::history::Operation;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::NoMemberTwice,
@@ -35,7 +35,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 pub mod tests {
     use crate::guarantees::linearizable_groups::tests::{change_list, list};
     use crate::guarantees::mutations::Mutation;
-    use crate::run::history::Operation;
+    use crate::shared::history::Operation;
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp,ap", "a list has a member twice", |real, edit| {

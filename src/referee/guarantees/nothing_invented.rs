@@ -6,7 +6,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::observations::{EntryHistory, Observation, Observations, Shown};
 use crate::analysis::timeline::Timeline;
-use crate::run::history::Operation;
+use crate::shared::history::Operation;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::NothingInvented,
@@ -105,7 +105,7 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::Mutation;
-    use crate::run::history::{EndResult, EventKind, RegisterResult};
+    use crate::shared::history::{EndResult, EventKind, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp,ap", "a registration is rejected, and applied", |real, edit| {

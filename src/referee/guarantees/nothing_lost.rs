@@ -176,7 +176,7 @@ pub mod tests {
     use crate::analysis::timeline::ObservedView;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::run::history::{EndResult, EventKind, Operation, RegisterResult, View};
+    use crate::shared::history::{EndResult, EventKind, Operation, RegisterResult, View};
 
     /// Chooses a grant without a lease, and a view that has to show it because the one before did.
     fn shown_twice<'t>(
@@ -349,7 +349,7 @@ pub mod tests {
                 )?;
                 let peer =
                     edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
-                let is_other = |event: &crate::run::history::HistoryEvent| {
+                let is_other = |event: &crate::shared::history::HistoryEvent| {
                     event.node == Some(peer) && event.time < grant.acked + MS
                 };
                 edit.remove(|event| {

@@ -186,7 +186,7 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{MS, Mutation, SECOND, violation_text};
-    use crate::run::history::{EndResult, EventKind, Operation, RegisterResult};
+    use crate::shared::history::{EndResult, EventKind, Operation, RegisterResult};
 
     #[test]
     fn a_server_that_never_showed_a_name_may_only_have_received_it_late() {

@@ -11,8 +11,8 @@ use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{seconds, servers};
-use crate::run::history::Operation;
-use crate::run::noticed::lock_name;
+use crate::shared::history::Operation;
+use crate::shared::noticed::lock_name;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::OneCertainOwner,
@@ -101,7 +101,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::guarantees::no_early_expiry::tests::{grant_to_competitor, ran_out};
-    use crate::run::history::Operation;
+    use crate::shared::history::Operation;
 
     /// Grants a name briefly to a competing client, just before or after the owner's lease may have
     /// expired.

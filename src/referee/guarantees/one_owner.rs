@@ -51,7 +51,7 @@ pub mod tests {
         LOST_RESPONSE, SECOND_GRANT, ended, register_intruder,
     };
     use crate::guarantees::mutations::{Mutation, SECOND};
-    use crate::run::history::{Operation, RegisterResult};
+    use crate::shared::history::{Operation, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
         SECOND_GRANT,

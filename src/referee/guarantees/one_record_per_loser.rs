@@ -13,8 +13,8 @@ use crate::analysis::observations::{EntryHistory, Observations, Shown};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::{Timeline, latest_records};
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{Conflict, KeepAliveResult, Operation};
-use crate::run::watched::{ChangeKind, WatcherEvent};
+use crate::shared::history::{Conflict, KeepAliveResult, Operation};
+use crate::shared::watched::{ChangeKind, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::OneRecordPerLoser,
@@ -366,7 +366,7 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{Edit, MS, Mutation, SECOND};
-    use crate::run::history::RegisterResult;
+    use crate::shared::history::RegisterResult;
 
     /// Changes the records of each server, which reports them after the referee has waited.
     fn change(
@@ -518,7 +518,7 @@ pub mod tests {
             let record = contested(real, edit)?;
             edit.remove_response(
                 &real.ops[real.grant(&record.name, &record.loser.1)?.op],
-                crate::run::history::EventKind::Info,
+                crate::shared::history::EventKind::Info,
             );
             Some(record.name.clone())
         }),
@@ -532,7 +532,11 @@ pub mod tests {
                 edit.call(
                     loser.acked + 1,
                     loser.node?,
-                    unregister(loser.key, Some(loser.token), crate::run::history::EndResult::Now),
+                    unregister(
+                        loser.key,
+                        Some(loser.token),
+                        crate::shared::history::EndResult::Now,
+                    ),
                 );
                 change(edit, record, |_, records| records.retain(|other| other != record))
             },

@@ -10,7 +10,7 @@ use crate::analysis::faults::{Span, TRIED_NS, ns};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::Side;
+use crate::shared::history::Side;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::ServesAgain,
@@ -122,7 +122,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::entry_edits::whereis;
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
-    use crate::run::history::{EventKind, FailedStart, Operation};
+    use crate::shared::history::{EventKind, FailedStart, Operation};
 
     /// Adds one rejected read per second at one node, for `seconds` seconds after the run.
     fn reject(real: &Timeline, edit: &mut Edit, seconds: u64) -> Option<String> {

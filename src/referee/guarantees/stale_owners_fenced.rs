@@ -9,7 +9,7 @@ use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::Operation;
+use crate::shared::history::Operation;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::StaleOwnersFenced,
@@ -85,7 +85,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::guarantees::no_early_expiry::tests::ran_out;
-    use crate::run::history::{Operation, Process};
+    use crate::shared::history::{Operation, Process};
 
     fn write(edit: &mut Edit, grant: &AckedGrant, at: u64, accepted: bool) -> Option<String> {
         let name = grant.key.into();

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{Operation, RegisterResult};
-use crate::run::workload::resources::TokenOrder;
+use crate::shared::history::{Operation, RegisterResult};
+use crate::shared::token_order::TokenOrder;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::TokensRise,
@@ -79,7 +79,7 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, Mutation};
-    use crate::run::history::{EventKind, Operation, RegisterResult};
+    use crate::shared::history::{EventKind, Operation, RegisterResult};
 
     /// Gives a grant a fencing token that is near that of the grant before it.
     fn follow(real: &Timeline, edit: &mut Edit, step: i64, same_owner: bool) -> Option<String> {

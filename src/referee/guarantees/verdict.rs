@@ -14,8 +14,8 @@ use crate::analysis::faults::Span;
 use crate::analysis::spans;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
-use crate::run::finished::FinishedRun;
-use crate::run::system::Guarantees;
+use crate::shared::finished::FinishedRun;
+use crate::shared::system::Guarantees;
 
 /// Maximum number of violations per guarantee that `report.json` describes.
 const EVIDENCE_MAX: usize = 20;

@@ -15,8 +15,8 @@ use crate::analysis::leased;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::watches::{WatchedSlot, WatcherLog, describe, key_of, watchers};
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::{EndResult, Operation};
-use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
+use crate::shared::history::{EndResult, Operation};
+use crate::shared::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::WatchExact,

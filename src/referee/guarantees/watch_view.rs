@@ -15,8 +15,8 @@ use crate::analysis::horizons::fresh_grants;
 use crate::analysis::timeline::{ObservedView, Timeline};
 use crate::analysis::watches::{ReceivedEvent, WatchedSlot, WatcherLog, describe, watchers};
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::View;
-use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
+use crate::shared::history::View;
+use crate::shared::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::WatchView,
@@ -311,8 +311,8 @@ pub mod tests {
     use crate::analysis::watches::{ReceivedEvent, WatchedSlot, watchers};
     use crate::guarantees::mutations::{Edit, MS, Mutation, SECOND};
     use crate::guarantees::watch_exact::tests::{drop_changes, pick_change, rewrite};
-    use crate::run::history::{Operation, Process};
-    use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
+    use crate::shared::history::{Operation, Process};
+    use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
     /// Chooses a change that is the only one of its name or member for a second before and after,
     /// in the middle of a stream that gets another new name after that.

@@ -12,9 +12,9 @@ use crate::analysis::faults::ms;
 use crate::analysis::ops::ClientOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::{CheckedGuarantee, GuaranteeId, Violation};
-use crate::run::finished::FinishedRun;
-use crate::run::history::{EventKind, HistoryEvent, Process};
 use crate::saved::HISTORY_FILE;
+use crate::shared::finished::FinishedRun;
+use crate::shared::history::{EventKind, HistoryEvent, Process};
 
 /// Maximum number of violations listed per system and guarantee.
 const LISTED_MAX: usize = 20;

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::analysis::faults::ms;
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::Violation;
-use crate::run::history::ObjectKey;
+use crate::shared::history::ObjectKey;
 
 /// Maximum number of requests that are listed.
 const REQUESTS_MAX: usize = 8;

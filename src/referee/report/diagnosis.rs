@@ -19,9 +19,9 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
 use crate::guarantees::GuaranteeId::*;
 use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict, Violation};
-use crate::run::facts::FactKind;
-use crate::run::history::Operation;
-use crate::run::registers::ReadResult;
+use crate::shared::facts::FactKind;
+use crate::shared::history::Operation;
+use crate::shared::registers::ReadResult;
 
 /// Something that went wrong in a run, and that no earlier problem explains.
 #[derive(Clone, Debug, Serialize)]

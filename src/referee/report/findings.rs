@@ -20,9 +20,9 @@ use crate::analysis::owners::{self, Duplicates};
 use crate::analysis::stale::{self, StaleReads};
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::{self, CheckedGuarantee, GuaranteeId, Verdict};
-use crate::run::faults::actions::ActionName;
-use crate::run::finished::FinishedRun;
-use crate::run::history::FaultState;
+use crate::shared::faults::actions::ActionName;
+use crate::shared::finished::FinishedRun;
+use crate::shared::history::FaultState;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {

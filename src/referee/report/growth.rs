@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::figures::longest;
 use super::findings::{FaultFound, Findings};
 use crate::analysis::faults::{ms, ns};
-use crate::run::finished::FinishedRun;
+use crate::shared::finished::FinishedRun;
 
 /// A harm that began less than this before a heal may have met the heal by chance.
 const LASTED_MIN_MS: f64 = 500.0;

@@ -6,7 +6,7 @@ use super::CheckedRuns;
 use super::figures::{FigureRow, Measured, duration, measured};
 use super::findings::Findings;
 use crate::analysis::impact::{Downtime, LatencyChange, LostWrites, PlaceImpact};
-use crate::run::finished::FinishedRun;
+use crate::shared::finished::FinishedRun;
 
 enum ImpactFigure {
     Time(fn(&PlaceImpact) -> &Option<Downtime>),

@@ -9,8 +9,8 @@ use super::findings::Findings;
 use super::opening::Opening;
 use super::{CheckedRuns, prose};
 use crate::guarantees::Verdict;
-use crate::run::facts::Fact;
-use crate::run::finished::{Bounds, SkippedSystem};
+use crate::shared::facts::Fact;
+use crate::shared::finished::{Bounds, SkippedSystem};
 
 #[derive(Serialize)]
 struct Report<'a> {

@@ -34,7 +34,7 @@ use rayon::prelude::*;
 
 pub use self::findings::{Findings, analyse};
 use crate::guarantees::Verdict;
-use crate::run::finished::RunSet;
+use crate::shared::finished::RunSet;
 
 /// The runs of a comparison, with their verdicts.
 pub struct CheckedRuns {

@@ -14,10 +14,10 @@ use super::overview::CLEAR_DIFFERENCE_MS;
 use crate::analysis::impact::{Downtime, EVERYWHERE, LatencyChange, LostWrites, NO_MAJORITY};
 use crate::analysis::words::{enumerate, plural};
 use crate::guarantees::{GuaranteeId, Verdict};
-use crate::run::facts::FactKind;
-use crate::run::faults::actions::ActionName;
-use crate::run::finished::FinishedRun;
-use crate::run::history::{FaultState, Header};
+use crate::shared::facts::FactKind;
+use crate::shared::faults::actions::ActionName;
+use crate::shared::finished::FinishedRun;
+use crate::shared::history::{FaultState, Header};
 
 /// Maximum number of different faults for which the summary says which servers they hit.
 const FAULTS_DETAILED: usize = 3;

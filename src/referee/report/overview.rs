@@ -14,7 +14,7 @@ use super::findings::Findings;
 use super::growth::{self, Growth, Remedy};
 use crate::analysis::impact::{Downtime, LostWrites, PlaceImpact};
 use crate::analysis::words::enumerate;
-use crate::run::finished::FinishedRun;
+use crate::shared::finished::FinishedRun;
 
 /// A period is clearly worse than another if it is this much longer. Smaller differences vary
 /// between runs.

@@ -22,9 +22,9 @@ use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::{connectivity, latency, outages, spans};
 use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict};
-use crate::run::deployment::Regions;
-use crate::run::facts::{Fact, FactKind};
-use crate::run::finished::{FinishedRun, SkippedSystem};
+use crate::shared::deployment::Regions;
+use crate::shared::facts::{Fact, FactKind};
+use crate::shared::finished::{FinishedRun, SkippedSystem};
 
 const PAGE: &str = include_str!("assets/page.html");
 const STYLE: &str = include_str!("assets/page.css");

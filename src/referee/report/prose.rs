@@ -8,9 +8,9 @@ use super::opening::{behaviour, join_clauses};
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::{enumerate, plural, servers};
 use crate::guarantees::{CheckedGuarantee, Verdict};
-use crate::run::facts::FactKind;
-use crate::run::finished::{FinishedRun, RunSet};
-use crate::run::system::Guarantees;
+use crate::shared::facts::FactKind;
+use crate::shared::finished::{FinishedRun, RunSet};
+use crate::shared::system::Guarantees;
 
 /// Returns the claimed and tested guarantees that have this verdict.
 pub(super) fn with_verdict(

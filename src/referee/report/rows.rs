@@ -13,8 +13,8 @@ use crate::analysis::ops::{ClientOp, ClientOutcome};
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::GuaranteeId;
-use crate::run::history::{ObjectKey, Operation, Side};
-use crate::run::workload::contest::{CONTESTED, FIRST_KEPT};
+use crate::shared::conventions::{CONTESTED, FIRST_KEPT};
+use crate::shared::history::{ObjectKey, Operation, Side};
 
 /// Maximum number of names on the page. The most interesting ones come first.
 const NAMES_MAX: usize = 30;

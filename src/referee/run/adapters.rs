@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use quorate_api::NodeId;
 use tokio::time::sleep;
 
-use super::facts::{Fact, FactKind};
-use super::history::Operation;
 use super::workload::context::RunContext;
+use crate::shared::facts::{Fact, FactKind};
+use crate::shared::history::Operation;
 
 const PERIOD: Duration = Duration::from_millis(125);
 /// An echo may take this many periods, which is half of the usual request timeout.

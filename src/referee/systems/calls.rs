@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::run::history::{
+use crate::shared::history::{
     EndResult, FailureCause, MembersResult, OpFailure, Operation, RegisterResult, WhereisResult,
 };
-use crate::run::system::Completion;
+use crate::shared::system::Completion;
 
 /// The reason why an operation has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -15,7 +15,7 @@ use rand::RngExt;
 use super::clock::NodeClock;
 use super::network::{self, Network};
 use super::{clock, disk};
-use crate::run::faults::actions::ActionName;
+use crate::shared::faults::actions::ActionName;
 
 /// The ports of nodes on loopback. They are below the ephemeral ports of Linux and macOS. Otherwise
 /// a client that connects to a killed node might get that node's port as its source port, connect

@@ -6,7 +6,7 @@ use quorate_api::Mode;
 use super::environment::TestEnvironment;
 use super::quorate::{ClientSetting, Quorate};
 use super::teaching::injected_bugs::FORGETS_FREE;
-use crate::run::system::System;
+use crate::shared::system::System;
 
 /// Our systems with an injected bug: name, mode, and the value of `serve --inject-bug`.
 pub(super) const BUGGY: [(&str, Mode, &str); 5] = [

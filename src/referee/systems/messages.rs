@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::calls::CallError;
 use super::lock;
 use super::program::{OutputLine, Program, shorten};
-use crate::run::history::FailureCause;
+use crate::shared::history::FailureCause;
 
 const TIMEOUT: u64 = 0;
 pub const NOT_SUPPORTED: u64 = 10;

@@ -51,7 +51,7 @@ use quorate_api::Mode;
 use self::external::{ExternalSystem, built_in};
 use self::maelstrom::{Maelstrom, MaelstromWorkload};
 use self::quorate::{ClientSetting, Quorate};
-use crate::run::system::System;
+use crate::shared::system::System;
 
 /// Locks a mutex whose data is consistent even after a panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -178,7 +178,7 @@ pub fn decides(name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::report::about::about;
-    use crate::run::system::Guarantees;
+    use crate::shared::system::Guarantees;
 
     fn system(name: &str) -> Box<dyn System> {
         system_named(name, &TestEnvironment::new("quorate".into(), "runs".into())).unwrap()

@@ -24,9 +24,9 @@ use super::delay_line::{DEVICE, DEVICE_FILE, DelayLine, LinkDelays, create_devic
 use super::lock;
 use super::namespace::NetworkNamespace;
 use super::process::{missing_program, run_tool};
-use crate::run::faults::actions::ActionName;
-use crate::run::faults::active::BrokenLinks;
-use crate::run::system::Reach;
+use crate::shared::faults::actions::ActionName;
+use crate::shared::faults::active::BrokenLinks;
+use crate::shared::system::Reach;
 
 pub use super::namespace::isolate_network;
 

@@ -2,8 +2,8 @@
 
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::mutations::{Edit, Mutation, SECOND};
-use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
-use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
+use crate::shared::history::{EventKind, HistoryEvent, Operation, Process};
+use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
 fn changes_of(event: &HistoryEvent) -> &[WatchedChange] {
     match &event.operation {

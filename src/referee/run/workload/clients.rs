@@ -13,21 +13,19 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::contest::PlannedKind;
 use super::context::{ClientProcess, RunContext};
 use super::holders::{HolderStep, HoldingClient};
-use crate::run::history::Operation;
-use crate::run::system::{Capabilities, Completion};
+use crate::shared::conventions::{READ_TRIES, RECOVERY_TIMEOUT};
+use crate::shared::history::Operation;
+use crate::shared::system::{Capabilities, Completion};
 
 /// How often a client checks whether a planned operation is due.
 const PLANNED_PERIOD: Duration = Duration::from_millis(20);
-/// Minimum number of attempts at a final read, and the pause between them.
-pub const READ_TRIES: usize = 8;
+/// The pause between two attempts at a final read.
 const READ_PAUSE: Duration = Duration::from_millis(250);
 /// Clients on each node that make the final reads. More could overload a cluster that has just
 /// recovered.
 const READERS_PER_NODE: usize = 5;
 /// A fault that lasts longer than this leaves nodes with a backlog.
 const LONG_FAULT_MS: u64 = 4_000;
-/// The time that a cluster gets to work off its backlog after the last fault.
-pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct RunClients {
     /// Clients for random operations, spread over all nodes.

@@ -15,19 +15,18 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 
-use crate::run::faults::active::ActiveFaults;
-use crate::run::faults::schedule::Fault;
-use crate::run::history::{KeepAliveResult, Operation, RegisterResult, Side};
-use crate::run::system::{Capabilities, Completion};
+use crate::shared::conventions::CONTESTED;
+use crate::shared::faults::active::ActiveFaults;
+use crate::shared::faults::schedule::Fault;
+use crate::shared::history::{KeepAliveResult, Operation, RegisterResult, Side};
+use crate::shared::system::{Capabilities, Completion};
 
-/// Contested names of the first partition. Later partitions add a number.
-pub const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
 /// Time between the two registrations of a contested name. It ensures that the first owner cannot
 /// know of the second, even in a one-way partition.
 const HEAD_START: Duration = Duration::from_millis(100);
+/// Number of names that are registered before each fault. The report relies on their spelling: see
+/// [`FIRST_KEPT`](crate::shared::conventions::FIRST_KEPT).
 const KEPT: usize = 3;
-/// The name that is registered before the first fault, and is never released.
-pub const FIRST_KEPT: &str = "kept-1-c";
 /// TTL of the lease that every other contested name has. The lease outlives the fault.
 const LEASE_TTL_MS: u64 = 3_000;
 const KEEP_PERIOD: Duration = Duration::from_millis(600);
@@ -386,10 +385,10 @@ fn suffix(k: usize) -> char {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::faults::actions::Partition;
-    use crate::run::faults::kinds::{FaultKind, FaultKinds};
-    use crate::run::faults::plan::FaultPlan;
-    use crate::run::history::FailureCause;
+    use crate::plan::fault_plan::FaultPlan;
+    use crate::shared::faults::actions::Partition;
+    use crate::shared::faults::kinds::{FaultKind, FaultKinds};
+    use crate::shared::history::FailureCause;
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)

@@ -17,12 +17,12 @@ use super::immediate_reads::ImmediateReads;
 use super::recorder::{Recorder, WEIGHT_MAX};
 use super::resources::Resources;
 use super::throttle::Throttle;
-use crate::run::deployment::{DEFAULT_TTL_MS, Regions};
-use crate::run::faults::active::ActiveFaults;
-use crate::run::faults::plan::FaultPlan;
-use crate::run::history::{FailureCause, Operation, Process, Side};
-use crate::run::noticed::{ApplicationHost, Noticed};
-use crate::run::system::{Capabilities, Completion, Running, SystemClient};
+use crate::plan::fault_plan::FaultPlan;
+use crate::shared::deployment::{DEFAULT_TTL_MS, Regions};
+use crate::shared::faults::active::ActiveFaults;
+use crate::shared::history::{FailureCause, Operation, Process, Side};
+use crate::shared::noticed::{ApplicationHost, Noticed};
+use crate::shared::system::{Capabilities, Completion, Running, SystemClient};
 
 /// How long the referee waits beyond an operation's deadline for the client to return.
 const MARGIN: Duration = Duration::from_millis(500);

@@ -11,11 +11,9 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::lin_kv::RegisterGenerator;
-use crate::run::history::{JoinResult, ObjectKey, Operation};
-use crate::run::system::{Capabilities, Completion};
-
-/// Members that never leave are the messages of a broadcast, and are numbered from 0.
-pub const MESSAGE_PREFIX: &str = "message-";
+use crate::shared::conventions::MESSAGE_PREFIX;
+use crate::shared::history::{JoinResult, ObjectKey, Operation};
+use crate::shared::system::{Capabilities, Completion};
 
 const NAMES: usize = 12;
 const GROUPS: usize = 3;
@@ -279,8 +277,8 @@ enum Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::FailureCause;
-    use crate::run::history::RegisterResult;
+    use crate::shared::history::FailureCause;
+    use crate::shared::history::RegisterResult;
 
     /// Generates operations, and completes each of them immediately.
     fn run(

@@ -18,10 +18,10 @@ use quorate_api::{NodeId, TokenDigest};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use crate::run::history::{
+use crate::shared::history::{
     CreateLeaseResult, EndResult, KeepAliveResult, Operation, RegisterResult,
 };
-use crate::run::system::{Capabilities, Completion};
+use crate::shared::system::{Capabilities, Completion};
 
 /// Number of names that the holders compete for at any time.
 const NAMES: u64 = 2;
@@ -500,7 +500,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::run::history::FailureCause;
+    use crate::shared::history::FailureCause;
 
     /// Runs a holder for `ms` milliseconds, and returns its steps with their times.
     fn run_holder(ms: u64, respond: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {

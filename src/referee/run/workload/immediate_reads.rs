@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate_api::NodeId;
 use tokio::sync::broadcast;
 
-use crate::run::history::Operation;
+use crate::shared::history::Operation;
 
 /// One in this many writes is read immediately, which adds about a tenth to the load.
 const WRITES_PER_READ: usize = 3;

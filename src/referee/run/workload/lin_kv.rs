@@ -10,9 +10,9 @@
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
-use crate::run::history::Operation;
-use crate::run::registers::{CasResult, ReadResult};
-use crate::run::system::Completion;
+use crate::shared::history::Operation;
+use crate::shared::registers::{CasResult, ReadResult};
+use crate::shared::system::Completion;
 
 /// Keys that are written at the same time. They are few, so that requests conflict.
 const ACTIVE_KEYS: usize = 3;

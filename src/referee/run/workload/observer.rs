@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::context::RunContext;
-use crate::run::history::{Conflict, FailureCause, Operation, Process, View};
-use crate::run::noticed::APPLICATION_PREFIX;
-use crate::run::system::Completion;
+use crate::shared::history::{Conflict, FailureCause, Operation, Process, View};
+use crate::shared::noticed::APPLICATION_PREFIX;
+use crate::shared::system::Completion;
 
 const OBSERVATION_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Time between two observations of nodes that do not agree yet.

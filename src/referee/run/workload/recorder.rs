@@ -6,10 +6,10 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::run::history::{Conflict, EventKind, HistoryEvent, Operation, Process, Side};
-use crate::run::noticed::Noticed;
-use crate::run::system::Completion;
-use crate::run::watched::WatcherEvent;
+use crate::shared::history::{Conflict, EventKind, HistoryEvent, Operation, Process, Side};
+use crate::shared::noticed::Noticed;
+use crate::shared::system::Completion;
+use crate::shared::watched::WatcherEvent;
 
 /// Maximum weight of a history. Each event weighs 1, plus 1 for each entry that it lists. At the
 /// limit the run stops instead of dropping events, because any event might prove a violation.

@@ -7,29 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use super::recorder::Recorder;
-use crate::run::history::Operation;
+use crate::shared::history::Operation;
+use crate::shared::token_order::TokenOrder;
 
 /// One resource for each name. A new resource accepts any fencing token.
 #[derive(Default)]
 pub struct Resources {
     greatest: Mutex<BTreeMap<String, (TokenOrder, String)>>,
-}
-
-/// The sort key of a fencing token. A fencing token is either a decimal number, or hexadecimal
-/// numbers joined by dots, with the most significant first.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TokenOrder(Vec<u64>);
-
-impl TokenOrder {
-    /// Parses a fencing token. Returns `None` if it has no order, and so cannot be used for
-    /// fencing.
-    pub fn of(token: &str) -> Option<Self> {
-        if let Ok(number) = token.parse() {
-            return Some(Self(vec![number]));
-        }
-        let numbers = token.split('.').map(|part| u64::from_str_radix(part, 16).ok());
-        if token.contains('.') { numbers.collect::<Option<_>>().map(Self) } else { None }
-    }
 }
 
 impl Resources {
@@ -56,13 +40,6 @@ impl Resources {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn tokens_of_both_modes_are_ordered_as_they_are_issued() {
-        assert!(TokenOrder::of("9") < TokenOrder::of("10"));
-        assert!(TokenOrder::of("ff.1.aa.2") < TokenOrder::of("100.1.aa.1"));
-        assert_eq!(TokenOrder::of("o1"), None);
-    }
 
     #[test]
     fn a_lower_token_is_rejected_after_a_higher_one() {

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::context::RunContext;
-use crate::run::noticed::is_of_applications;
-use crate::run::system::Watcher;
-use crate::run::watched::{QUIET, WatcherEvent};
+use crate::shared::noticed::is_of_applications;
+use crate::shared::system::Watcher;
+use crate::shared::watched::{QUIET, WatcherEvent};
 
 /// How long a watcher keeps a stream open. This is short, so that resuming is tested often.
 const STREAM_TIME: Duration = Duration::from_millis(2_600);

@@ -13,8 +13,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::run::history::{EndResult, JoinResult, Operation, RegisterResult, View, WhereisResult};
-use crate::run::system::{Completion, SystemClient};
+use crate::shared::history::{
+    EndResult, JoinResult, Operation, RegisterResult, View, WhereisResult,
+};
+use crate::shared::system::{Completion, SystemClient};
 use crate::systems::calls::{CallError, CallResult, completion, members_result};
 use crate::systems::messages::{MessageClient, RequestError};
 

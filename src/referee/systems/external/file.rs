@@ -9,8 +9,8 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::run::system::{Capabilities, Guarantees, Pace};
-use crate::run::toml_file::{self, Mistake};
+use crate::shared::system::{Capabilities, Guarantees, Pace};
+use crate::shared::toml_file::{self, Mistake};
 
 /// The placeholders that are valid everywhere, in addition to the ports, and those that are valid
 /// only in commands.

@@ -38,11 +38,11 @@ use super::environment::{TestEnvironment, create_dir};
 use super::network::{self, Network};
 use super::process::{ChildSpawner, run_tool, shell_word};
 use super::program::Program;
-use crate::run::facts::{Fact, FactKind};
-use crate::run::faults::actions::ActionName;
-use crate::run::faults::active::BrokenLinks;
-use crate::run::history::{Conflict, View};
-use crate::run::system::{
+use crate::shared::facts::{Fact, FactKind};
+use crate::shared::faults::actions::ActionName;
+use crate::shared::faults::active::BrokenLinks;
+use crate::shared::history::{Conflict, View};
+use crate::shared::system::{
     Capabilities, CorruptionOutcome, Guarantees, NOT_DONE, Pace, Reach, Running, StartFailure,
     System, SystemClient,
 };

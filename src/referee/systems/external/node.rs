@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use super::adapter::{AdapterClient, TRIAL};
 use super::storage::NodeStorage;
-use crate::run::history::Operation;
-use crate::run::system::{Capabilities, StartFailure};
+use crate::shared::history::Operation;
+use crate::shared::system::{Capabilities, StartFailure};
 use crate::systems::clock::NodeClock;
 use crate::systems::messages::{
     Envelope, LastMessageId, PendingRequests, RequestError, SETUP_TIMEOUT,

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::router::{NodeClient, node_name};
-use crate::run::history::{JoinResult, Operation};
-use crate::run::system::{Completion, SystemClient};
-use crate::run::workload::generator::MESSAGE_PREFIX;
+use crate::shared::conventions::MESSAGE_PREFIX;
+use crate::shared::history::{JoinResult, Operation};
+use crate::shared::system::{Completion, SystemClient};
 use crate::systems::calls::{CallError, CallResult, completion, members_result};
 use crate::systems::lock;
 

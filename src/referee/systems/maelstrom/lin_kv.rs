@@ -9,9 +9,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::router::NodeClient;
-use crate::run::history::Operation;
-use crate::run::registers::{CasResult, ReadResult};
-use crate::run::system::{Completion, SystemClient};
+use crate::shared::history::Operation;
+use crate::shared::registers::{CasResult, ReadResult};
+use crate::shared::system::{Completion, SystemClient};
 use crate::systems::calls::{CallError, CallResult, completion};
 use crate::systems::messages::{NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE, RequestError};
 

@@ -28,12 +28,12 @@ use super::lock;
 use super::messages::SETUP_TIMEOUT;
 use super::process::{ChildSpawner, shell_word};
 use super::program::{Program, first_breakdown};
-use crate::run::facts::{Fact, FactKind};
-use crate::run::faults::actions::ActionName;
-use crate::run::faults::active::BrokenLinks;
-use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
-use crate::run::history::{Conflict, View};
-use crate::run::system::{
+use crate::shared::facts::{Fact, FactKind};
+use crate::shared::faults::actions::ActionName;
+use crate::shared::faults::active::BrokenLinks;
+use crate::shared::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
+use crate::shared::history::{Conflict, View};
+use crate::shared::system::{
     Capabilities, Guarantees, NOT_DONE, Pace, Reach, Running, System, SystemClient,
 };
 

@@ -18,8 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::trace::{MessageFate, MessageTrace};
-use crate::run::faults::actions::DirectedLink;
-use crate::run::faults::active::BrokenLinks;
+use crate::shared::faults::actions::DirectedLink;
+use crate::shared::faults::active::BrokenLinks;
 use crate::systems::lock;
 use crate::systems::messages::{
     Envelope, LastMessageId, MessageClient, NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE,

@@ -21,7 +21,7 @@ use tokio::io::{copy_bidirectional, duplex};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use crate::run::noticed::ApplicationHost;
+use crate::shared::noticed::ApplicationHost;
 
 const BUFFER_LEN: usize = 64 * 1024;
 /// The interval at which a blocked connection checks whether its link has healed.

@@ -17,7 +17,7 @@ use quorate_client::{
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::run::noticed::{
+use crate::shared::noticed::{
     APPLICATION_PREFIX, ApplicationEvent, ApplicationHost, Noticed, RequestKind, lock_name,
 };
 

@@ -18,11 +18,11 @@ use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::run::history::{
+use crate::shared::history::{
     Conflict, CreateLeaseResult, EndResult, FailureCause, JoinResult, KeepAliveResult,
     MembersResult, OpFailure, Operation, RegisterResult, View, WhereisResult,
 };
-use crate::run::system::{Completion, SystemClient};
+use crate::shared::system::{Completion, SystemClient};
 use crate::systems::calls::members_result;
 
 /// The guarantees that a client asks for instead of the mode's defaults.

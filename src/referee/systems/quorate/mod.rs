@@ -36,12 +36,12 @@ use self::node::Node;
 use super::environment::create_dir;
 use super::process::stop_all;
 use super::{TestEnvironment, disk, lock, network};
-use crate::run::facts::{Fact, FactKind};
-use crate::run::faults::actions::ActionName;
-use crate::run::faults::active::BrokenLinks;
-use crate::run::history::{Conflict, View};
-use crate::run::noticed::ApplicationHost;
-use crate::run::system::{
+use crate::shared::facts::{Fact, FactKind};
+use crate::shared::faults::actions::ActionName;
+use crate::shared::faults::active::BrokenLinks;
+use crate::shared::history::{Conflict, View};
+use crate::shared::noticed::ApplicationHost;
+use crate::shared::system::{
     Capabilities, CorruptionOutcome, Guarantees, Reach, Running, StartFailure, System,
     SystemClient, Watcher,
 };

@@ -11,8 +11,8 @@ use quorate_api::{
 use quorate_client::{ServerClient, ServerWatch};
 use tokio::time::Instant;
 
-use crate::run::system::Watcher;
-use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
+use crate::shared::system::Watcher;
+use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
 /// Opens a watch of the names and groups with a prefix. It resumes at `after`, or otherwise starts
 /// with the current state.

@@ -18,11 +18,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::protocol::{CallId, ClientResponse, Outbox, Protocol, TICK};
-use crate::run::facts::{Fact, FactKind};
-use crate::run::faults::actions::DirectedLink;
-use crate::run::faults::active::BrokenLinks;
-use crate::run::history::{Conflict, FailureCause, Operation, View};
-use crate::run::system::{Completion, Reach, Running, SystemClient};
+use crate::shared::facts::{Fact, FactKind};
+use crate::shared::faults::actions::DirectedLink;
+use crate::shared::faults::active::BrokenLinks;
+use crate::shared::history::{Conflict, FailureCause, Operation, View};
+use crate::shared::system::{Completion, Reach, Running, SystemClient};
 use crate::systems::calls::{Change, with_result};
 
 /// Number of points at which a partition can interrupt a registration. The longest protocol has a

@@ -9,7 +9,7 @@ use super::caspaxos::{CasPaxos, Message};
 use super::cluster::Cluster;
 use super::protocol::{CallId, Outbox, Protocol};
 use super::{Kind, Model};
-use crate::run::system::Running;
+use crate::shared::system::Running;
 use crate::systems::calls::Change;
 
 pub(in crate::systems) const FORGETS_FREE: Model = Model {

@@ -22,8 +22,8 @@ use quorate_api::NodeId;
 use self::caspaxos::CasPaxos;
 use self::cluster::Cluster;
 use self::commit::{Phases, Site};
-use crate::run::faults::actions::ActionName;
-use crate::run::system::{Capabilities, Guarantees, Running, System, unsupported_by_default};
+use crate::shared::faults::actions::ActionName;
+use crate::shared::system::{Capabilities, Guarantees, Running, System, unsupported_by_default};
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {

@@ -14,7 +14,7 @@ use super::commit::{Phases, Site};
 use super::injected_bugs::Bugs;
 use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
 use crate::formats::own;
-use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
+use crate::shared::history::{EventKind, HistoryEvent, Operation, Process};
 use crate::systems::calls::{Change, with_result};
 
 const NODES: [NodeId; 3] = [1, 2, 3];

@@ -7,12 +7,12 @@ use quorate_api::NodeId;
 use toml::Spanned;
 
 use super::unknown_word;
-use crate::run::deployment::Regions;
-use crate::run::faults::actions::{
+use crate::shared::deployment::Regions;
+use crate::shared::faults::actions::{
     ActionName, FaultAction, Kill, Partition, Pause, PowerFailure, Terminate,
 };
-use crate::run::faults::schedule::{Fault, LENGTH_MS_MAX};
-use crate::run::toml_file::Mistake;
+use crate::shared::faults::schedule::{Fault, LENGTH_MS_MAX};
+use crate::shared::toml_file::Mistake;
 
 pub const ALL: &str = "all";
 pub const LEADER: &str = "leader";

@@ -35,4 +35,4 @@ pub(super) enum FaultSteps {
 }
 
 /// A target with a start and an end, in milliseconds. A step without an end outlasts the run.
-pub(super) type FaultStep = (Target, u64, Option<u64>);
+pub type FaultStep = (Target, u64, Option<u64>);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::run::faults::actions::ActionName;
+use crate::shared::faults::actions::ActionName;
 
 const REGIONS: &str =
     "regions.east = [1, 2, 3]\nregions.west = [4, 5]\nround_trip_ms.west.east = 71\n";

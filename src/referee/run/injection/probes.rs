@@ -8,12 +8,12 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::actions::DirectedLink;
-use super::active::ActiveFaults;
-use crate::run::history::Operation;
-use crate::run::system::Reach;
 use crate::run::workload::context::RunContext;
 use crate::run::workload::observer::at_all;
+use crate::shared::faults::actions::DirectedLink;
+use crate::shared::faults::active::ActiveFaults;
+use crate::shared::history::Operation;
+use crate::shared::system::Reach;
 
 /// How long one node may take to probe its links. Nodes are busy, and a blocked link has to time
 /// out.

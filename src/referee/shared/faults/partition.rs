@@ -10,7 +10,7 @@ use super::target::Target::{ByLeader, BySeed};
 use super::target::{Candidates, Target};
 
 /// How long a flapping link stays down, and how long it stays up.
-pub(super) const FLAP_MS: std::ops::Range<u64> = 700..1_500;
+pub const FLAP_MS: std::ops::Range<u64> = 700..1_500;
 
 /// A split into two sides. The leader is alternately in the minority and in the majority.
 pub(super) const HALVES: FaultSpec = FaultSpec::new(

@@ -64,7 +64,7 @@ impl FaultKind {
     }
 
     /// Returns the steps of a fault between two times; `turn` counts the earlier ones of its kind.
-    pub(super) fn steps(
+    pub(crate) fn steps(
         self,
         turn: usize,
         from: u64,
@@ -122,7 +122,7 @@ pub struct FaultKinds(pub Vec<FaultKind>);
 
 impl FaultKinds {
     /// Returns the shortest duration in which each of these kinds can have an effect.
-    pub(super) fn least_ms(&self) -> u64 {
+    pub(crate) fn least_ms(&self) -> u64 {
         self.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default()
     }
 }

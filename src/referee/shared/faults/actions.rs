@@ -1,5 +1,5 @@
 //! The actions of faults as plain data, which schedules and histories record. The code that
-//! applies an action to a system is in [`execute`](super::execute).
+//! applies an action to a system is in [`execute`](crate::run::injection::execute).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -278,7 +278,7 @@ impl FaultAction {
 
     /// Redirects a disk or clock fault from each target node to that node's server, because the
     /// fault would have no effect on a node that only runs clients. No server is hit twice.
-    pub(super) fn move_to_servers(&mut self, server_of: impl Fn(NodeId) -> NodeId) {
+    pub(crate) fn move_to_servers(&mut self, server_of: impl Fn(NodeId) -> NodeId) {
         let mut servers = BTreeSet::new();
         match self {
             Self::FillDisk(FillDisk { nodes }) | Self::Corrupt(Corrupt { nodes, .. }) => {

@@ -7,7 +7,7 @@ use quorate_api::NodeId;
 
 use super::actions::{Delay, DirectedLink, DropResponses, FaultAction, Lose, Skew};
 use super::schedule::Fault;
-use crate::run::history::Side;
+use crate::shared::history::Side;
 
 /// All links that are blocked, lossy or slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::actions::ActionName;
-use super::kinds::{FaultKind, FaultKinds};
-use super::schedule::{Fault, Schedule};
-use crate::run::deployment::{Deployment, Regions};
+use crate::shared::deployment::{Deployment, Regions};
+use crate::shared::faults::actions::ActionName;
+use crate::shared::faults::kinds::{FaultKind, FaultKinds};
+use crate::shared::faults::schedule::{Fault, Schedule};
 
 /// The shortest run that has room for a fault and some calm before and after it.
 pub const SECONDS_MIN: u64 = 8;
@@ -208,8 +208,8 @@ impl Timing {
 
 #[cfg(test)]
 mod tests {
-    use super::super::partition::FLAP_MS;
     use super::*;
+    use crate::shared::faults::partition::FLAP_MS;
 
     fn plan(kinds: &str, seconds: u64, nodes: usize, seed: u64) -> Result<FaultPlan, PlanError> {
         FaultPlan::new(&kinds.parse().unwrap(), seconds, nodes, seed)

@@ -9,7 +9,7 @@ use super::actions::{DirectedLink, FaultAction, Partition};
 
 /// A function that chooses what to hit, and returns the action that does it.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Target {
+pub enum Target {
     /// A choice that depends on the leader. The last argument is all other nodes in random order.
     ByLeader(fn(&Candidates, NodeId, &[NodeId]) -> FaultAction),
     /// A choice that depends on the seed alone.
@@ -17,7 +17,7 @@ pub(super) enum Target {
 }
 
 /// The nodes among which a target is chosen.
-pub(super) struct Candidates {
+pub struct Candidates {
     pub all: Vec<NodeId>,
     /// The same nodes in random order.
     pub shuffled: Vec<NodeId>,

@@ -16,9 +16,11 @@ use quorate_api::NodeId;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::deployment::{DEFAULT_TTL_MS, Deployment, ROUND_TRIP_MS_MAX, Region, Regions, TTL_MS};
-use super::faults::plan::FaultPlan;
-use super::toml_file::{self, Mistake};
+use super::fault_plan::FaultPlan;
+use crate::shared::deployment::{
+    DEFAULT_TTL_MS, Deployment, ROUND_TRIP_MS_MAX, Region, Regions, TTL_MS,
+};
+use crate::shared::toml_file::{self, Mistake};
 
 /// The name and the file of each built-in scenario.
 pub const SCENARIOS: [(&str, &str); 5] = [

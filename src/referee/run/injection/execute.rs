@@ -8,12 +8,12 @@ use futures_util::stream::FuturesUnordered;
 use quorate_api::{DiskFault, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::actions::FaultAction;
-use super::active::BrokenLinks;
-use super::schedule::Fault;
-use crate::run::history::{FailedStart, FaultState};
-use crate::run::system::{CorruptionOutcome, StartFailure};
 use crate::run::workload::context::RunContext;
+use crate::shared::faults::actions::FaultAction;
+use crate::shared::faults::active::BrokenLinks;
+use crate::shared::faults::schedule::Fault;
+use crate::shared::history::{FailedStart, FaultState};
+use crate::shared::system::{CorruptionOutcome, StartFailure};
 
 /// Default timeout for injecting a fault into the system under test.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,14 +14,14 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::actions::{ActionName, NodeEffect};
 use super::execute::{self, ActionOutcome, ActionResult, NemesisError, set_links};
-use super::plan::FaultPlan;
 use super::probes::{self, ProbedPartition};
-use super::schedule::{FORMAT, Fault, Schedule};
-use crate::run::history::{FaultEvent, FaultState, HistoryEvent, Operation};
-use crate::run::system::Capabilities;
+use crate::plan::fault_plan::FaultPlan;
 use crate::run::workload::context::RunContext;
+use crate::shared::faults::actions::{ActionName, NodeEffect};
+use crate::shared::faults::schedule::{FORMAT, Fault, Schedule};
+use crate::shared::history::{FaultEvent, FaultState, HistoryEvent, Operation};
+use crate::shared::system::Capabilities;
 
 /// The window around a fault's planned start in which the nemesis looks for the leader.
 const LEADER_BEFORE: Duration = Duration::from_millis(100);

@@ -14,11 +14,11 @@ use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::actions::{Delay, FaultAction};
-use super::kinds::FaultKind;
-use super::plan::{FaultPlan, PlanError};
-use super::schedule::Fault;
-use super::target::Candidates;
+use super::fault_plan::{FaultPlan, PlanError};
+use crate::shared::faults::actions::{Delay, FaultAction};
+use crate::shared::faults::kinds::FaultKind;
+use crate::shared::faults::schedule::Fault;
+use crate::shared::faults::target::Candidates;
 
 const NODES_MIN: usize = 3;
 const DEFAULT_SECONDS: u64 = 90;

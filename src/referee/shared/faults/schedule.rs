@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::actions::{Delay, DropResponses, FaultAction, Lose};
-use crate::run::deployment::Deployment;
+use crate::shared::deployment::Deployment;
 
 /// One fault, or one step of a fault that has several.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,8 +180,8 @@ impl Schedule {
 mod tests {
     use super::super::actions::Kill;
     use super::super::kinds::{FaultKind, FaultKinds};
-    use super::super::plan::FaultPlan;
     use super::*;
+    use crate::plan::fault_plan::FaultPlan;
 
     const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
 
