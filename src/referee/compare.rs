@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::formats::own;
 use crate::plan::fault_plan::FaultPlan;
+use crate::run::phase::RunPhase;
 use crate::run::runner::{self, RunRecord, RunnerError};
 use crate::run::workload::context::Settings;
 use crate::saved::{self, HISTORY_FILE};
@@ -68,7 +69,7 @@ pub enum CompareError {
 pub fn compare(
     comparison: Comparison,
     stop: watch::Receiver<bool>,
-    on_progress: &(dyn Fn(&str, &str) + Sync),
+    on_progress: &(dyn Fn(&str, RunPhase) + Sync),
 ) -> BoxFuture<'_, Result<RunSet, CompareError>> {
     // An async fn is compiled in every crate that awaits it, which here would include the whole
     // workload and all faults. A boxed future is compiled only once, in this crate.
@@ -78,7 +79,7 @@ pub fn compare(
 async fn run_all(
     comparison: Comparison,
     stop: watch::Receiver<bool>,
-    on_progress: &(dyn Fn(&str, &str) + Sync),
+    on_progress: &(dyn Fn(&str, RunPhase) + Sync),
 ) -> Result<RunSet, CompareError> {
     let mut order = (0..comparison.entrants.len()).collect::<Vec<_>>();
     order.sort_by_key(|at| {
@@ -135,7 +136,7 @@ async fn run_all(
         // A failure to converge can only be proved by views taken after the convergence deadline.
         let convergence = pace.convergence.unwrap_or_default();
         settings.agree_within = settings.agree_within.max(convergence + Duration::from_secs(2));
-        let on_phase = |phase: &str| on_progress(name, phase);
+        let on_phase = |phase| on_progress(name, phase);
         let recorded =
             match runner::run(&*entrant.system, &plan, nodes, settings, stop.clone(), &on_phase)
                 .await

@@ -92,6 +92,7 @@ pub use crate::machine::{is_in_memory, machine_facts};
 pub use crate::plan::fault_plan::{FaultPlan, PlanError};
 pub use crate::plan::scenario::{SCENARIOS, ScenarioError, unknown_word};
 pub use crate::report::{CheckedRuns, Findings, analyse, check_runs, terminal_table, write_report};
+pub use crate::run::phase::RunPhase;
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::workload::context::Settings;
 pub use crate::saved::{ReadError, read_runs};

@@ -15,10 +15,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
     ActionName, CheckedRuns, CompareError, Comparison, Entrant, Fact, FactKind, FaultChoice,
-    FaultKind, FaultKinds, FaultPlan, FinishedRun, Pace, RunnerError, SCENARIOS, Schedule,
-    Settings, TestEnvironment, Verdict, check_runs, compare, decides, is_in_memory, leftovers,
-    machine_facts, network, plural, shell_word, system_named, terminal_table, unknown_word,
-    write_report,
+    FaultKind, FaultKinds, FaultPlan, FinishedRun, Pace, RunPhase, RunnerError, SCENARIOS,
+    Schedule, Settings, TestEnvironment, Verdict, check_runs, compare, decides, is_in_memory,
+    leftovers, machine_facts, network, plural, shell_word, system_named, terminal_table,
+    unknown_word, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -533,11 +533,11 @@ impl Progress {
         Self { bar, length_ms, state: Mutex::default() }
     }
 
-    fn tell(&self, system: &str, phase: &str) {
+    fn tell(&self, system: &str, phase: RunPhase) {
         let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         match phase {
-            "calm" => state.began = Some(Instant::now()),
-            "stopping" => *state = State { done: state.done + 1, began: None },
+            RunPhase::Calm => state.began = Some(Instant::now()),
+            RunPhase::Stopping => *state = State { done: state.done + 1, began: None },
             _ => {}
         }
         let message = format!("{system}: {phase}");

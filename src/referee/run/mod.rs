@@ -1,11 +1,13 @@
 //! Runs one system through a fault plan, and records its history.
 //!
 //! - [`runner`]: drives the run from the start of the system to its stop
+//! - [`phase`]: the phases that the runner announces
 //! - [`workload`]: the clients and observers, and the recorder of their operations
 //! - [`injection`]: injects the planned faults
 //! - [`adapters`]: tells a slow adapter from an unavailable server
 
 mod adapters;
 pub mod injection;
+pub mod phase;
 pub mod runner;
 pub mod workload;

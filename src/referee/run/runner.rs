@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 
 use super::adapters::AdapterMonitor;
 use super::injection::nemesis::{carry_out, resolved_schedule};
+use super::phase::RunPhase;
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
@@ -51,7 +52,7 @@ pub enum RunnerError {
     Start { system: String, reason: anyhow::Error },
 }
 
-/// Runs a system. `on_phase` is called with the name of each phase as it begins.
+/// Runs a system. `on_phase` is called with each phase as it begins.
 ///
 /// Once the workload has begun, a failure ends the run early but is not an error, because the
 /// history may already prove a violation. The record then has a fact [`FactKind::Unfinished`].
@@ -64,11 +65,11 @@ pub async fn run(
     nodes: usize,
     settings: Settings,
     mut stop: watch::Receiver<bool>,
-    on_phase: &(dyn Fn(&str) + Sync),
+    on_phase: &(dyn Fn(RunPhase) + Sync),
 ) -> Result<RunRecord, RunnerError> {
     let ordered = tokio::time::Instant::now();
     let name = || system.name().to_owned();
-    on_phase("starting");
+    on_phase(RunPhase::Starting);
     let running = tokio::select! {
         started = start(system, plan, nodes) => {
             started.map_err(|reason| RunnerError::Start { system: name(), reason })?
@@ -124,7 +125,7 @@ pub async fn run(
 
     // All tasks have ended, so nobody else holds the context. After a failure, nodes may still be
     // paused or partitioned, so the system is only dropped, which kills them.
-    on_phase("stopping");
+    on_phase(RunPhase::Stopping);
     if let Some(context) = Arc::into_inner(context)
         && failure.is_none()
         && let Err(reason) = context.running.stop().await
@@ -213,10 +214,10 @@ async fn run_phases(
     plan: &FaultPlan,
     system: &dyn System,
     tasks: &mut Tasks,
-    on_phase: &(dyn Fn(&str) + Sync),
+    on_phase: &(dyn Fn(RunPhase) + Sync),
 ) -> anyhow::Result<Vec<String>> {
     let capabilities = system.capabilities();
-    on_phase("calm");
+    on_phase(RunPhase::Calm);
     if capabilities.views {
         for node in context.running.nodes() {
             tasks.observers.spawn(observer::observe_forever(context.clone(), node));
@@ -294,7 +295,7 @@ async fn run_phases(
     }
     tasks.observers.shutdown().await;
     let outage = context.throttle().longest_outage(end);
-    on_phase("settling");
+    on_phase(RunPhase::Settling);
     if let Some(caller) = callers.first_mut() {
         clients::wait_for_recovery(context, caller).await;
     }
@@ -304,7 +305,7 @@ async fn run_phases(
         false => Duration::ZERO,
     };
     let agreed = !capabilities.views || observer::wait_for_agreement(context, min_wait).await;
-    on_phase("reading");
+    on_phase(RunPhase::Reading);
     let unread =
         clients::read_everything(context, callers, &held, system.guarantees().leader_only).await;
     finish.send_replace(true);

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::execute::{self, ActionOutcome, ActionResult, NemesisError, set_links};
 use super::probes::{self, ProbedPartition};
 use crate::plan::fault_plan::FaultPlan;
+use crate::run::phase::RunPhase;
 use crate::run::workload::context::RunContext;
 use crate::shared::faults::actions::{ActionName, NodeEffect};
 use crate::shared::faults::schedule::{FORMAT, Fault, Schedule};
@@ -30,12 +31,12 @@ const LEADER_AFTER: Duration = Duration::from_millis(1_000);
 const UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Begins and ends all faults of the plan. Permanent faults are still active afterwards, and after
-/// an error any fault may be. `report` is called with the name of each phase.
+/// an error any fault may be. `report` is called with each phase.
 pub async fn carry_out(
     run: &Arc<RunContext>,
     plan: &FaultPlan,
     capabilities: Capabilities,
-    report: &(dyn Fn(&str) + Sync),
+    report: &(dyn Fn(RunPhase) + Sync),
 ) -> Result<(), NemesisError> {
     let (phases, mut new_phases) = unbounded_channel();
     let mut groups = BTreeMap::<u64, Vec<Fault>>::new();
@@ -60,7 +61,7 @@ pub async fn carry_out(
     drop(phases);
     loop {
         tokio::select! {
-            Some(phase) = new_phases.recv() => report(&phase),
+            Some(phase) = new_phases.recv() => report(phase),
             done = tasks.join_next() => match done {
                 Some(Ok(outcome)) => outcome?,
                 Some(Err(panic)) => return Err(NemesisError::new("a fault", panic.into())),
@@ -106,7 +107,7 @@ async fn carry_out_steps(
     mut steps: Vec<Fault>,
     has_leader: bool,
     spares_backlog: bool,
-    phases: UnboundedSender<String>,
+    phases: UnboundedSender<RunPhase>,
 ) -> Result<(), NemesisError> {
     let first = steps.iter().map(Fault::at).min().unwrap_or_default();
     let search = find_leader(&run, first);
@@ -157,14 +158,14 @@ struct Injection<'a> {
 }
 
 impl Injection<'_> {
-    async fn carry_out(self, phases: &UnboundedSender<String>) -> Result<(), NemesisError> {
+    async fn carry_out(self, phases: &UnboundedSender<RunPhase>) -> Result<(), NemesisError> {
         let Self { run, fault, .. } = self;
         sleep_until(run.instant(fault.at())).await;
         if let Some(reason) = run.running.cannot(fault.action.name()) {
             self.skip(&reason);
             return Ok(());
         }
-        let _ = phases.send(fault.kind.clone());
+        let _ = phases.send(RunPhase::Fault { kind: fault.kind.clone() });
         if let Err(reason) = wait_until_up(run, fault).await {
             self.skip(&reason);
             return Ok(());
@@ -176,7 +177,7 @@ impl Injection<'_> {
         if let Some(until) = until {
             sleep_until(until).await;
             self.end().await?;
-            let _ = phases.send("healed".to_owned());
+            let _ = phases.send(RunPhase::Healed);
         }
         Ok(())
     }
